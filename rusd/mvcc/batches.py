@@ -29,6 +29,8 @@ _STEP: Final = 256
 """Changes that are handled without a pause: 0.5 ms, if the event that each replaced is read."""
 _FEW: Final = 16
 """Up to this many changes are looked at one by one; more are sorted by key first."""
+_FEW_AT_FIRST: Final = 2000
+"""The same for the first selection of a batch."""
 
 
 class Selection(NamedTuple):
@@ -84,6 +86,7 @@ class Batch:
 
     __slots__ = (
         "_by_key",
+        "_is_cut",
         "_keyspace",
         "_only",
         "_only_with_previous",
@@ -115,6 +118,7 @@ class Batch:
         self._keyspace = keyspace
         self._pieces: dict[tuple[Selection, int], list[Piece]] = {}
         self._by_key: _ByKey | None = None
+        self._is_cut = False
         self._only: list[Piece] | None = None
         self._only_with_previous: list[Piece] | None = None
 
@@ -160,7 +164,9 @@ class Batch:
 
     def _cut(self, selection: Selection, since: int) -> Generator[None, None, list[Piece]]:
         start, end, puts, deletes, previous = selection
-        if self.number <= _FEW:
+        # The first selection may stay the only one: then it is not worth sorting for.
+        if self.number <= (_FEW if self._is_cut else _FEW_AT_FIRST):
+            self._is_cut = True
             found = [
                 (revision, change)
                 for revision, changes in self.transactions

@@ -3,8 +3,10 @@ has the key order, 36 bytes a key (`records.META`), and the values used last.
 """
 
 from bisect import bisect_left, insort
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Final, NamedTuple, cast
+
+from rocksdict import ColumnFamily
 
 from rusd.mvcc import packs
 from rusd.mvcc.changes import Pasts
@@ -33,13 +35,29 @@ make a named one takes compiled modules a microsecond."""
 class Unwritten:
     """The changes since the last write, those of the transaction under way too."""
 
-    __slots__ = ("batch", "changed", "changes", "is_large", "revision", "revision_varint", "sub")
+    __slots__ = (
+        "batch",
+        "changed",
+        "changes",
+        "is_large",
+        "put",
+        "revision",
+        "revision_varint",
+        "sub",
+    )
 
     def __init__(self, revision: int) -> None:
         self.batch = new_batch()
+        self.put: Callable[[bytes, bytes, ColumnFamily], None] = self.batch.put
         self.changed: list[bytes] = []
         """Keys that were put or deleted; a key changed twice is here twice."""
         self.begin(revision)
+
+    def clear(self) -> None:
+        """Begins a new batch: the changes so far are written."""
+        self.batch = new_batch()
+        self.put = self.batch.put
+        self.changed.clear()
 
     def begin(self, revision: int) -> None:
         """Begins a transaction, which makes a revision if it changes anything."""
@@ -105,12 +123,12 @@ class Content:
             keys.add(key)
             return
         try:
-            place = bisect_left(largest, key)
-            if place == len(largest):
-                place -= 1
+            if key > largest[-1]:
+                place = len(largest) - 1
                 lists[place].append(key)
                 largest[place] = key
             else:
+                place = bisect_left(largest, key)
                 insort(lists[place], key)
             keys._len += 1
             if keys._index or len(lists[place]) > _LONG:
@@ -160,7 +178,7 @@ class Content:
         for begin in range(first, first + number, _BLOCK):
             keys = self.keys[begin : min(begin + _BLOCK, first + number)]
             items = list(map(self.recent.get, keys))
-            missing = [key for key, item in zip(keys, items, strict=True) if item is None]
+            missing = [keys[at] for at, item in enumerate(items) if item is None]
             if len(missing) > _FEW and sum(key not in self.older for key in missing) > _FEW:
                 return None
             if missing:

@@ -7,7 +7,7 @@ from typing import Final
 
 from rusd.mvcc.errors import LeaseNotFoundError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import varint, varint_at
+from rusd.mvcc.records import u64_at, varint, varint_at
 from rusd.mvcc.txn import PUT, RANGE, Need, PlainPut, Plan, Result, response
 
 
@@ -39,8 +39,8 @@ class GuardedPut:
     def __init__(
         self, guard: bytes, mod: int, key: bytes, value: bytes, lease: int, read: bytes
     ) -> None:
-        self.guard, self.expected = guard, mod.to_bytes(8, "big")
-        """The key to compare, and its expected mod revision as its metadata has it."""
+        self.guard, self.expected = guard, mod
+        """The key to compare, and its expected mod revision."""
         self.key, self.value, self.lease = key, value, lease
         self.read = read
         """The key to read if the compare fails; empty for none."""
@@ -56,7 +56,7 @@ class GuardedPut:
         counters = keyspace.counters
         counters.txns += 1
         row = content.index.get(self.guard)
-        if (_NO_REVISION if row is None else row[:8]) == self.expected:
+        if (0 if row is None else u64_at(row, 0)) == self.expected:
             if self.lease and self.lease not in keyspace.leases:
                 raise LeaseNotFoundError
             counters.puts += 1
@@ -72,7 +72,6 @@ class GuardedPut:
         return content.revision, b"".join(response(RANGE, keyspace.inner_header(), body))
 
 
-_NO_REVISION: Final = bytes(8)
 _PUT_DONE: Final = [
     b"\x10\x01\x1a" + bytes((size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)
 ]

@@ -30,7 +30,6 @@ from rusd.mvcc.recorder import Recorder
 from rusd.mvcc.records import (
     LARGE,
     META,
-    META_SIZE,
     NO_LEASE,
     NO_REVISION,
     REVISION,
@@ -42,7 +41,7 @@ from rusd.mvcc.records import (
     u64_at,
     varint,
 )
-from rusd.mvcc.tables import DamagedTableError, Tables, new_batch
+from rusd.mvcc.tables import DamagedTableError, Tables
 
 Transaction = tuple[int, Iterable[Change]]
 """A revision and its changes, in the order in which they were made: a list, or for a very large
@@ -105,7 +104,7 @@ class Keyspace:
         """Seconds: a read that takes long pauses after some."""
         self.leases = leases
         for key, meta in self.content.index.items():
-            if meta[28:] != NO_LEASE:
+            if not meta.endswith(NO_LEASE):
                 leases.attach(META.unpack(meta)[4], key)
         self.counters = Counters()
         self.on_damage: Callable[[DamagedTableError], None] = lambda _: None
@@ -159,7 +158,7 @@ class Keyspace:
         unwritten, tables = content.unwritten, content.tables
         unwritten.changed.append(key)
         main, mod = unwritten.revision, unwritten.revision_varint
-        put = unwritten.batch.put
+        put = unwritten.put
         old = content.index.get(key)
         if old is None:
             create, version, replaced = main, 1, NO_REVISION
@@ -171,36 +170,28 @@ class Keyspace:
             replaced = old[:12]
             moment = main.to_bytes(8, "big") + old[8:12]
             put(escape(key) + old[:8], moment, tables.history_family)
-            if old[28:] != NO_LEASE:
+            if not old.endswith(NO_LEASE):
                 self.leases.detach(META.unpack(old)[4], key)
-        key_size, version_varint = varint(len(key)), varint(version)
-        rest = b"\x2a" + varint(len(value)) + value if value else b""
+        value_head = b"\x2a" + varint(len(value)) if value else b""
+        lease_field = b""
         if lease:
-            rest += b"\x30" + signed_varint(lease)
+            lease_field = b"\x30" + signed_varint(lease)
             self.leases.attach(lease, key)
-        meta = META.pack(main, unwritten.sub, create, version, lease)
-        size = len(key_size) + len(key) + len(create_varint) + len(mod) + len(version_varint)
-        row = b"".join(
-            (
-                meta,
-                b"\x12",
-                varint(size + len(rest) + 4),
-                b"\x0a",
-                key_size,
-                key,
-                b"\x10",
-                create_varint,
-                b"\x18",
-                mod,
-                b"\x20",
-                version_varint,
-                rest,
-            )
+        meta = _pack_meta(main, unwritten.sub, create, version, lease)
+        # Compiled, a format of %b alone copies its parts in a third of the time of a join.
+        head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
+            varint(len(key)),
+            key,
+            create_varint,
+            mod,
+            varint(version),
+            value_head,
         )
-        item = row[META_SIZE:]
+        size = varint(len(head) + len(value) + len(lease_field))
+        item = b"\x12%b%b%b%b" % (size, head, value, lease_field)
         content.index[key] = meta
         if len(item) < LARGE:
-            put(key, row, tables.latest_family)
+            put(key, meta + item, tables.latest_family)
         else:
             put(key, meta, tables.latest_family)
             content.has_large = True
@@ -326,8 +317,7 @@ class Keyspace:
         if content.logged is not None:
             batch.put(LOGGED_ROW, LOGGED.pack(*content.logged))
         content.tables.write(batch)
-        unwritten.batch = new_batch()
-        unwritten.changed.clear()
+        unwritten.clear()
         if self.recorder is not None:
             self.recorder.settle()
         self.leases.settle()
@@ -343,5 +333,6 @@ class Keyspace:
             self.recorder.undo()
 
 
+_pack_meta: Final = META.pack
 _REBUILT: Final = 20
 """To remove a key from the list of live keys takes as long as to put 20 keys into a new list."""

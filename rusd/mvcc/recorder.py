@@ -85,10 +85,7 @@ class Recorder:
 
     def add(self, row: bytes, value: bytes) -> None:
         """Notes an event."""
-        write = self._write
-        write(row)
-        write(varint(len(value)))
-        write(value)
+        self._write(b"%b%b%b" % (row, varint(len(value)), value))
 
     def add_packs(self, packs: list[Place], events: Snapshot) -> None:
         """Notes packs, which are read later: `events` is the table with them."""

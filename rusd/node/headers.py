@@ -18,8 +18,8 @@ class Headers:
             for size in range(11)
         ]
 
-    def at(self, revision: int) -> bytes:
-        """Field 1 of a response: its header with a revision."""
+    def at(self, revision: int, body: bytes = b"") -> bytes:
+        """Field 1 of a response: its header with a revision. `body` has the other fields."""
         packed = varint(revision)
         head, tail = self._by_size[len(packed)]
-        return head + packed + tail
+        return b"%b%b%b%b" % (head, packed, tail, body)

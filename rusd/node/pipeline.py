@@ -420,7 +420,7 @@ class Pipeline:
         for caller, tag, revision, body in work.results:
             if caller is not None:
                 try:
-                    caller.reply(tag, headers.at(revision) + body)
+                    caller.reply(tag, headers.at(revision, body))
                 except Exception as error:
                     self._unanswered(caller, tag, error)
         for caller, tag, refusal in work.failures:

@@ -141,7 +141,7 @@ class Stream(OpenCall):
             return
         self.sent += 1
         outgoing = self._outgoing
-        length = sum(map(len, parts))
+        length = sum(len(part) for part in parts)
         size = length + PREFIX_BYTES
         if not self.headers_sent:
             self.headers_sent = True
