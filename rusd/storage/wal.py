@@ -36,6 +36,7 @@ from rusd.histogram import DISK_SECONDS, Histogram
 from rusd.raft.message import Entry, HardState
 from rusd.storage.errors import DamagedLogError, NoRoomError
 from rusd.storage.folders import make_directory, sync_directory
+from rusd.storage.removal import remove_in_steps
 
 Put = Callable[[int, bytes, int], None]
 """Writes to a file: descriptor, data, offset."""
@@ -118,6 +119,7 @@ class Wal:
         self._failed = False
         self._remover = remover or ThreadPoolExecutor(1, "log-remover")
         self._removal: Future[None] | None = None
+        self._awaits_removal = False
         self._segments = [
             _Segment(int(path.stem.split("-")[0]), path, int(path.stem.split("-")[1]), 0)
             for path in sorted(directory.glob("*.log"))
@@ -276,6 +278,7 @@ class Wal:
     def _finish_removal(self) -> None:
         if self._removal is not None:
             removal, self._removal = self._removal, None
+            self._awaits_removal = True
             removal.result()
 
     def _drop(self, number: int) -> None:
@@ -283,9 +286,15 @@ class Wal:
         if number:
             self._finish_removal()
             paths = [segment.path for segment in self._segments[:number]]
-            self._removal = self._remover.submit(_remove, paths, self.directory)
+            self._awaits_removal = False
+            self._removal = self._remover.submit(self._remove, paths)
             del self._segments[:number]
             self.first_index = self._segments[0].first
+
+    def _remove(self, paths: list[Path]) -> None:
+        """Removes segments, the oldest first, so that a crash leaves no gap."""
+        for path in paths:
+            remove_in_steps(path, lambda: self._awaits_removal)
 
     def _roll(self, first: int) -> None:
         # Room for the next segment comes first: if there is none, nothing has changed.
@@ -408,13 +417,6 @@ def is_unused(directory: Path) -> bool:
     if len(paths) > 1:
         return False
     return all(len(list(_frames(path, lambda *_: None))) <= 1 for path in paths)
-
-
-def _remove(paths: list[Path], directory: Path) -> None:
-    """Removes segments, the oldest first, so that a crash leaves no gap."""
-    for path in paths:
-        path.unlink()
-    sync_directory(directory)
 
 
 def _frame(records: list[bytes]) -> bytes:

@@ -1,0 +1,41 @@
+"""A large file is freed in steps, and only when it has no name any more."""
+
+import os
+from pathlib import Path
+
+import pytest
+
+from rusd.storage.removal import remove_in_steps
+
+MIB = 1 << 20
+
+
+@pytest.fixture
+def file(tmp_path: Path) -> Path:
+    (tmp_path / "file").write_bytes(bytes(7 * MIB))
+    return tmp_path / "file"
+
+
+@pytest.mark.parametrize(("urgent_at", "sizes"), [(0, [7, 5, 3]), (5, [7, 5])])
+def test_a_file_shrinks_without_its_name_until_it_is_urgent(
+    file: Path, urgent_at: int, sizes: list[int]
+) -> None:
+    seen: list[int] = []
+    with file.open("rb") as opened:
+
+        def is_urgent() -> bool:
+            assert not file.exists()
+            seen.append(os.fstat(opened.fileno()).st_size // MIB)
+            return seen[-1] == urgent_at
+
+        remove_in_steps(file, is_urgent)
+    assert seen == sizes
+
+
+@pytest.mark.parametrize("link", ["hardlink_to", "symlink_to"])
+def test_a_file_with_another_name_stays_whole(file: Path, link: str) -> None:
+    other = file.with_name("other")
+    getattr(other, link)(file)
+    remove_in_steps(other, lambda: False)
+    assert list(file.parent.iterdir()) == [file]
+    assert file.stat().st_size == 7 * MIB
