@@ -38,8 +38,8 @@ def sweep(keyspace: Keyspace, most: int = SLICE) -> Iterator[int]:
         batch = new_batch()
         for revision, value in events:
             replaced = value[:12]
-            key = escape(event_key(value[12:]))
             if replaced != NO_REVISION:
+                key = escape(event_key(value[12:]))
                 batch.delete(replaced, tables.events_family)
                 batch.delete(key + replaced[:8], tables.history_family)
             if value[12] == DELETED and revision < last:

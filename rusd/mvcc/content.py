@@ -10,9 +10,10 @@ from rocksdict import ColumnFamily
 
 from rusd.mvcc import packs
 from rusd.mvcc.changes import Pasts
+from rusd.mvcc.index import Index
 from rusd.mvcc.keys import Keys
 from rusd.mvcc.marks import logged_in, marks_in
-from rusd.mvcc.records import META, META_SIZE, REVISION, varint
+from rusd.mvcc.records import META, META_SIZE, NO_LEASE, REVISION, varint
 from rusd.mvcc.tables import DamagedTableError, Tables, get, new_batch, rows
 
 
@@ -75,17 +76,23 @@ class Content:
     tables after they are written.
     """
 
-    def __init__(self, tables: Tables, cache_bytes: int) -> None:
+    def __init__(
+        self, tables: Tables, cache_bytes: int, attach: Callable[[int, bytes], None]
+    ) -> None:
+        """`attach` is called with lease and key, for each live key that has a lease."""
         self.tables = tables
-        self.index: dict[bytes, bytes] = {}
-        """The META of each live key."""
+        self.index = Index()
         self.has_large = False
         """Whether there may be rows in the latest table whose item is in the events table."""
+        keys: list[bytes] = []
         for key, value in rows(tables.latest, b"", None):
-            self.index[key] = value[:META_SIZE]
+            keys.append(key)
+            meta = self.index.shard(key)[key] = value[:META_SIZE]
+            if not meta.endswith(NO_LEASE):
+                attach(META.unpack(meta)[4], key)
             if len(value) == META_SIZE:
                 self.has_large = True
-        self.keys = Keys(self.index)
+        self.keys = Keys(keys)
         self.pasts = Pasts()
         self.recent: dict[bytes, bytes] = {}
         """Items that were written or read last; when they are too many, they become the older."""
@@ -106,14 +113,13 @@ class Content:
         """The packs with deletes after the compacted revision, in the order of revisions."""
 
     def __len__(self) -> int:
-        return len(self.index)
+        return len(self.keys)
 
     def forget(self) -> None:
         """Frees the memory key by key: for a worker thread, once the content is out of use."""
-        while self.index:
-            self.index.popitem()
         while self.keys:
-            self.keys.pop()
+            key = self.keys.pop()
+            self.index.shard(key).pop(key, None)
 
     def insert(self, key: bytes) -> None:
         """Adds a new key to the list of live ones: `keys.add`, but compiled."""
@@ -202,7 +208,8 @@ class Content:
 
     def age(self) -> None:
         """Drops the older items in memory if the recent ones are too many."""
-        if self.recent_bytes > self._generation_bytes and not self.unwritten.changed:
+        size = self.recent_bytes + len(self.recent) * _ITEM_OVERHEAD
+        if size > self._generation_bytes and not self.unwritten.changed:
             self.older, self.recent, self.recent_bytes = self.recent, {}, 0
 
     def undo(self) -> None:
@@ -217,9 +224,9 @@ class Content:
             self.older.pop(key, None)
             row = get(self.tables.latest, key)
             if row is None:
-                index.pop(key, None)
+                index.shard(key).pop(key, None)
             else:
-                index[key] = row[:META_SIZE]
+                index.shard(key)[key] = row[:META_SIZE]
         if is_large:
             # `delete_together` may have been interrupted while it changed the list.
             self.keys = Keys(index)
@@ -231,6 +238,10 @@ class Content:
 
 _LONG: Final = 2000
 """Keys in one of the lists of `Keys` from which on it is split."""
+
+_ITEM_OVERHEAD: Final = 200
+"""Bytes of memory, about, that a cached item takes beside its own: its key, two heads of objects,
+and its place in a dictionary."""
 
 _BLOCK: Final = 500
 """Keys that are looked up in memory together."""

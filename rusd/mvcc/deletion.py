@@ -108,7 +108,7 @@ def write_ahead(content: Content, keys: Iterable[bytes], sub: int) -> Steps[Dele
         most = max(1, min(packs.MOST, len(step) * _PACK_BYTES // (sum(map(len, step)) + 1)))
         for first in range(0, len(step), most):
             packed = step[first : first + most]
-            metas = b"".join(map(index.__getitem__, packed))
+            metas = b"".join(index.metas(packed))
             sub += len(packed)
             place = packs.add(batch, tables, content.revision + 1, sub - 1, packed, metas)
             deletion.packs.append(place)

@@ -5,7 +5,7 @@
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from itertools import repeat
+from itertools import filterfalse, repeat
 from time import monotonic
 from typing import Final, Protocol
 
@@ -98,14 +98,11 @@ class Keyspace:
         cache_bytes: int = 128 << 20,
         now: Callable[[], float] = monotonic,
     ) -> None:
-        self.content = Content(tables, cache_bytes)
+        self.content = Content(tables, cache_bytes, leases.attach)
         """Replaced by a snapshot, between two entries of the log."""
         self.now = now
         """Seconds: a read that takes long pauses after some."""
         self.leases = leases
-        for key, meta in self.content.index.items():
-            if not meta.endswith(NO_LEASE):
-                leases.attach(META.unpack(meta)[4], key)
         self.counters = Counters()
         self.on_damage: Callable[[DamagedTableError], None] = lambda _: None
         """Called when a read is answered with an error because the tables are damaged."""
@@ -159,7 +156,8 @@ class Keyspace:
         unwritten.changed.append(key)
         main, mod = unwritten.revision, unwritten.revision_varint
         put = unwritten.put
-        old = content.index.get(key)
+        shard = content.index.shard(key)
+        old = shard.get(key)
         if old is None:
             create, version, replaced = main, 1, NO_REVISION
             create_varint = mod
@@ -178,7 +176,7 @@ class Keyspace:
             lease_field = b"\x30" + signed_varint(lease)
             self.leases.attach(lease, key)
         meta = _pack_meta(main, unwritten.sub, create, version, lease)
-        # Compiled, a format of %b alone copies its parts in a third of the time of a join.
+        # Compiled, a format of %b alone only copies its parts: a join makes a view of each.
         head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
             varint(len(key)),
             key,
@@ -189,7 +187,7 @@ class Keyspace:
         )
         size = varint(len(head) + len(value) + len(lease_field))
         item = b"\x12%b%b%b%b" % (size, head, value, lease_field)
-        content.index[key] = meta
+        shard[key] = meta
         if len(item) < LARGE:
             put(key, meta + item, tables.latest_family)
         else:
@@ -210,7 +208,7 @@ class Keyspace:
         content = self.content
         unwritten, tables = content.unwritten, content.tables
         unwritten.changed.append(key)
-        old = content.index.pop(key)
+        old = content.index.shard(key).pop(key)
         content.keys.remove(key)
         content.recent.pop(key, None)
         content.older.pop(key, None)
@@ -236,14 +234,14 @@ class Keyspace:
         unwritten, live, latest = content.unwritten, content.keys, content.tables.latest_family
         unwritten.changed += keys
         unwritten.is_large = True
-        deque(map(content.index.__delitem__, keys), maxlen=0)
+        content.index.remove_all(keys)
         for first, last in deletion.spans:
             unwritten.batch.delete_range(first, last + b"\0", latest)
             live.remove_slice(live.bisect_left(first), live.bisect_right(last))
         for key in deletion.scattered:
             unwritten.batch.delete(key, latest)
         if len(deletion.scattered) * _REBUILT > len(live):
-            content.keys = Keys(content.index)
+            content.keys = Keys(filterfalse(set(deletion.scattered).__contains__, live))
         else:
             deque(map(live.remove, deletion.scattered), maxlen=0)
         if unwritten.sub:

@@ -105,7 +105,7 @@ class Present(View):
             return starmap(_bare_item, rows(content.tables.latest, start, end, again=True))
         first = content.keys.bisect_left(start)
         keys = content.keys[first : first + self.count]
-        return map(_known_bare_item, keys, list(map(content.index.__getitem__, keys)))
+        return map(_known_bare_item, keys, content.index.metas(keys))
 
 
 _ITEM: Final = itemgetter(slice(META_SIZE, None))

@@ -311,7 +311,7 @@ def _state(member: Running) -> dict[str, Any]:
     return {
         "revisions": (keyspace.revision, keyspace.compacted),
         "HashKV": finished(hash_history(keyspace, 0)),
-        "keys": sorted(keyspace.content.index.items()),
+        "keys": [(key, keyspace.content.meta(key)) for key in sorted(keyspace.content.index)],
         "leases": sorted(
             (lease.id, lease.ttl, lease.granted, lease.remaining, sorted(lease.keys))
             for lease in member.lessor

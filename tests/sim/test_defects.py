@@ -119,7 +119,7 @@ class StateMachine:
         keyspace, store = applier.keyspace, applier.authority.store
         return {
             "revision": (keyspace.revision, keyspace.compacted),
-            "index": dict(keyspace.content.index),
+            "index": {key: keyspace.content.meta(key) for key in keyspace.content.index},
             "keys": list(keyspace.content.keys),
             "items": {key: keyspace.get(key) for key in keyspace.content.keys},
             "transactions": [(revision, list(made)) for revision, made in keyspace.transactions],

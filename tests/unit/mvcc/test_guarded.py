@@ -7,7 +7,6 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.mvcc.guarded import GuardedPut, ManyPuts, known_txn, plain_put
-from rusd.mvcc.records import U64
 from rusd.mvcc.txn import Plan
 from rusd.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from tests.unit.mvcc.requests import plain_puts, puts, txns
@@ -32,7 +31,7 @@ def rebuilt(put: GuardedPut | ManyPuts) -> TxnRequest:
     if isinstance(put, ManyPuts):
         return many(*(PutRequest(key=key, value=v, lease=to) for key, v, to in put.requests))
     read = [put.read] if put.read else []
-    request = update(put.key, put.value, U64.unpack(put.expected)[0], put.lease, *read)
+    request = update(put.key, put.value, put.expected, put.lease, *read)
     request.compare[0].key = put.guard
     return request
 

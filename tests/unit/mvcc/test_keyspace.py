@@ -1,5 +1,6 @@
 """The keyspace against its model: requests of all kinds, compactions, sweeps and restarts."""
 
+import sys
 from collections.abc import Generator
 from contextlib import closing
 from pathlib import Path
@@ -113,7 +114,7 @@ class Pair:
 
     def __init__(self, directory: Path) -> None:
         self.model = Model(set(LEASES))
-        self.opened = Opened(directory, LEASES, cache=2000)
+        self.opened = Opened(directory, LEASES, cache=10_000)
         self.reads: list[tuple[Generator[None, None, bytes], Answer]] = []
         self.sweep: Any = None
 
@@ -172,7 +173,7 @@ class Pair:
         self.sweep = None
         directory = self.opened.engine.path.parent
         self.opened.close()
-        self.opened = Opened(directory, LEASES, cache=2000)
+        self.opened = Opened(directory, LEASES, cache=10_000)
 
     def take(self, script: list[Any]) -> None:
         """Takes the content of a keyspace that is ahead. Reads that are under way go on."""
@@ -500,3 +501,16 @@ def test_the_hash_of_a_revision_stays_whatever_is_compacted_and_swept(
                 assert pair.opened.hash_keys(revision) == first[revision]
         assert {at: other.hash_keys(at) for at in first} == first
         assert len(set(first.values())) == len(first)
+
+
+def test_the_cache_keeps_its_bound_with_tiny_values(tmp_path: Path) -> None:
+    opened = Opened(tmp_path, cache=1 << 18)
+    keyspace, content = opened.keyspace, opened.keyspace.content
+    for number in range(10_000):
+        keyspace.put(b"%d" % number, b"", 0)
+        keyspace.end()
+        keyspace.write()
+    parts = content.recent, content.older
+    held = [*parts, *(each for part in parts for pair in part.items() for each in pair)]
+    opened.engine.close()
+    assert sum(map(sys.getsizeof, held)) < 1 << 18

@@ -32,6 +32,7 @@ def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(batches, "_RECENT_BYTES", 2000)
     monkeypatch.setattr(batches, "_PIECE_BYTES", 60)
     monkeypatch.setattr(batches, "_FEW", 2)
+    monkeypatch.setattr(batches, "_FEW_AT_FIRST", 4)
     monkeypatch.setattr(long_txn, "LARGE", 1)
     monkeypatch.setattr(watch, "_RUN", 1)
     monkeypatch.setattr(watch, "_TURN", 0)  # each turn is over after one step

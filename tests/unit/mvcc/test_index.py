@@ -1,0 +1,13 @@
+"""The index grows in small parts."""
+
+from rusd.mvcc.index import Index
+
+
+def test_no_dictionary_has_a_twentieth_of_keys_that_are_nearly_alike() -> None:
+    """A full dictionary is copied at once, and all requests wait for that."""
+    index, keys = Index(), [b"/nodes/%06d/lease" % number for number in range(50_000)]
+    for key in keys:
+        index.shard(key)[key] = key
+    assert max(len(index.shard(key)) for key in keys) < len(keys) / 20
+    index.remove_all(keys[::2])
+    assert sorted(index) == index.metas(keys[1::2]) == keys[1::2]
