@@ -1,0 +1,156 @@
+"""Why the slowest puts were slow: `python -m tests.bench.slowest --during compaction`.
+
+A member with many keys gets 1,000 puts a second. Each millisecond, this program notes what the
+member's threads and the disk do. Then it prints the slowest hundred puts, those that waited
+together in one line. It needs Linux, and root to name the system calls.
+"""
+
+import argparse
+import os
+import re
+import tempfile
+import time
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, suppress
+from itertools import pairwise
+from operator import attrgetter, itemgetter
+from pathlib import Path
+from statistics import quantiles
+from typing import Final, NamedTuple
+
+from rusd.pb import rpc_pb2 as rpc
+from tests.bench import requests
+from tests.bench.__main__ import fresh_site
+from tests.bench.large import received
+from tests.bench.load import Generators
+from tests.bench.machine import threads
+from tests.bench.site import Group, Site, Sizes, nothing, status_of
+from tests.members import rusd_command
+
+_SLOWEST: Final = 100
+_SYSTEM_CALL: Final = re.compile(rb"_sys_(\w+)")
+_IDLE: Final = ("futex", "epoll_pwait", "epoll_wait")
+_WRITTEN, _DISCARDED, _SECTOR = 6, 13, 512
+"""Columns of a block device's `stat`, and their unit in bytes."""
+
+_WORK: Final[dict[str, Callable[[Site], object]]] = {
+    "nothing": lambda _: time.sleep(30),
+    "compaction": lambda site: site.call(
+        rpc.CompactionRequest(revision=status_of(site.member).header.revision, physical=True)
+    ),
+    "defragmentation": lambda site: site.call(rpc.DefragmentRequest()),
+    "backup": lambda site: received(site.member, Path(os.devnull)),
+}
+
+
+class Sample(NamedTuple):
+    """The kernel's files about the member and its disk, at one moment (ns, monotonic)."""
+
+    moment: int
+    loop: bytes
+    disk: bytes
+    stacks: list[tuple[str, bytes]]
+    """Name and kernel stack of each thread."""
+
+
+def _samples(site: Site, is_over: Callable[[], bool]) -> Iterator[Sample]:
+    pid, device = site.member.pid, site.member.data_dir.stat().st_dev
+    with ExitStack() as files:
+
+        def opened(path: str) -> int:
+            return files.enter_context(open(path, "rb")).fileno()
+
+        loop = opened(f"/proc/{pid}/schedstat")
+        disk = opened(f"/sys/dev/block/{os.major(device)}:{os.minor(device)}/stat")
+        stacks = [
+            ("loop" if thread == pid else name, opened(f"/proc/{pid}/task/{thread}/stack"))
+            for thread, name, _ in threads(pid)
+        ]
+        while not is_over():
+            found = [(name, _read(stack)) for name, stack in stacks]
+            yield Sample(time.monotonic_ns(), _read(loop), _read(disk), found)
+            time.sleep(0.001)
+
+
+def _read(descriptor: int) -> bytes:
+    with suppress(ProcessLookupError):  # the thread has ended
+        return os.pread(descriptor, 4096, 0)
+    return b""
+
+
+def _stalls(calls: Sequence[tuple[int, int]]) -> list[tuple[int, int, list[int]]]:
+    """Joins the calls (moment, duration) that overlap: begin, end and durations of each group."""
+    found: list[tuple[int, int, list[int]]] = []
+    for due, took in sorted(calls):
+        begin, end, others = found.pop() if found and due <= found[-1][1] else (due, due, [])
+        found.append((begin, max(end, due + took), [*others, took]))
+    return found
+
+
+def _meanwhile(samples: Sequence[Sample]) -> str:
+    """The work of the threads and of the disk from the first sample to the last."""
+    first, last = samples[0], samples[-1]
+
+    def grown(before: bytes, after: bytes, column: int) -> float:
+        return (int(after.split()[column]) - int(before.split()[column])) / 1e6
+
+    waits = Counter[str]()
+    for sample, following in pairwise(samples):
+        for name, stack in sample.stacks:
+            call = _SYSTEM_CALL.search(stack)
+            if call and (name == "loop" or call[1].decode() not in _IDLE):
+                waits[f"{name} in {call[1].decode()}"] += following.moment - sample.moment
+    gap = max((b.moment - a.moment for a, b in pairwise(samples)), default=0)
+    figures = (
+        *(grown(first.loop, last.loop, column) for column in (0, 1)),
+        gap / 1e6,
+        *(_SECTOR * grown(first.disk, last.disk, column) for column in (_WRITTEN, _DISCARDED)),
+    )
+    calls = ", ".join(f"{wait} {took / 1e6:.0f}" for wait, took in waits.most_common(4))
+    return "".join(f"{figure:9.1f}" for figure in figures) + f"  {calls}"
+
+
+def trace(site: Site, work: Callable[[Site], object], rate: int) -> None:
+    """Prints the slowest puts during some work, of `rate` puts a second."""
+    puts = site.port, "/etcdserverpb.KV/Put", requests.put("slowest"), 8
+    with site.generators.pressing(*puts, rate=rate) as latencies, ThreadPoolExecutor() as beside:
+        time.sleep(site.sizes.quiet_seconds)
+        working = beside.submit(work, site)
+        samples = list(_samples(site, working.done))
+        working.result()
+    calls = [call for call in latencies.calls if samples[0].moment < call[0] < samples[-1].moment]
+    cuts = quantiles((took / 1e6 for _, took in calls), n=100)
+    print(f"{len(calls)} puts, p50 {cuts[49]:.1f} ms, p99 {cuts[98]:.1f} ms. In ms and MB:")
+    print("second puts slowest loop ran   queued  unseen   written    freed  waits of threads")
+    for begin, end, durations in _stalls(sorted(calls, key=itemgetter(1))[-_SLOWEST:]):
+        first, last = (bisect_left(samples, at, key=attrgetter("moment")) for at in (begin, end))
+        second, during = (begin - samples[0].moment) / 1e9, samples[first - 1 : last + 1]
+        print(f"{second:6.2f} {len(durations):4} {max(durations) / 1e6:7.1f}{_meanwhile(during)}")
+    print("queued: the loop waited for a processor. unseen: the longest time without a sample.")
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(prog="python -m tests.bench.slowest", description=__doc__)
+    parser.add_argument("--during", choices=_WORK, nargs="+", default=["nothing"])
+    parser.add_argument("--keys", type=int, default=1_000_000, help="each is written twice")
+    parser.add_argument("--rate", type=int, default=1000, help="puts of new keys a second")
+    given = parser.parse_args()
+    if os.geteuid():
+        parser.error("only root may read the kernel stacks of threads")
+    group = Group("slowest", nothing, ())
+    with (
+        tempfile.TemporaryDirectory() as folder,
+        fresh_site(group, rusd_command(), Generators(Path(folder)), Sizes()) as site,
+    ):
+        for _ in range(2):
+            site.fill("many", given.keys)
+        for name in given.during:
+            print(f"During {name}:", flush=True)
+            trace(site, _WORK[name], given.rate)
+
+
+if __name__ == "__main__":
+    main()
