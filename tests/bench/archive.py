@@ -12,10 +12,11 @@ import tempfile
 import time
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
-from contextlib import ExitStack, contextmanager
+from contextlib import contextmanager
 from functools import partial
+from itertools import product
 from pathlib import Path
-from statistics import mean, median, quantiles
+from statistics import geometric_mean, median, quantiles
 from typing import Final
 
 from tests.bench import requests
@@ -25,16 +26,14 @@ from tests.bench.site import STREAMS, Site, Sizes, members_of
 from tests.members import rusd_command, wait_for
 
 _PACE: Final = 15_000
-_MEMBERS: Final = 6
-"""Of each kind, for the delays: two members with the same flags differ for as long as they run."""
 _HOUR: Final = 3600
 _FIRST_SECONDS: Final = 4.0
 """After a base come a hash of all keys, as once an hour, and a look for old objects."""
-_REST_SECONDS: Final = 1.5
+_REST_SECONDS: Final = 1.1
 """Then the archive has what a load has changed."""
 _RATE: Final = 100
 """Changes a second of the hour that is restored."""
-_DRAWS: Final = 100
+_DRAWS: Final = 1000
 
 Figures = dict[str, float]
 """By name."""
@@ -70,6 +69,15 @@ def _load(site: Site, seconds: float, name: str, path: str, *options: str) -> Fi
     }
 
 
+def _delay(site: Site, seconds: float, name: str, path: str, *options: str) -> Figures:
+    """Calls at a pace that does not keep the member busy, for twice the time of a full load."""
+    file, count = site.generators.folder / "records", int(2 * seconds * _PACE)
+    paced = (*options, "--records", str(file), "--count", str(count))
+    site.generators.paced(site.port, path, _bodies(name), 8, _PACE, *paced)
+    time.sleep(_REST_SECONDS)
+    return {f"p99 of {_PACE} {name}s a second, ms": quantiles(durations(file), n=100)[98]}
+
+
 def _bodies(name: str) -> bytes | Sequence[bytes]:
     """Kubernetes' updates are of new keys each time."""
     if name == "put":
@@ -82,10 +90,10 @@ _LOADS: Final = (("put", "/etcdserverpb.KV/Put"), ("Txn", "/etcdserverpb.KV/Txn"
 
 
 def _compared(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
-    """Means without an archive and with it, and their ratio. RocksDB merges files in some turns and
-    not in others, so that a median is of chance.
+    """Geometric means without an archive and with it, and their ratio. RocksDB merges files in some
+    turns and not in others, so that a median is of chance.
     """
-    without, archived = map(mean, zip(*pairs, strict=True))
+    without, archived = map(geometric_mean, zip(*pairs, strict=True))
     return without, archived, archived / without
 
 
@@ -113,15 +121,15 @@ def costs(folder: Path, rounds: int, seconds: float) -> None:
         ):
             wait_for(partial(_has_base, archived), 30, "a base")
             time.sleep(_FIRST_SECONDS)
-            for load in _LOADS:
+            for measure, load in product((_delay, _load), _LOADS):
                 # The second half in reverse: a machine that slowly changes favours nobody.
                 order = random.sample((without, archived), 2)
                 taken = defaultdict(list)
                 for site in (*order, *reversed(order)):
-                    taken[site.port].append(_load(site, seconds / 2, *load))
+                    taken[site.port].append(measure(site, seconds, *load))
                 for name in taken[without.port][0]:
                     one, other = (
-                        mean(each[name] for each in taken[site.port])
+                        geometric_mean(each[name] for each in taken[site.port])
                         for site in (without, archived)
                     )
                     found[name].append((one, other))
@@ -131,42 +139,6 @@ def costs(folder: Path, rounds: int, seconds: float) -> None:
         least, most = _interval(pairs)
         without_it, with_it, ratio = _compared(pairs)
         print(f"{name:36} {without_it:9.2f} {with_it:9.2f} {ratio:6.2f}  {least:.2f} to {most:.2f}")
-
-
-def delays(folder: Path, turns: int, seconds: float) -> None:
-    """Print the p99 of calls at a pace that keeps no member busy: the median of each member's
-    turns, and the ratio of the means with an archive and without. The turns are in random order.
-    """
-    generators, file = Generators(folder), folder / "records"
-    found: defaultdict[tuple[str, bool], defaultdict[int, list[float]]] = defaultdict(
-        lambda: defaultdict(list)
-    )
-    with ExitStack() as running:
-        sites = []
-        for number in range(2 * _MEMBERS):
-            data, archives = folder / str(number), bool(number % 2)
-            flags = [f"--archive-url=file://{data}/store"] if archives else []
-            site = running.enter_context(_site(generators, data, flags))
-            if archives:
-                wait_for(partial(_has_base, site), 30, "a base")
-            sites.append((site, archives))
-        time.sleep(_FIRST_SECONDS)
-        for _ in range(turns):
-            for site, archives in random.sample(sites, len(sites)):
-                for name, path, *options in _LOADS:
-                    paced = [*options, "--records", str(file), "--count", str(int(_PACE * seconds))]
-                    generators.paced(site.port, path, _bodies(name), 8, _PACE, *paced)
-                    p99 = quantiles(durations(file), n=100)[98]
-                    found[name, archives][site.port].append(p99)
-    for name, *_ in _LOADS:
-        without, archived = (
-            sorted(map(median, found[name, archives].values())) for archives in (False, True)
-        )
-        print(
-            f"p99 of {_PACE} {name}s a second, ms: {' '.join(f'{each:.2f}' for each in without)};",
-            f"with an archive {' '.join(f'{each:.2f}' for each in archived)};",
-            f"ratio {mean(archived) / mean(without):.2f}",
-        )
 
 
 def _has_base(site: Site) -> bool:
@@ -206,18 +178,16 @@ def restorations(folder: Path, keys: int, changes: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.archive", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=10, help="of new members, for the rates")
-    parser.add_argument("--turns", type=int, default=4, help="of each member, for the delays")
-    parser.add_argument("--seconds", type=float, default=4.0)
+    parser.add_argument("--rounds", type=int, default=10, help="of new members")
+    parser.add_argument("--seconds", type=float, default=1.0, help="of one turn under full load")
     parser.add_argument(
         "--keys", type=int, default=1_000_000, help="of the restoration; 0 for none"
     )
     given = parser.parse_args()
     memory = Path("/dev/shm")
-    for measure, times in ((costs, given.rounds), (delays, given.turns)):
-        if times:
-            with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as name:
-                measure(Path(name), times, given.seconds / 2)
+    if given.rounds:
+        with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as name:
+            costs(Path(name), given.rounds, given.seconds)
     if given.keys:
         with tempfile.TemporaryDirectory() as name:
             restorations(Path(name), given.keys, _HOUR * _RATE)
