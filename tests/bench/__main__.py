@@ -250,13 +250,7 @@ def _whole(arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]])
         return set()
     if arguments.rusd_only or arguments.etcd_only:
         return set()
-    return {section for section, names in sections.items() if _shown(section).issubset(names)}
-
-
-def _shown(section: str) -> set[str]:
-    """The rows of a section that the page shows for this Python."""
-    rows = PLAIN if _kept_as(section) == "plain" else SECTIONS[section]
-    return {row.name for row in rows}
+    return {section for section, names in sections.items() if len(names) == len(SECTIONS[section])}
 
 
 def _sizes(arguments: argparse.Namespace) -> Sizes:

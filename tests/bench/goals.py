@@ -113,6 +113,7 @@ ONE_MEMBER: tuple[Row, ...] = (
     ),
     _rate("bulk-new", "Txn of 100 puts, new keys, 8 connections", Ratio(2.0)),
     _rate("bulk-over", "Txn of 100 puts, keys that exist, 8 connections", Ratio(2.0)),
+    _rate("bulk-million", "Txn of 100 puts, 1,000,000 keys overwritten", Ratio(2.0)),
     _rate("range-10k", "Range of 10,000 keys of 256 bytes", Ratio(2.0), plain=Ratio(2.0)),
     _rate("keys-only", "Range of 10,000 keys with keys_only", Ratio(2.0)),
     _rate("limit-500", "Range with limit 500 over 100,000 keys", Ratio(3.0)),
@@ -136,15 +137,19 @@ ONE_MEMBER: tuple[Row, ...] = (
     _cost("mixed-list", "its pages of 500, p99", "ms", Ratio(2.0)),
     _cost("mixed-event", "its updates to their events, p99", "ms", Ratio(1.2)),
     _rate("heartbeats", "Heartbeats of Kubernetes' nodes (below)", Ratio(2.5)),
-    Row("nodes", "so many nodes, which send one every ten seconds", "nodes", None),
+    Row("nodes", "The largest cluster whose heartbeats a member carries", "nodes", None),
     _rate("lease-grant", "LeaseGrant, 64 connections", Ratio(1.5)),
     _rate("keep-alive", "LeaseKeepAlive on 100 streams", Ratio(1.5), plain=Ratio(1.2)),
     _cost("start-empty", "Start of an empty member to ready", "s", Ratio(1.0, True)),
+    _cost("ctl-put", "Processor time of `etcdctl put`, `rusd ctl put`", "s", Bound(0.08, "s")),
     _cost("memory-idle", "Resident memory, idle", "MB", Bound(35, "MB")),
     _cost("memory-20k", "Resident memory after 20,000 puts", "MB"),
     _cost("memory-1m", "Resident memory after 1,000,000 puts", "MB", Ratio(1.0)),
     _cost("anon-1m", "of which not mapped files", "MB"),
     _cost("restart-1m", "Restart with 1,000,000 keys to ready", "s", Ratio(1.0, True)),
+    _cost(
+        "p99-quiet", "Put at 1,000 puts a second, 1,000,000 keys, p99", "ms", Bound(4, "ms"), max
+    ),
     _cost("worst-quiet", "Worst put at 1,000 puts a second", "ms", Bound(12, "ms"), max),
     _cost(
         "worst-compact",
@@ -177,6 +182,7 @@ THREE_MEMBERS: tuple[Row, ...] = (
         "Range of one key, linearizable, to a follower, 64 connections",
         Ratio(1.5),
     ),
+    _rate("three-update-64", "Kubernetes' update, to the leader, 64 connections"),
     _rate("three-heartbeats", "Heartbeats of Kubernetes' nodes (below), to the leader", Ratio(2.0)),
     _cost(
         "failover",
@@ -224,9 +230,19 @@ MILLIONS: tuple[Row, ...] = (
 """With three million keys, and 1,000 puts a second."""
 
 PLAIN: tuple[Row, ...] = tuple(
-    replace(row, goal=row.plain) for row in (*ONE_MEMBER, *THREE_MEMBERS) if row.plain is not None
+    replace(row, goal=row.plain or row.goal) for row in (*ONE_MEMBER, *THREE_MEMBERS)
 )
-"""The rows that the page shows for a Python that was built without optimisation, too."""
+"""The rows with their goals for a Python that was built without optimisation."""
+
+LOOP_GOALS: Final = {
+    "txn-update-64": 10.0,
+    "put-64": 8.0,
+    "range-64": 2.5,
+    "three-update-64": 14.0,
+    "three-64": 11.0,
+    "three-range-64": 3.0,
+}
+"""By row: the most microseconds of the event loop's time for a call."""
 
 _ALONE: Final = (
     "A put alone takes as long as a sync of the disk and the way there and back, as in etcd. What"
@@ -247,6 +263,10 @@ _WORST: Final = (
     " of what it was during a compaction."
 )
 _SHARED: Final = "Three members and the load generator share two cores."
+LOOP_TRIED: Final = (
+    "The time is spread over many functions, and moves by a third with the load on the machine's "
+    "host. Decision 0058 has what helped, and what did not."
+)
 TRIED: Final[dict[str, str]] = {
     "put-serial": _ALONE,
     "three-serial": f"{_ALONE} {_SHARED}",

@@ -79,17 +79,23 @@ def _mixed(site: Site) -> Mapping[str, float]:
 mixed = Workload(("mixed-rate", "mixed-txn", "mixed-get", "mixed-list", "mixed-event"), _mixed)
 
 
-@cache
-def _heartbeats(nodes: int) -> Sequence[bytes]:
-    """Updates of each node's Lease, in keys of 60 bytes."""
-    prefix = b"/registry/leases/kube-node-lease/node".ljust(50, b"-")
-    return _updates([b"%s%010d" % (prefix, node) for node in range(nodes)], 300, 1000)
-
-
-def heartbeats(site: Site, port: int) -> float:
-    """Updates a second of 1,000 clients, all of whose events one watcher got."""
+def heartbeats(site: Site, port: int, nodes: int = 0, seconds: float = 0) -> float:
+    """Updates a second of the nodes' Leases, in keys of 60 bytes, by 1,000 clients; one watcher got
+    all events. The time counts from when all keys are there.
+    """
+    prefix = (b"/registry/leases/kube-node-lease/node%d" % nodes).ljust(50, b"-")
+    names = [b"%s%010d" % (prefix, node) for node in range(nodes or site.sizes.nodes)]
     return site.generators.closed(
-        *(port, _TXN, _heartbeats(site.sizes.nodes), 100, 10, "--guarded"),
+        *(port, _TXN, _updates(names, 300, 1000), 100, 10, "--guarded"),
         *site.generators.watching(_WATCH, [requests.watch_all(b"/registry/leases/")], 1),
-        seconds=site.sizes.seconds,
+        seconds=seconds or site.sizes.seconds,
     ).rate
+
+
+def largest_cluster(site: Site) -> float:
+    """The nodes whose heartbeats a member carries. A small cluster's rate gives an estimate; then a
+    cluster of that size is measured for a whole period of the heartbeats.
+    """
+    period = site.sizes.heartbeat_seconds
+    estimate = int(period * heartbeats(site, site.port))
+    return period * heartbeats(site, site.port, estimate, period)

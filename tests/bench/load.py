@@ -243,9 +243,9 @@ class Latencies:
     calls: list[tuple[int, int]] = field(default_factory=list)
     failed: int = 0
 
-    def worst_ms(self, begin: int, end: int) -> float:
-        """The slowest of the calls that were in flight at some time from `begin` to `end` (ns)."""
-        return max(took for due, took in self.calls if due <= end and due + took >= begin) / 1e6
+    def between(self, begin: int, end: int) -> list[float]:
+        """Milliseconds of the calls that were in flight at some time from `begin` to `end` (ns)."""
+        return [took / 1e6 for due, took in self.calls if due <= end and due + took >= begin]
 
     def rate(self, begin: int, end: int) -> float:
         """Calls a second that were answered from `begin` to `end` (ns)."""

@@ -132,10 +132,12 @@ class Others:
 
 def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str]]:
     """Names and values: hardware, kernel, disk under `folder`, versions."""
-    model = re.search(r"model name\s*: (.*)", Path("/proc/cpuinfo").read_text())
+    kind = r"family\s*: (.*)\nmodel\s*: (.*)\nmodel name\s*: (.*)"
+    found = re.search(kind, Path("/proc/cpuinfo").read_text())
+    model = found.expand(r"\3 (family \1, model \2)") if found else platform.machine()
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
     lines = [
-        ("processor", f"{os.cpu_count()} cores, {model[1] if model else platform.machine()}"),
+        ("processor", f"{os.cpu_count()} cores, {model}"),
         ("memory", f"{memory / 1e9:.0f} GB"),
         ("kernel", f"{platform.system()} {platform.release()}"),
         ("disk", f"{filesystem(folder)}, {syncs_a_second(folder):,.0f} fdatasync a second"),

@@ -31,10 +31,7 @@ def _backup(site: Site) -> Mapping[str, float]:
     worst = worst_put(site, lambda: received(site.member, Path(os.devnull)))
     received(site.member, file)
     site.member.stop()
-    program = site.member.command
-    if Path(program[0]).name == "etcd":
-        program = (str(Path(program[0]).with_name("etcdutl")),)
-    command = (*program, "snapshot", "restore", str(file), f"--data-dir={data}")
+    command = (*site.tool("etcdutl"), "snapshot", "restore", str(file), f"--data-dir={data}")
     begin = time.monotonic()
     done = subprocess.run(command, stdout=subprocess.DEVNULL, stderr=subprocess.PIPE, text=True)
     took = time.monotonic() - begin

@@ -3,9 +3,20 @@
 from collections.abc import Mapping, Sequence
 
 from tests.bench.figures import Figures, Run
-from tests.bench.goals import LARGE_STORE, MILLIONS, ONE_MEMBER, PLAIN, THREE_MEMBERS, TRIED, Row
+from tests.bench.goals import (
+    LARGE_STORE,
+    LOOP_GOALS,
+    LOOP_TRIED,
+    MILLIONS,
+    ONE_MEMBER,
+    PLAIN,
+    THREE_MEMBERS,
+    TRIED,
+    Row,
+)
 
 _HEADINGS = ("work", "etcd", "rusd", "ratio", "goal", "met?", "µs a call")
+_UNEXPLAINED = "Nothing was tried for this row."
 
 _LOADS = """\
 The load generators and the servers share the machine's cores. `h2load` (nghttp2) sends the rows
@@ -33,7 +44,9 @@ core for a call.
   64 calls at a time from one generator, so the shares hold however long a call takes. 200 watchers,
   10 on a connection: 5 of each resource, and one of each namespace in it.
 * Heartbeats: 10,000 nodes' Leases, with keys of 60 bytes and values of 300 to 1,000, are updated in
-  turn by 1,000 clients on 100 connections; one watcher gets all events.
+  turn by 1,000 clients on 100 connections; one watcher gets all events. A node sends one in ten
+  seconds. For the largest cluster, as many Leases are created as that rate would carry, and the
+  figure is the number of their updates in ten seconds.
 * Watchers sit on up to 10 streams, one connection each, and the writer has 8 connections. The rate
   is all events of all watchers over the time from the first put to the last event of the last
   watcher; each watcher is checked to have got each event once.
@@ -122,8 +135,12 @@ def _missed(figures: Figures, rows: Sequence[Row]) -> list[str]:
     reasons: dict[str, list[str]] = {}
     for row in rows:
         etcd, rusd = figures.figure(row, "etcd"), figures.figure(row, "rusd")
-        if rusd is not None and row.met(etcd, rusd) is False and row.name in TRIED:
-            reasons.setdefault(TRIED[row.name], []).append(row.work)
+        if rusd is not None and row.met(etcd, rusd) is False:
+            reasons.setdefault(TRIED.get(row.name, _UNEXPLAINED), []).append(row.work)
+        times, most = figures.of_a_call(row, "rusd"), LOOP_GOALS.get(row.name)
+        if times and most and times[1] > most:
+            work = f"{row.work}, {times[1]:.1f} µs of the event loop and not {most:g}"
+            reasons.setdefault(LOOP_TRIED, []).append(work)
     lines = [f"* *{'; '.join(works)}:* {reason}" for reason, works in reasons.items()]
     return ["Goals that are missed, and what was tried:", "", *lines, ""] if lines else []
 

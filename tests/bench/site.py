@@ -49,6 +49,7 @@ class Sizes:
     paced_seconds: float = 3.0
     objects: int = 20_000
     nodes: int = 10_000
+    heartbeat_seconds: float = 10.0
     failovers: int = 3
     quiet_seconds: float = 3.0
 
@@ -68,6 +69,7 @@ SHORT = Sizes(
     paced_seconds=0.5,
     objects=2_000,
     nodes=2_000,
+    heartbeat_seconds=0.5,
     failovers=1,
     quiet_seconds=0.5,
 )
@@ -136,6 +138,12 @@ class Site:
     def pids(self) -> list[int]:
         """Their processes."""
         return [each.pid for each in self.running]
+
+    def tool(self, name: str) -> tuple[str, ...]:
+        """The command of etcd's tool with this name, or `rusd ctl` if the members are rusd's."""
+        program = Path(self.member.command[0])
+        is_etcd = program.name == "etcd"
+        return (str(program.with_name(name)),) if is_etcd else (*self.member.command, "ctl")
 
     def start(self) -> None:
         """Start all; keep how long it took until /health answered true."""

@@ -13,7 +13,7 @@ from tests.bench.joining import catch_up, leave
 from tests.bench.kubernetes import heartbeats
 from tests.bench.load import LoadError
 from tests.bench.site import STREAMS, Group, Site, Workload, nothing, one
-from tests.bench.workloads import one_key
+from tests.bench.workloads import one_key, updates
 from tests.members import Member, wait_for
 from tests.methods import UNARY
 
@@ -146,6 +146,7 @@ GROUPS: tuple[Group, ...] = (
             _puts("three-8", Site.leader, 8),
             _puts("three-64", Site.leader, 64),
             _puts("three-follower-64", Site.follower, 64),
+            _aimed("three-update-64", Site.leader, updates),
             _aimed("three-heartbeats", Site.leader, heartbeats),
         ),
         members=3,

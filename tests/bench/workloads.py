@@ -3,14 +3,16 @@
 Workloads that need the same data form a group and run in order on one fresh member.
 """
 
+import resource
 import statistics
+import subprocess
 import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.bench import requests
-from tests.bench.kubernetes import heartbeats, mixed
+from tests.bench.kubernetes import heartbeats, largest_cluster, mixed
 from tests.bench.load import LoadError, durations
 from tests.bench.machine import descendants
 from tests.bench.site import STREAMS, Group, Site, Workload, nothing, one
@@ -52,10 +54,10 @@ def _repeated(
     return one(name, lambda site: site.repeat(path, body, connections, streams))
 
 
-def _updates(site: Site) -> float:
+def updates(site: Site, port: int) -> float:
     bodies = [requests.guarded_put("update", number, 0) for number in range(64 * STREAMS)]
     return site.generators.closed(
-        site.port, _TXN, bodies, 64, STREAMS, "--guarded", seconds=site.sizes.seconds
+        port, _TXN, bodies, 64, STREAMS, "--guarded", seconds=site.sizes.seconds
     ).rate
 
 
@@ -66,12 +68,6 @@ def _creates(site: Site) -> float:
     ).rate
 
 
-def _nodes(site: Site) -> Mapping[str, float]:
-    """Heartbeats a second, and of how many nodes they are: each sends one in ten seconds."""
-    rate = heartbeats(site, site.port)
-    return {"heartbeats": rate, "nodes": 10 * rate}
-
-
 def _bulk(name: str, bodies: bytes | list[bytes]) -> Workload:
     """Transactions of many puts, as of who writes in bulk."""
     return one(
@@ -80,6 +76,24 @@ def _bulk(name: str, bodies: bytes | list[bytes]) -> Workload:
             site.generators.closed(site.port, _TXN, bodies, 8, 4, seconds=site.sizes.seconds).rate
         ),
     )
+
+
+def _overwritten(site: Site) -> float:
+    """Transactions of 100 puts a second, until each key of a full store is written again."""
+    begin = time.monotonic()
+    site.fill("many", site.sizes.many_keys)
+    return site.sizes.many_keys / 100 / (time.monotonic() - begin)
+
+
+def _ctl_put(site: Site) -> float:
+    """Seconds of processor time of a put from the command line."""
+    took = []
+    for _ in range(5):
+        before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
+        command = (*site.tool("etcdctl"), "--endpoints", site.member.endpoint, "put", "a", "b")
+        subprocess.run(command, check=True, capture_output=True)
+        took.append(sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2]) - before)
+    return statistics.median(took)
 
 
 def one_key(site: Site) -> None:
@@ -223,6 +237,10 @@ def restart(site: Site) -> float:
 
 def worst_put(site: Site, during: Callable[[], object], pace: int = _PACE) -> float:
     """The slowest put (ms) of those in flight while `during` ran, at a fixed rate a second."""
+    return max(_put_delays(site, during, pace))
+
+
+def _put_delays(site: Site, during: Callable[[], object], pace: int) -> list[float]:
     calls = site.port, _PUT, requests.put("worst"), _PACED_CONNECTIONS
     with site.generators.pressing(*calls, rate=pace) as latencies:
         time.sleep(site.sizes.quiet_seconds)
@@ -232,11 +250,12 @@ def worst_put(site: Site, during: Callable[[], object], pace: int = _PACE) -> fl
         time.sleep(site.sizes.quiet_seconds / 3)
     if latencies.failed:
         raise LoadError(f"{latencies.failed} puts failed")
-    return latencies.worst_ms(begin, end)
+    return latencies.between(begin, end)
 
 
-def _worst_quiet(site: Site) -> float:
-    return worst_put(site, lambda: time.sleep(site.sizes.quiet_seconds))
+def _quiet(site: Site) -> Mapping[str, float]:
+    delays = _put_delays(site, lambda: time.sleep(site.sizes.quiet_seconds), _PACE)
+    return {"p99-quiet": statistics.quantiles(delays, n=100)[98], "worst-quiet": max(delays)}
 
 
 def _worst_compact(site: Site) -> float:
@@ -270,6 +289,7 @@ GROUPS: tuple[Group, ...] = (
             one("start-empty", lambda site: site.start_seconds),
             one("memory-idle", lambda site: _memory(site)[0]),
             one("memory-20k", _memory_of_some),
+            one("ctl-put", _ctl_put),
         ),
     ),
     Group(
@@ -307,12 +327,19 @@ GROUPS: tuple[Group, ...] = (
         "txn",
         one_key,
         (
-            one("txn-update-64", _updates),
+            one("txn-update-64", lambda site: updates(site, site.port)),
             one("txn-create-64", _creates),
             # The key was put once, so its mod revision is at least 2 and never 1.
             _repeated("txn-conflict-64", _TXN, requests.guarded_put("one", 0, 1), 64),
-            Workload(("heartbeats", "nodes"), _nodes),
+            one("heartbeats", lambda site: heartbeats(site, site.port)),
         ),
+    ),
+    Group("nodes", nothing, (one("nodes", largest_cluster),), rounds=lambda _: 1),
+    Group(
+        "overwritten",
+        lambda site: site.fill("many", site.sizes.many_keys),
+        (one("bulk-million", _overwritten),),
+        rounds=lambda sizes: sizes.many_rounds,
     ),
     Group(
         "bulk",
@@ -362,7 +389,7 @@ GROUPS: tuple[Group, ...] = (
         (
             Workload(("memory-1m", "anon-1m"), _many_memory),
             one("restart-1m", restart),
-            one("worst-quiet", _worst_quiet),
+            Workload(("p99-quiet", "worst-quiet"), _quiet),
             one("worst-compact", _worst_compact),
             one("worst-defrag", worst_defrag),
         ),
