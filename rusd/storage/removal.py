@@ -12,6 +12,8 @@ from rusd.storage.folders import sync_directory
 
 _STEP: Final = 2 << 20
 """Bytes that are freed at a time: a millisecond, where 64 MiB take 35."""
+_MOST_REST: Final = 0.01
+"""Seconds: after a step in which the disk stood still, the removal may have become urgent."""
 
 
 def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
@@ -45,4 +47,4 @@ def _free(descriptor: int, is_urgent: Callable[[], bool]) -> None:
             os.ftruncate(descriptor, size)
         except OSError:  # a full disk may refuse that; to close the file frees it, too
             return
-        sleep(monotonic() - began)
+        sleep(min(monotonic() - began, _MOST_REST))

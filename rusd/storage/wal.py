@@ -294,7 +294,11 @@ class Wal:
     def _remove(self, paths: list[Path]) -> None:
         """Removes segments, the oldest first, so that a crash leaves no gap."""
         for path in paths:
-            remove_in_steps(path, lambda: self._awaits_removal)
+            if self._awaits_removal:
+                path.unlink()
+            else:
+                remove_in_steps(path, lambda: self._awaits_removal)
+        sync_directory(self.directory)
 
     def _roll(self, first: int) -> None:
         # Room for the next segment comes first: if there is none, nothing has changed.
@@ -307,6 +311,9 @@ class Wal:
         free, size = self._disk_space(self.directory)
         kept = min(_KEPT_FREE, size // _KEPT_PART)
         if free < SEGMENT_BYTES + kept:
+            if self._removal is not None:
+                self._finish_removal()
+                return self._make_room()
             raise NoRoomError(
                 errno.ENOSPC,
                 f"{os.strerror(errno.ENOSPC)}: {free >> 20} MiB are free, a new segment of the log"

@@ -107,6 +107,23 @@ def test_gives_back_what_was_appended_last_for_each_index(
     shutil.rmtree(directory)
 
 
+def test_a_roll_without_room_hurries_the_removal_of_old_segments(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def remove_late(path: Path, is_urgent: Callable[[], bool]) -> None:
+        wait_for(is_urgent, 10, "the need for room")
+        path.unlink()
+
+    monkeypatch.setattr(wal_module, "remove_in_steps", remove_late)
+    log = Wal(tmp_path, disk_space=lambda _: (4096 * (3 - len(segments(tmp_path))), 0))
+    for index in (1, 2, 3):
+        log.append([Entry(1, index, noise(3000))])
+    log.drop_before(3)
+    log.append([Entry(1, 4, noise(3000))])
+    assert [entry.index for entry in contents(log)] == [3, 4]
+    log.close()
+
+
 def test_segments_below_an_index_are_removed_and_no_others(tmp_path: Path) -> None:
     log = Wal(tmp_path)
     for index in range(1, 21):
