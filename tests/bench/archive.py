@@ -5,8 +5,10 @@ The same load meets members with an archive and without, in turn. A restoration 
 """
 
 import argparse
+import os
 import random
 import shutil
+import signal
 import subprocess
 import tempfile
 import time
@@ -15,8 +17,9 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import product
+from operator import sub
 from pathlib import Path
-from statistics import geometric_mean, median, quantiles
+from statistics import geometric_mean, harmonic_mean, median, quantiles
 from typing import Final
 
 from tests.bench import requests
@@ -29,14 +32,13 @@ _PACE: Final = 15_000
 _HOUR: Final = 3600
 _FIRST_SECONDS: Final = 4.0
 """After a base come a hash of all keys, as once an hour, and a look for old objects."""
-_REST_SECONDS: Final = 1.1
-"""Then the archive has what a load has changed."""
+_TURNS: Final = 12
+"""Of each member with each load. A turn is short: a shared machine's speed changes in seconds."""
+_CALLS, _PACED_CALLS = 20_000, 4_000
+"""In one turn."""
 _RATE: Final = 100
 """Changes a second of the hour that is restored."""
 _DRAWS: Final = 1000
-
-Figures = dict[str, float]
-"""By name."""
 
 
 def _processor_seconds(site: Site) -> float:
@@ -55,27 +57,47 @@ def _site(generators: Generators, folder: Path, flags: Sequence[str]) -> Iterato
         site.close()
 
 
-def _load(site: Site, seconds: float, name: str, path: str, *options: str) -> Figures:
-    """As many calls as the member can answer."""
-    before = _processor_seconds(site)
-    counted = site.generators.closed(
-        site.port, path, _bodies(name), 64, STREAMS, *options, seconds=seconds
-    )
-    time.sleep(_REST_SECONDS)
-    took = _processor_seconds(site) - before
+def _turns(sites: Sequence[Site], name: str) -> Iterator[tuple[int, bytes | Sequence[bytes]]]:
+    """The place of the member whose turn it is, and its requests. The other member's process is
+    stopped meanwhile, so that work in the background delays only the member that it belongs to.
+    """
+    try:
+        for _ in range(_TURNS):
+            bodies = _bodies(name)
+            for at in random.sample((0, 1), 2):
+                os.kill(sites[1 - at].member.pid, signal.SIGSTOP)
+                os.kill(sites[at].member.pid, signal.SIGCONT)
+                yield at, bodies
+    finally:
+        for site in sites:
+            os.kill(site.member.pid, signal.SIGCONT)
+
+
+def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
+    """Each member's figures with as many calls as it can answer."""
+    before = list(map(_processor_seconds, sites))
+    rates: list[list[float]] = [[], []]
+    for at, bodies in _turns(sites, name):
+        calls = sites[at].port, path, bodies, 64, STREAMS
+        rates[at].append(sites[at].generators.closed(*calls, *options, count=_CALLS).rate)
+    took = map(sub, map(_processor_seconds, sites), before)
     return {
-        f"{name}s a second": counted.rate,
-        f"processor time of a {name}, µs": 1e6 * took / counted.calls,
+        f"{name}s a second": list(map(harmonic_mean, rates)),
+        f"processor time of a {name}, µs": [1e6 * each / _TURNS / _CALLS for each in took],
     }
 
 
-def _delay(site: Site, seconds: float, name: str, path: str, *options: str) -> Figures:
-    """Calls at a pace that does not keep the member busy, for twice the time of a full load."""
-    file, count = site.generators.folder / "records", int(2 * seconds * _PACE)
-    paced = (*options, "--records", str(file), "--count", str(count))
-    site.generators.paced(site.port, path, _bodies(name), 8, _PACE, *paced)
-    time.sleep(_REST_SECONDS)
-    return {f"p99 of {_PACE} {name}s a second, ms": quantiles(durations(file), n=100)[98]}
+def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
+    """Each member's p99 of all its turns, at a pace that does not keep it busy."""
+    file = sites[0].generators.folder / "records"
+    took: list[list[float]] = [[], []]
+    for at, bodies in _turns(sites, name):
+        # The first update of each key creates it, and is not measured.
+        count = _PACED_CALLS + (0 if isinstance(bodies, bytes) else len(bodies))
+        paced = (*options, "--records", str(file), "--count", str(count))
+        sites[at].generators.paced(sites[at].port, path, bodies, 8, _PACE, *paced)
+        took[at] += durations(file)[100:]  # the first ones wait for their connections
+    return {f"p99 of {_PACE} {name}s a second, ms": [quantiles(each, n=100)[98] for each in took]}
 
 
 def _bodies(name: str) -> bytes | Sequence[bytes]:
@@ -104,9 +126,9 @@ def _interval(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
     return found[0], found[-1]
 
 
-def costs(folder: Path, rounds: int, seconds: float) -> None:
+def costs(folder: Path, rounds: int) -> None:
     """Print the means of all rounds, and their ratios. In each, two new members get the same load
-    in turn, twice: of two members with the same flags, one is often a tenth faster for as long as
+    in turn: of two members with the same flags, one is often a tenth faster for as long as
     they run. Their disks are in memory, if `folder` is: the pauses of a real one are far longer
     than what an archive may cost.
     """
@@ -122,16 +144,7 @@ def costs(folder: Path, rounds: int, seconds: float) -> None:
             wait_for(partial(_has_base, archived), 30, "a base")
             time.sleep(_FIRST_SECONDS)
             for measure, load in product((_delay, _load), _LOADS):
-                # The second half in reverse: a machine that slowly changes favours nobody.
-                order = random.sample((without, archived), 2)
-                taken = defaultdict(list)
-                for site in (*order, *reversed(order)):
-                    taken[site.port].append(measure(site, seconds, *load))
-                for name in taken[without.port][0]:
-                    one, other = (
-                        geometric_mean(each[name] for each in taken[site.port])
-                        for site in (without, archived)
-                    )
+                for name, (one, other) in measure((without, archived), *load).items():
                     found[name].append((one, other))
         shutil.rmtree(data)
     print(f"{'':36} {'without':>9} {'archive':>9} {'ratio':>6}  nine of ten times")
@@ -179,7 +192,6 @@ def restorations(folder: Path, keys: int, changes: int) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.archive", description=__doc__)
     parser.add_argument("--rounds", type=int, default=10, help="of new members")
-    parser.add_argument("--seconds", type=float, default=1.0, help="of one turn under full load")
     parser.add_argument(
         "--keys", type=int, default=1_000_000, help="of the restoration; 0 for none"
     )
@@ -187,7 +199,7 @@ def main() -> None:
     memory = Path("/dev/shm")
     if given.rounds:
         with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as name:
-            costs(Path(name), given.rounds, given.seconds)
+            costs(Path(name), given.rounds)
     if given.keys:
         with tempfile.TemporaryDirectory() as name:
             restorations(Path(name), given.keys, _HOUR * _RATE)
