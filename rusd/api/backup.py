@@ -16,9 +16,9 @@ from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import ServerStream, StreamMethod
 
-_BLOCK_BYTES: Final = 256 << 10
-"""Bytes a message. With etcd's 32 KiB, a client spends more time on messages than on bytes."""
-_PIECE_BYTES: Final = 4 * _BLOCK_BYTES
+_BLOCK_BYTES: Final = 32 << 10
+"""Bytes a message, as etcd sends them."""
+_PIECE_BYTES: Final = 32 * _BLOCK_BYTES
 """Bytes that are read at a time; sending them takes the event loop less than a millisecond."""
 _PATIENCE: Final = 600.0
 """Seconds after which a client that reads nothing loses its backup, which holds disk space."""
