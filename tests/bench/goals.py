@@ -249,7 +249,7 @@ _ALONE: Final = (
     " is left of rusd's own time is the waking of threads."
 )
 _BULK: Final = (
-    "Two thirds of the event loop's time go into RocksDB: 0.4 µs to add a row to a batch, and 0.1"
+    "About 30 % of the event loop's time go into RocksDB: 0.4 µs to add a row to a batch, and 0.1"
     " to 0.8 to write it, with two or three rows a put. Tried without gain: memtables for one "
     "writer, unordered writes, other sizes of memtables."
 )
