@@ -26,7 +26,7 @@ from math import inf
 from typing import Final, NamedTuple, TypeVar
 
 from rusd import installation
-from rusd.archive.changes import around, head_of
+from rusd.archive.changes import around
 from rusd.archive.codec import KeyFileError, UnreadableError
 from rusd.archive.names import BASES, CHANGES, Part, Timeline, line_of, parts_in, timelines
 from rusd.archive.tidying import tidy
@@ -394,16 +394,15 @@ class Archiver:
         self._taken.append(events if isinstance(events, Packs) else self._compressed(events))
 
     def _compressed(self, piece: Piece) -> "_Compressed":
-        head, codec, recorder = head_of(piece.data), self.uploads.codec, self._keyspace.recorder
+        codec, recorder = self.uploads.codec, self._keyspace.recorder
 
         def compress() -> bytes:
-            frame = codec.pack(head) + codec.pack(piece.data)
+            frame = codec.pack(piece.data)
             if recorder is not None:
                 recorder.reuse(piece)
             return frame
 
-        size = len(head) + len(piece.data)
-        return _Compressed(size, piece.first, self.uploads.threads.submit(compress))
+        return _Compressed(len(piece.data), piece.first, self.uploads.threads.submit(compress))
 
     async def _write(
         self,
@@ -551,7 +550,7 @@ class _Compressed(NamedTuple):
     """A piece of events on its way into an object."""
 
     size: int
-    """Before it was compressed, with its head."""
+    """Bytes before it was compressed."""
     first: int
     """As that of a `Piece`."""
     frame: Future[bytes]

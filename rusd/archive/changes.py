@@ -11,11 +11,6 @@ Event = tuple[bytes, bytes]
 """A row of the events table."""
 
 
-def head_of(data: bytes | memoryview) -> bytes:
-    """What stands before a recorder's piece of events in an object."""
-    return b"\x1a" + varint(len(data))
-
-
 def around(
     size: int,
     state: Mapping[bytes, bytes | None],
@@ -24,7 +19,7 @@ def around(
     time: float,
     hashed: HashResult | None = None,
 ) -> tuple[bytes, bytes]:
-    """What stands before and after all pieces, which have `size` bytes with their heads. `state`
+    """The bytes of an object before and after a recorder's pieces, which have `size` bytes. `state`
     has None for rows that were removed.
     """
     rows = [pb.Row(name=name, value=value) for name, value in sorted(state.items())]
@@ -32,7 +27,8 @@ def around(
     if hashed is not None:
         rest.hash.revision, rest.hash.hash = hashed.revision, hashed.hash
     end = rest.SerializeToString()
-    return b"\x0a" + varint(size + len(end)), end
+    head = b"\x1a" + varint(size)
+    return b"\x0a" + varint(len(head) + size + len(end)) + head, end
 
 
 class Changes(NamedTuple):

@@ -10,10 +10,11 @@ from rusd.mvcc.packs import Place
 from rusd.mvcc.records import varint
 from rusd.mvcc.tables import row_in
 
-_FULL: Final = 1 << 20
-_MORE: Final = 64 << 10
+_FULL: Final = 4 << 20
+"""Bytes of a piece. Handing a piece to a thread costs the event loop 0.3 ms, whatever its size."""
+_MORE: Final = 512 << 10
 """Room for the last write to a buffer, mostly."""
-_KEPT: Final = 8
+_KEPT: Final = 3
 """Buffers that wait to be used again, at most."""
 
 

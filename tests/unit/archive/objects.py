@@ -2,13 +2,13 @@
 
 from collections.abc import Mapping
 
-from rusd.archive.changes import around, head_of
+from rusd.archive.changes import around
 
 
 def object_of(
     events: list[bytes | memoryview], state: Mapping[bytes, bytes | None], last: int, time: float
 ) -> bytes:
     """The data of an object; each of `events` is that of a recorder's piece."""
-    pieces = b"".join(part for data in events for part in (head_of(data), data))
+    pieces = b"".join(events)
     before, after = around(len(pieces), state, False, last, time)
     return before + pieces + after
