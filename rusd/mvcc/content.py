@@ -43,6 +43,7 @@ class Unwritten:
         "is_large",
         "put",
         "revision",
+        "revision_bytes",
         "revision_varint",
         "sub",
     )
@@ -63,6 +64,7 @@ class Unwritten:
     def begin(self, revision: int) -> None:
         """Begins a transaction, which makes a revision if it changes anything."""
         self.revision, self.revision_varint = revision, varint(revision)
+        self.revision_bytes = revision.to_bytes(8, "big")
         self.sub = 0
         """Number of changes of the transaction."""
         self.changes: list[Change] = []

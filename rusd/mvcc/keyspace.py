@@ -38,6 +38,8 @@ from rusd.mvcc.records import (
     escape,
     event_key,
     signed_varint,
+    u32,
+    u64,
     u64_at,
     varint,
 )
@@ -154,29 +156,29 @@ class Keyspace:
         content = self.content
         unwritten, tables = content.unwritten, content.tables
         unwritten.changed.append(key)
-        main, mod = unwritten.revision, unwritten.revision_varint
+        main, mod = unwritten.revision_bytes, unwritten.revision_varint
+        place = main + u32(unwritten.sub)
         put = unwritten.put
         shard = content.index.shard(key)
         old = shard.get(key)
         if old is None:
-            create, version, replaced = main, 1, NO_REVISION
-            create_varint = mod
+            create, create_varint, version, replaced = main, mod, 1, NO_REVISION
             content.insert(key)
         else:
-            create, version = u64_at(old, 12), u64_at(old, 20) + 1
-            create_varint = varint(create)
-            replaced = old[:12]
-            moment = main.to_bytes(8, "big") + old[8:12]
-            put(escape(key) + old[:8], moment, tables.history_family)
+            create, create_varint = old[12:20], varint(u64_at(old, 12))
+            version, replaced = u64_at(old, 20) + 1, old[:12]
+            put(escape(key) + old[:8], main + old[8:12], tables.history_family)
             if not old.endswith(NO_LEASE):
                 self.leases.detach(META.unpack(old)[4], key)
         value_head = b"\x2a" + varint(len(value)) if value else b""
-        lease_field = b""
+        lease_field, lease_bytes = b"", NO_LEASE
         if lease:
             lease_field = b"\x30" + signed_varint(lease)
+            lease_bytes = lease.to_bytes(8, "big", signed=True)
             self.leases.attach(lease, key)
-        meta = _pack_meta(main, unwritten.sub, create, version, lease)
-        # Compiled, a format of %b alone only copies its parts: a join makes a view of each.
+        # Compiled, a format of %b alone only copies its parts: a join makes a view of each, and
+        # `META.pack` an object of each number.
+        meta = b"%b%b%b%b" % (place, create, u64(version), lease_bytes)
         head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
             varint(len(key)),
             key,
@@ -193,7 +195,7 @@ class Keyspace:
         else:
             put(key, meta, tables.latest_family)
             content.has_large = True
-        place, event = meta[:12], replaced + item
+        event = replaced + item
         put(place, event, tables.events_family)
         content.recent[key] = item
         content.recent_bytes += len(item)
@@ -331,6 +333,5 @@ class Keyspace:
             self.recorder.undo()
 
 
-_pack_meta: Final = META.pack
 _REBUILT: Final = 20
 """To remove a key from the list of live keys takes as long as to put 20 keys into a new list."""

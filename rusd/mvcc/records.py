@@ -46,6 +46,18 @@ DELETED: Final = 0x08
 _ONE: Final = [bytes((i,)) for i in range(128)]
 _TWO: Final = [bytes((i & 0x7F | 0x80, i >> 7)) for i in range(1 << 14)]
 _CONTINUED: Final = [bytes((i & 0x7F | 0x80, i >> 7 | 0x80)) for i in range(1 << 14)]
+_U32: Final = [i.to_bytes(4, "big") for i in range(128)]
+_U64: Final = [i.to_bytes(8, "big") for i in range(128)]
+
+
+def u32(number: int) -> bytes:
+    """A number in four bytes; a small one is looked up."""
+    return _U32[number] if number < 128 else number.to_bytes(4, "big")
+
+
+def u64(number: int) -> bytes:
+    """A number in eight bytes; a small one is looked up."""
+    return _U64[number] if number < 128 else number.to_bytes(8, "big")
 
 
 def varint(number: int) -> bytes:
