@@ -60,6 +60,11 @@ _SECTOR: Final = 512
 _MAX_FRAME: Final = 1 << 30
 _FULL_FRAME: Final = 64 << 20
 """A frame with more bytes than this is written without waiting for a call of `sync`."""
+_SHORT_FRAME, _ZEROED = 8 << 10, 64 << 10
+"""A short frame that enters a new stretch of the second size is written with zeros up to the
+stretch's end. The first write to a block that is only allocated costs a commit of the file system's
+journal, which waits for other files (decision 0003).
+"""
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,7 +205,7 @@ class Wal:
             if self._offset + len(frame) > SEGMENT_BYTES or first < self._segments[-1].first:
                 self._roll(first)
             began = monotonic()
-            self._put(self._fd, frame, self._offset)
+            self._put(self._fd, _with_zeros(frame, self._offset), self._offset)
             self.syncs.observe(monotonic() - began)
         except NoRoomError:
             raise
@@ -294,11 +299,7 @@ class Wal:
     def _remove(self, paths: list[Path]) -> None:
         """Removes segments, the oldest first, so that a crash leaves no gap."""
         for path in paths:
-            if self._awaits_removal:
-                path.unlink()
-            else:
-                remove_in_steps(path, lambda: self._awaits_removal)
-        sync_directory(self.directory)
+            remove_in_steps(path, lambda: self._awaits_removal)
 
     def _roll(self, first: int) -> None:
         # Room for the next segment comes first: if there is none, nothing has changed.
@@ -431,6 +432,14 @@ def _frame(records: list[bytes]) -> bytes:
     length = _LENGTH.pack(len(body))
     crc = zlib.crc32(length)
     return _FRAME.pack(_MAGIC, zlib.crc32(body, crc), len(body), crc) + body
+
+
+def _with_zeros(frame: bytes, offset: int) -> bytes:
+    """A frame for an offset, and the zeros that are written with it: see `_ZEROED`."""
+    end = offset + len(frame)
+    if len(frame) > _SHORT_FRAME or (offset - 1) // _ZEROED == (end - 1) // _ZEROED:
+        return frame
+    return frame + bytes(min(-end % _ZEROED, max(0, SEGMENT_BYTES - end)))
 
 
 def _hard_state_record(state: HardState) -> tuple[bytes, bytes]:

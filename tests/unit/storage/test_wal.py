@@ -142,6 +142,27 @@ def test_segments_below_an_index_are_removed_and_no_others(tmp_path: Path) -> No
     log.close()
 
 
+def test_short_frames_find_their_blocks_written(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Zeros come once for many frames, are no frame, and end with the segment."""
+    monkeypatch.setattr(wal_module, "SEGMENT_BYTES", 200_000)
+    writes: list[tuple[int, int]] = []
+
+    def put(descriptor: int, data: bytes, offset: int) -> None:
+        writes.append((offset, offset + len(data)))
+        system.write(descriptor, data, offset)
+
+    log, entries = Wal(tmp_path, put), [Entry(1, index, noise(300)) for index in range(1, 591)]
+    for entry in entries:
+        log.append([entry])
+    log.close()
+    assert [end for start, end in writes if end - start > 400] == [131_072, 196_608, 200_000]
+    log = Wal(tmp_path)
+    assert (contents(log), log.torn, log.segments) == (entries, None, 1)
+    log.close()
+
+
 def check_torn(directory: Path, kept: list[Entry]) -> None:
     """Opens a log with a torn end: nothing before it is lost, and the log goes on."""
     log = Wal(directory)
