@@ -12,6 +12,7 @@ from typing import Final
 from rocksdict import (
     AccessType,
     BlockBasedOptions,
+    BottommostLevelCompaction,
     Cache,
     Checkpoint,
     CompactOptions,
@@ -36,11 +37,22 @@ log waits behind it: 45 ms with files of 32 MiB, on a disk that writes 780 MB a 
 """
 _NEW_FILES: Final = 8
 """So many are merged with the first level at a time."""
+_MOST_NEW_FILES: Final = 120
+"""RocksDB delays each write, and so the event loop, while a table has so many new files. A million
+puts make 85. A scan opens all of them, so they are at most a quarter of the open files.
+"""
+_FEWEST_NEW_FILES: Final = 40
+"""The same bound where the process may open few files."""
 _FIRST_LEVEL: Final = 64 * _MIB
 """Twice as much as the new files that are merged with this level at a time."""
 _FINE_BLOCK: Final = 16 << 10
 """Memtables of small databases grow by this many bytes, so that their size is known precisely.
 Others grow by a MiB, because the process keeps memory that is freed in small blocks.
+"""
+_REWRITE_DELAY: Final = 24 * 3600
+"""Seconds. When a snapshot ends, RocksDB writes the files of the last level anew, in case they have
+rows that only a snapshot could see. Without a delay, a start or a scan had all new data written a
+second time. Within a day, compactions remove most of it (decision 0059).
 """
 _LAST: Final = b"\xff" * 16
 """After all rows of the state table."""
@@ -80,9 +92,13 @@ class Engine:
         # Its new rows are short, and lie between all others: levels would merge a MiB of them with
         # 64 each time, which took more of the processor's time than all else that a put needs.
         families[HISTORY].set_compaction_style(DBCompactionStyle.universal())
+        # Keys that are overwritten in order make new files that do not overlap. RocksDB merges each
+        # of them alone with a whole file of the first level, so these files are small.
+        families[LATEST].set_target_file_size_base(_MIB)
         with _told(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
-        self.tables = Tables.of(self._db)
+            self.tables = Tables.of(self._db)
+            self._delay_rewrites(_REWRITE_DELAY)
         self._overcome: dict[Path, int | None] = {}
         """By database: its errors at the last flush that succeeded in spite of them."""
         self._beside_others = CompactOptions()
@@ -117,8 +133,18 @@ class Engine:
 
     def compact(self) -> None:
         """Rewrites the whole database without deleted rows. Blocks; for a worker thread."""
+        if self._db.property_int_value("rocksdb.num-snapshots"):
+            # Deleted rows that a read can still see must go as soon as it has ended.
+            with suppress(Exception):  # a full disk must not prevent the defragmentation
+                self._delay_rewrites(0)
+        whole = CompactOptions()
+        whole.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         for table in self._all():
-            table.compact_range(None, None)
+            table.compact_range(None, None, whole)
+
+    def _delay_rewrites(self, seconds: int) -> None:
+        for table in (self.tables.latest, self.tables.events):
+            table.set_options({"bottommost_file_compaction_delay": str(seconds)})
 
     def interrupt(self) -> None:
         """Ends a `compact` that is under way, before the database is closed."""
@@ -335,8 +361,10 @@ def _options(cache: Cache, block: int = 0) -> Options:
     options.set_target_file_size_multiplier(2)  # for each level: a large store has few files
     options.set_max_bytes_for_level_base(_FIRST_LEVEL)
     options.set_level_zero_file_num_compaction_trigger(_NEW_FILES)
-    options.set_level_zero_slowdown_writes_trigger(40)
-    options.set_level_zero_stop_writes_trigger(80)
+    options.set_max_compaction_bytes(25 * _FILE)  # RocksDB's own choice for files of that size
+    most = max(_FEWEST_NEW_FILES, min(database_files() // 4, _MOST_NEW_FILES))
+    options.set_level_zero_slowdown_writes_trigger(most)
+    options.set_level_zero_stop_writes_trigger(2 * most)
     options.set_compression_type(DBCompressionType.lz4())
     blocks = BlockBasedOptions()
     blocks.set_block_cache(cache)

@@ -15,6 +15,7 @@ import pytest
 
 from rusd.mvcc.tables import Tables, new_batch, rows
 from rusd.storage.engine import Engine, destroy, prune, state_table, tables_of
+from tests.members import wait_for
 
 FILL_ROWS, VALUE = 100, b"v" * 20_000
 FULL = 24
@@ -197,6 +198,61 @@ def test_compaction_gives_the_space_of_deleted_rows_back(engine: Engine) -> None
     engine.compact()
     assert engine.size() < before / 2
     assert found(tables) == (0, [0, 0, 0])
+
+
+def delete_first_fill(tables: Tables) -> None:
+    batch = new_batch()
+    for family in (tables.latest_family, tables.events_family):
+        batch.delete_range(b"%08d" % 0, b"%08d" % 1, family)
+    batch.put(b"number", b"none")  # as in each write of a member, a row of the state comes last
+    tables.write(batch)
+
+
+def test_rows_that_a_read_kept_go_when_it_ends(engine: Engine) -> None:
+    """Or the quota's alarm would stay after the defragmentation that was to end it."""
+    fill(engine.tables, 0)
+    read = rows(engine.tables.events, b"", None)
+    delete_first_fill(engine.tables)
+    engine.compact()
+    before = engine.size()
+    del read
+    wait_for(lambda: engine.size() < before / 2, 10, "the space of the deleted rows")
+
+
+def test_a_defragmentation_frees_what_an_earlier_read_kept(engine: Engine) -> None:
+    fill(engine.tables, 0)
+    read = rows(engine.tables.events, b"", None)
+    delete_first_fill(engine.tables)
+    for table in (engine.tables.latest, engine.tables.events):
+        table.compact_range(None, None)  # as RocksDB does by itself
+    del read
+    before = engine.size()
+    engine.compact()
+    assert engine.size() < before / 2
+
+
+def test_a_scan_has_no_file_written_again(engine: Engine) -> None:
+    events = engine.tables.events
+
+    def is_calm() -> bool:
+        names = ("rocksdb.compaction-pending", "rocksdb.num-running-compactions")
+        return not any(map(events.property_int_value, names))
+
+    for number in range(9):
+        fill(engine.tables, number)
+        engine.flush()
+    wait_for(is_calm, 30, "new files in the last level")
+    # Those of one fill each: the files of history and state have been merged.
+    files = {
+        file["name"]
+        for file in events.live_files()
+        if file["level"] and file["num_entries"] == FILL_ROWS
+    }
+    assert len(files) >= 16
+    fill(engine.tables, 9)
+    found(engine.tables)
+    wait_for(is_calm, 30, "the end of all merges")
+    assert files <= {file["name"] for file in events.live_files()}
 
 
 FAILING_FLUSH = """
