@@ -14,11 +14,14 @@ from rusd.histogram import Histogram, exponential
 from rusd.log import Logger
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.wire.grpc import Code, Status
+from rusd.wire.loopback import LoopbackStream
 from rusd.wire.service import ServerStream, StreamMethod
 
-_BLOCK_BYTES: Final = 32 << 10
-"""Bytes a message, as etcd sends them."""
-_PIECE_BYTES: Final = 32 * _BLOCK_BYTES
+_BLOCK_BYTES: Final = 256 << 10
+"""Bytes a message. With etcd's 32 KiB, a client in Python needs twice the processor time."""
+_LINE_BYTES: Final = 32 << 10
+"""The same through the JSON gateway, as in etcd: a message is a line, and readers limit those."""
+_PIECE_BYTES: Final = 1 << 20
 """Bytes that are read at a time; sending them takes the event loop less than a millisecond."""
 _PATIENCE: Final = 600.0
 """Seconds after which a client that reads nothing loses its backup, which holds disk space."""
@@ -123,14 +126,15 @@ class BackupStream:
 
         loop = asyncio.get_running_loop()
         until = loop.time() + _PATIENCE + backup.size / _LEAST_RATE
+        most = _LINE_BYTES if isinstance(self._stream, LoopbackStream) else _BLOCK_BYTES
         while remaining:
             if loop.time() > until:
                 taken = backup.size - remaining
                 text = f"the client has read only {taken} of {backup.size} bytes in time"
                 raise _TooSlowError(text)
             piece = await self._service.backups.run(read)
-            for start in range(0, len(piece), _BLOCK_BYTES):
-                block = piece[start : start + _BLOCK_BYTES]
+            for start in range(0, len(piece), most):
+                block = piece[start : start + most]
                 remaining -= len(block)
                 self._send_block(block, remaining)
             await self._drain()

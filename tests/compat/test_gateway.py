@@ -320,9 +320,12 @@ def test_a_watch_goes_on_until_the_client_leaves(reference: Member, subject: Mem
 
 def test_a_snapshot_is_lines_of_results(reference: Member, subject: Member) -> None:
     for member in (reference, subject):
+        large = base64.b64encode(bytes(100_000)).decode()
+        post(member, "/v3/kv/put", json.dumps({"key": "bGFyZ2U=", "value": large}))
         seen = post(member, "/v3/maintenance/snapshot", "{}").body
         assert isinstance(seen, list)
         data = [base64.b64decode(line["result"]["blob"]) for line in seen]
+        assert max(map(len, data)) == 32 << 10  # Go's scanner takes lines of 64 KiB
         assert len(data[-1]) == 32  # the checksum
         assert int.from_bytes(data[0][16:20], "little") == 0xED0CDAED  # a page of bbolt
 

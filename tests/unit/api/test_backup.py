@@ -43,7 +43,7 @@ def called(backup: BackupService, stream: RecordedStream) -> StreamHandler:
 
 
 async def test_blocks_say_what_is_left_and_end_with_a_checksum(tmp_path: Path) -> None:
-    """Of 32 KiB each, as etcd's."""
+    """Each is far below the 4 MiB that clients of gRPC take."""
     async with service(tmp_path) as backup:
         stream = RecordedStream()
         called(backup, stream)
@@ -54,7 +54,7 @@ async def test_blocks_say_what_is_left_and_end_with_a_checksum(tmp_path: Path) -
         assert len(data) > 2 << 20
         left = len(data)
         for block in blocks:
-            assert 0 < len(block.blob) <= 32 << 10
+            assert 0 < len(block.blob) <= 256 << 10
             left -= len(block.blob)
             assert (block.remaining_bytes, block.version) == (left, "3.6.0")
         assert last.blob == sha256(data).digest()
@@ -72,7 +72,7 @@ async def test_a_client_that_does_not_read_is_waited_for(tmp_path: Path) -> None
         for _ in range(3):
             handler.writable()
             await asyncio.sleep(0.01)
-        assert len(stream.sent) == sent == 32
+        assert len(stream.sent) == sent == 4
         stream.congested = False
         handler.writable()
         await until(lambda: stream.ended, "the end")
