@@ -43,6 +43,14 @@ def _calls(
     return run
 
 
+def _updates(generators: Generators, port: int, count: int) -> int:
+    """Of new keys each time: the load generator must know their revisions."""
+    prefix = f"update{random.getrandbits(32):08x}"
+    bodies = [requests.guarded_put(prefix, number, 0) for number in range(64 * STREAMS)]
+    calls = port, f"{_KV}Txn", bodies, 64, STREAMS
+    return generators.closed(*calls, "--guarded", count=count).calls
+
+
 def _watched(generators: Generators, port: int, count: int) -> int:
     watching = generators.watching(_WATCH, [requests.watch_folder("watched")] * _WATCHERS, 10)
     body = requests.put("watched")
@@ -54,9 +62,7 @@ KINDS: Final = {
     "put, one at a time": _calls("Put", requests.put("k"), 1, 1, 10),
     "get": _calls("Range", requests.get("k", 0), 64, STREAMS, 1),
     "range of 1,000 keys": _calls("Range", requests.span("k", 1000), 4, 1, 10),
-    "Kubernetes' update": _calls(
-        "Txn", requests.guarded_put("new", requests.CALL_NUMBER, 0), 64, STREAMS, 1
-    ),
+    "Kubernetes' update": _updates,
     "Txn of 100 puts": _calls("Txn", requests.puts("bulk", 100), 8, 4, 50),
     f"put, {_WATCHERS} watchers": _watched,
 }
