@@ -86,7 +86,9 @@ class Recorder:
 
     def add(self, row: bytes, value: bytes) -> None:
         """Notes an event."""
-        self._write(b"%b%b%b" % (row, varint(len(value)), value))
+        self._write(row)
+        self._write(varint(len(value)))
+        self._write(value)
 
     def add_packs(self, packs: list[Place], events: Snapshot) -> None:
         """Notes packs, which are read later: `events` is the table with them."""
