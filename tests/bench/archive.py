@@ -76,13 +76,17 @@ def _turns(sites: Sequence[Site], name: str) -> Iterator[tuple[int, bytes | Sequ
 def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
     """Each member's figures with as many calls as it can answer."""
     before = list(map(_processor_seconds, sites))
+    file = sites[0].generators.folder / "records"
     rates: list[list[float]] = [[], []]
+    delays: list[list[float]] = [[], []]
     for at, bodies in _turns(sites, name):
-        calls = sites[at].port, path, bodies, 64, STREAMS
-        rates[at].append(sites[at].generators.closed(*calls, *options, count=_CALLS).rate)
+        calls = sites[at].port, path, bodies, 64, STREAMS, *options, "--records", file
+        rates[at].append(sites[at].generators.closed(*calls, count=_CALLS).rate)
+        delays[at] += durations(file)
     took = map(sub, map(_processor_seconds, sites), before)
     return {
         f"{name}s a second": list(map(harmonic_mean, rates)),
+        f"their p99, of {name}s, ms": list(map(_p99, delays)),
         f"processor time of a {name}, µs": [1e6 * each / _TURNS / _CALLS for each in took],
     }
 
@@ -97,7 +101,11 @@ def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[s
         paced = (*options, "--records", str(file), "--count", str(count))
         sites[at].generators.paced(sites[at].port, path, bodies, 8, _PACE, *paced)
         took[at] += durations(file)[100:]  # the first ones wait for their connections
-    return {f"p99 of {_PACE} {name}s a second, ms": [quantiles(each, n=100)[98] for each in took]}
+    return {f"p99 of {_PACE} {name}s a second, ms": list(map(_p99, took))}
+
+
+def _p99(delays: list[float]) -> float:
+    return quantiles(delays, n=100)[98]
 
 
 def _bodies(name: str) -> bytes | Sequence[bytes]:
@@ -126,17 +134,16 @@ def _interval(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
     return found[0], found[-1]
 
 
-def costs(folder: Path, rounds: int) -> None:
+def costs(folder: Path, stores: Path, rounds: int) -> None:
     """Print the means of all rounds, and their ratios. In each, two new members get the same load
     in turn: of two members with the same flags, one is often a tenth faster for as long as
-    they run. Their disks are in memory, if `folder` is: the pauses of a real one are far longer
-    than what an archive may cost.
+    they run. The members' data is in `folder`, and the archives are in `stores`.
     """
-    generators = Generators(folder)
+    generators = Generators(stores)
     found: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
     for number in range(rounds):
         data = folder / str(number)
-        archive = f"--archive-url=file://{data}/store"
+        archive = f"--archive-url=file://{stores}/{number}"
         with (
             _site(generators, data / "without", ()) as without,
             _site(generators, data / "archive", [archive]) as archived,
@@ -195,13 +202,18 @@ def main() -> None:
     parser.add_argument(
         "--keys", type=int, default=1_000_000, help="of the restoration; 0 for none"
     )
+    parser.add_argument("--folder", help="where the members keep data (default: temp)")
     given = parser.parse_args()
-    memory = Path("/dev/shm")
+    # An archive is on another machine: it must not share the members' disk.
+    memory = "/dev/shm" if os.path.isdir("/dev/shm") else None
     if given.rounds:
-        with tempfile.TemporaryDirectory(dir=memory if memory.is_dir() else None) as name:
-            costs(Path(name), given.rounds)
+        with (
+            tempfile.TemporaryDirectory(dir=given.folder) as name,
+            tempfile.TemporaryDirectory(dir=memory) as stores,
+        ):
+            costs(Path(name), Path(stores), given.rounds)
     if given.keys:
-        with tempfile.TemporaryDirectory() as name:
+        with tempfile.TemporaryDirectory(dir=given.folder) as name:
             restorations(Path(name), given.keys, _HOUR * _RATE)
 
 
