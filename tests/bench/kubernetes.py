@@ -1,6 +1,7 @@
 """Loads like those of a Kubernetes control plane: a mix of its calls, and its nodes' heartbeats."""
 
 import random
+import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from functools import cache
 from statistics import quantiles
@@ -17,6 +18,7 @@ _RESOURCES = 20
 _NAMESPACES = 5
 _WATCHERS_OF_A_RESOURCE = 5
 _PAGE = 500
+_NEAR = 0.8
 
 
 def _resource(resource: int) -> bytes:
@@ -94,8 +96,14 @@ def heartbeats(site: Site, port: int, nodes: int = 0, seconds: float = 0) -> flo
 
 def largest_cluster(site: Site) -> float:
     """The nodes whose heartbeats a member carries. A small cluster's rate gives an estimate; then a
-    cluster of that size is measured for a whole period of the heartbeats.
+    cluster of that size is measured for a whole period of the heartbeats. If it is far too large,
+    an empty member gets a cluster between the estimate and the result.
     """
     period = site.sizes.heartbeat_seconds
-    estimate = int(period * heartbeats(site, site.port))
-    return period * heartbeats(site, site.port, estimate, period)
+    nodes = int(period * heartbeats(site, site.port))
+    carried = period * heartbeats(site, site.port, nodes, period)
+    if carried > _NEAR * nodes:
+        return carried
+    site.restart(lambda: shutil.rmtree(site.member.data_dir))
+    nodes = int(nodes + carried) // 2
+    return max(carried, min(nodes, period * heartbeats(site, site.port, nodes, period)))
