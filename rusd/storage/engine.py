@@ -12,7 +12,6 @@ from typing import Final
 from rocksdict import (
     AccessType,
     BlockBasedOptions,
-    BottommostLevelCompaction,
     Cache,
     Checkpoint,
     CompactOptions,
@@ -54,6 +53,8 @@ _REWRITE_DELAY: Final = 24 * 3600
 rows that only a snapshot could see. Without a delay, a start or a scan had all new data written a
 second time. Within a day, compactions remove most of it (decision 0059).
 """
+_YOUNG: Final = 64 * _MIB
+"""Bytes below which a member defragments after each compaction (`upkeep/reclaiming.py`)."""
 _LAST: Final = b"\xff" * 16
 """After all rows of the state table."""
 _POINTER: Final = "CURRENT"
@@ -132,19 +133,21 @@ class Engine:
             Checkpoint(db).create_checkpoint(str(checkpoint))
 
     def compact(self) -> None:
-        """Rewrites the whole database without deleted rows. Blocks; for a worker thread."""
-        if self._db.property_int_value("rocksdb.num-snapshots"):
-            # Deleted rows that a read can still see must go as soon as it has ended.
+        """Rewrites the files that have deleted rows. Rows that a read can still see go when it has
+        ended. Blocks; for a worker thread.
+        """
+        # Where space matters, rows that a read has kept may not stay for a day. A young database is
+        # compacted unasked, and keeps the delay for when it has grown.
+        if self._delay and (self.is_small or self.size() > _YOUNG):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
                 self._delay_rewrites(0)
-        whole = CompactOptions()
-        whole.set_bottommost_level_compaction(BottommostLevelCompaction.force_optimized())
         for table in self._all():
-            table.compact_range(None, None, whole)
+            table.compact_range(None, None)
 
     def _delay_rewrites(self, seconds: int) -> None:
         for table in (self.tables.latest, self.tables.events):
             table.set_options({"bottommost_file_compaction_delay": str(seconds)})
+        self._delay = seconds
 
     def interrupt(self) -> None:
         """Ends a `compact` that is under way, before the database is closed."""
@@ -170,6 +173,7 @@ class Engine:
         self._db, other._db = other._db, self._db
         self.path, other.path = other.path, self.path
         self.tables, other.tables = other.tables, self.tables
+        self._delay, other._delay = other._delay, self._delay
 
     def size(self) -> int:
         """Bytes of all files and memtables."""

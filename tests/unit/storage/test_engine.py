@@ -200,35 +200,34 @@ def test_compaction_gives_the_space_of_deleted_rows_back(engine: Engine) -> None
     assert found(tables) == (0, [0, 0, 0])
 
 
-def delete_first_fill(tables: Tables) -> None:
+@pytest.mark.parametrize("has_ended", [False, True])
+def test_rows_that_a_read_kept_go_with_a_defragmentation(engine: Engine, has_ended: bool) -> None:
+    """Or the quota's alarm would stay after the defragmentation that was to end it."""
+    tables, engine.is_small = engine.tables, True
+    fill(tables, 0)
+    reads = [rows(tables.events, b"", None)]
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family):
         batch.delete_range(b"%08d" % 0, b"%08d" % 1, family)
     batch.put(b"number", b"none")  # as in each write of a member, a row of the state comes last
     tables.write(batch)
-
-
-def test_rows_that_a_read_kept_go_when_it_ends(engine: Engine) -> None:
-    """Or the quota's alarm would stay after the defragmentation that was to end it."""
-    fill(engine.tables, 0)
-    read = rows(engine.tables.events, b"", None)
-    delete_first_fill(engine.tables)
-    engine.compact()
+    for table in (tables.latest, tables.events):
+        table.compact_range(None, None)  # as RocksDB does by itself
     before = engine.size()
-    del read
+    if has_ended:
+        reads.clear()
+    engine.compact()
+    reads.clear()
     wait_for(lambda: engine.size() < before / 2, 10, "the space of the deleted rows")
 
 
-def test_a_defragmentation_frees_what_an_earlier_read_kept(engine: Engine) -> None:
+def test_a_defragmentation_leaves_files_without_deleted_rows(engine: Engine) -> None:
+    """Near the quota, a member defragments again and again."""
     fill(engine.tables, 0)
-    read = rows(engine.tables.events, b"", None)
-    delete_first_fill(engine.tables)
-    for table in (engine.tables.latest, engine.tables.events):
-        table.compact_range(None, None)  # as RocksDB does by itself
-    del read
-    before = engine.size()
     engine.compact()
-    assert engine.size() < before / 2
+    files = set(engine.path.glob("*.sst"))
+    engine.compact()
+    assert sum(file.exists() for file in files) >= 2, "those of latest and events"
 
 
 def test_a_scan_has_no_file_written_again(engine: Engine) -> None:
