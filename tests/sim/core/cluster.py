@@ -451,6 +451,8 @@ class Cluster:
         copy = member.disk.copy()
         self._ask(leader, Write("probe", b"after the copy"), 10 * election)
         require(self._run_until(self._is_settled, 10), "not settled before a loss:", self._looks())
+        # A repeated append that is still on its way would give the lost entry back.
+        self._run_until(lambda: False, 1)
         for each in self.members.values():
             if each.up and each not in members:
                 each.crash()
