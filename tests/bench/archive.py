@@ -80,8 +80,9 @@ def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[st
     rates: list[list[float]] = [[], []]
     delays: list[list[float]] = [[], []]
     for at, bodies in _turns(sites, name):
-        calls = sites[at].port, path, bodies, 64, STREAMS, *options, "--records", file
-        rates[at].append(sites[at].generators.closed(*calls, count=_CALLS).rate)
+        calls = sites[at].port, path, bodies, 64, STREAMS
+        counted = sites[at].generators.closed(*calls, *options, "--records", file, count=_CALLS)
+        rates[at].append(counted.rate)
         delays[at] += durations(file)
     took = map(sub, map(_processor_seconds, sites), before)
     return {
