@@ -246,12 +246,14 @@ LOOP_GOALS: Final = {
 
 _ALONE: Final = (
     "A put alone takes as long as a sync of the disk and the way there and back, as in etcd. What"
-    " is left of rusd's own time is the waking of threads."
+    " is left of rusd's own time is spread over many functions, each with cold caches. Zeros ahead "
+    "in the log gained 8 % (decision 0003); direct I/O would gain a few microseconds."
 )
 _BULK: Final = (
     "About 30 % of the event loop's time go into RocksDB: 0.4 µs to add a row to a batch, and 0.1"
     " to 0.8 to write it, with two or three rows a put. Tried without gain: memtables for one "
-    "writer, unordered writes, other sizes of memtables."
+    "writer, unordered writes, other sizes of memtables. RocksDB's threads take most of the second "
+    "core; decision 0059 has what ended its stalls, and what did not help."
 )
 _UPDATES: Final = (
     "An update waits for the disk. Values of a KiB and more are written to RocksDB once now: half"
@@ -260,7 +262,8 @@ _UPDATES: Final = (
 _WORST: Final = (
     "The disk: a sync of the log waits behind the files that RocksDB writes, though they are "
     "small and its threads give way. Fewer merges of files (decision 0004) have made it a quarter"
-    " of what it was during a compaction."
+    " of what it was during a compaction, and a start has no files written again (decision 0059). "
+    "The host shares its disk: some syncs are slow while this machine writes nothing else."
 )
 _SHARED: Final = "Three members and the load generator share two cores."
 LOOP_TRIED: Final = (
@@ -274,24 +277,29 @@ TRIED: Final[dict[str, str]] = {
     "range-64": "The load generator is the slower side: it takes the whole of one of two cores.",
     "bulk-new": _BULK,
     "bulk-over": _BULK,
+    "bulk-million": _BULK,
     "mixed-rate": "A call has 30 KB of answers and events: half of the event loop's time goes into "
-    "copies and the kernel's part of sending them, and the load generator needs nearly as much of "
-    "the processor as rusd. Pages come from memory (decision 0032).",
+    "the pages of 500, to copy them and to send them. They come from memory (decision 0032). "
+    "Without pages, a call takes 23 µs and not 41.",
     "mixed-txn": _UPDATES,
     "mixed-event": _UPDATES,
     "memory-idle": "That of libraries and modules: decision 0057 has what was tried.",
+    "p99-quiet": _WORST,
     "worst-quiet": _WORST,
+    "worst-defrag": _WORST,
     "worst-compact": _WORST,
     "millions-restart": "Each key is read and put into a dictionary, which takes 1.4 to 2.6 µs: "
     "from 4 to 8 s in four runs on the same day, as fast as the machine was. Huge pages: a tenth "
     "less.",
     "millions-compact": _WORST,
     "millions-backup": _WORST,
+    "millions-defrag": _WORST,
     "large-compact": "All events up to the revision are read, with their values.",
-    "large-backup": "The data is read twice: for the size, and then for the content.",
+    "large-backup": "The data is read twice: for the size, and then for the content. Larger "
+    "messages have halved the client's processor time.",
     "large-hash": "RocksDB checks, unpacks and copies each value, which etcd reads in mapped "
-    "memory. Since this was measured, values are copied once less, which saves a third of the "
-    "time. A faster CRC-32 (ISA-L) would save a fifth.",
+    "memory. A faster CRC-32 (ISA-L) would save a fifth. Only checksums that are stored with the "
+    "keys would reach etcd, and each put would pay for them.",
 }
 """By row: why its goal is missed, and what was tried. The page has it where that is so."""
 
