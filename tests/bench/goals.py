@@ -274,6 +274,7 @@ TRIED: Final[dict[str, str]] = {
     "put-serial": _ALONE,
     "three-serial": f"{_ALONE} {_SHARED}",
     "three-64": _SHARED,
+    "serving": f"{_SHARED} Nothing was tried: two runs on one day gave 79 and 130 %.",
     "range-64": "The load generator is the slower side: it takes the whole of one of two cores.",
     "bulk-new": _BULK,
     "bulk-over": _BULK,
@@ -291,7 +292,8 @@ TRIED: Final[dict[str, str]] = {
     "millions-restart": "Each key is read and put into a dictionary, which takes 1.4 to 2.6 µs: "
     "from 4 to 8 s in four runs on the same day, as fast as the machine was. Huge pages: a tenth "
     "less.",
-    "millions-compact": _WORST,
+    "millions-compact": "One run had 1.5 s, and its cause is not known. Two more of the same had 22 "
+    "and 20 ms, and no stall in RocksDB's log.",
     "millions-backup": _WORST,
     "millions-defrag": _WORST,
     "large-compact": "All events up to the revision are read, with their values.",
