@@ -292,8 +292,8 @@ TRIED: Final[dict[str, str]] = {
     "millions-restart": "Each key is read and put into a dictionary, which takes 1.4 to 2.6 µs: "
     "from 4 to 8 s in four runs on the same day, as fast as the machine was. Huge pages: a tenth "
     "less.",
-    "millions-compact": "One run had 1.5 s, and its cause is not known. Two more of the same had 22 "
-    "and 20 ms, and no stall in RocksDB's log.",
+    "millions-compact": "One run had 1.5 s, and its cause is not known. Two more of the same had "
+    "22 and 20 ms, and no stall in RocksDB's log.",
     "millions-backup": _WORST,
     "millions-defrag": _WORST,
     "large-compact": "All events up to the revision are read, with their values.",
