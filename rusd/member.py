@@ -41,7 +41,7 @@ from rusd.snapshots.receiving import SnapshotReceiver
 from rusd.snapshots.sending import SnapshotSender
 from rusd.statemachine.membership import Membership
 from rusd.storage import divergence
-from rusd.storage.engine import Engine
+from rusd.storage.engine import SMALL, Engine
 from rusd.storage.folders import keep_private, lock_directory, replace_file
 from rusd.storage.format import claim, set_format
 from rusd.storage.log_place import find_log
@@ -57,7 +57,7 @@ from rusd.upkeep.finalization import Finalization
 from rusd.upkeep.hash_comparison import HashComparison
 from rusd.upkeep.lease_expiry import LeaseExpiry
 from rusd.upkeep.publication import publish
-from rusd.upkeep.quota import SMALL, Quota
+from rusd.upkeep.quota import Quota
 from rusd.upkeep.reclaiming import Reclaiming
 from rusd.upkeep.renewals import Renewals
 from rusd.upkeep.replacement import Replacement

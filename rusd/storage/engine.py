@@ -53,8 +53,10 @@ _REWRITE_DELAY: Final = 24 * 3600
 rows that only a snapshot could see. Without a delay, a start or a scan had all new data written a
 second time. Within a day, compactions remove most of it (decision 0059).
 """
-_YOUNG: Final = 64 * _MIB
-"""Bytes below which a member defragments after each compaction (`upkeep/reclaiming.py`)."""
+SMALL: Final = 64 * _MIB
+"""Below this quota, a few MiB matter: the database then measures its size more finely. Below this
+size, a member defragments after each compaction.
+"""
 _LAST: Final = b"\xff" * 16
 """After all rows of the state table."""
 _POINTER: Final = "CURRENT"
@@ -138,7 +140,7 @@ class Engine:
         """
         # Where space matters, rows that a read has kept may not stay for a day. A young database is
         # compacted unasked, and keeps the delay for when it has grown.
-        if self._delay and (self.is_small or self.size() > _YOUNG):
+        if self._delay and (self.is_small or self.size() > SMALL):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
                 self._delay_rewrites(0)
         for table in self._all():

@@ -11,8 +11,6 @@ from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.statemachine.apply import Applier
 
 DEFAULT: Final = 2 << 30
-SMALL: Final = 64 << 20
-"""Below this quota, a few MiB matter: the database then measures its size more finely."""
 NEAR: Final = 0.8
 """Part of the quota from which on the member makes room."""
 _ROOM: Final = 0.9

@@ -19,10 +19,11 @@ from rusd.node.pipeline import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.statemachine.apply import Applier
+from rusd.storage.engine import SMALL
 from rusd.upkeep.acts import Acts
 from rusd.upkeep.auto_compaction import AutoCompaction
 from rusd.upkeep.defragmentation import Defragmentation
-from rusd.upkeep.quota import NEAR, SMALL, Quota
+from rusd.upkeep.quota import NEAR, Quota
 
 _LOOK: Final = 0.5
 """Seconds between two looks at the alarms."""
