@@ -240,6 +240,7 @@ def test_a_scan_has_no_file_written_again(engine: Engine) -> None:
     for number in range(9):
         fill(engine.tables, number)
         engine.flush()
+    engine.compact()  # moves all of them down; by itself, RocksDB may leave up to seven
     wait_for(is_calm, 30, "new files in the last level")
     # Those of one fill each: the files of history and state have been merged.
     files = {
