@@ -58,3 +58,21 @@ def test_values_of_all_sizes_go_back_and_forth(release: Release, tmp_path: Path)
             member.stop()
     finally:
         member.close()
+
+
+def test_a_log_with_zeros_ahead_goes_back(release: Release, tmp_path: Path) -> None:
+    """Short frames have zeros written behind them from the first 64 KiB on."""
+    member = Member(release.command(), tmp_path)
+    try:
+        member.start()
+        member.stop()
+        member.command = rusd_command()
+        member.start()
+        for number in range(20):
+            call(member, "Put", rpc.PutRequest(key=b"%d" % number, value=b"v" * 5000))
+        member.kill()
+        member.command = release.command()
+        member.start()
+        assert call(member, "Range", rpc.RangeRequest(key=b"\0", range_end=b"\0")).count == 20
+    finally:
+        member.close()
