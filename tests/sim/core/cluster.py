@@ -18,7 +18,7 @@ from zlib import crc32
 
 from rusd.raft import confchange
 from rusd.raft.confchange import LEAVE_JOINT, Change, ChangeKind, ConfChange, Transition
-from rusd.raft.message import ConfState, Role, Snapshot
+from rusd.raft.message import ConfState, Message, MessageKind, Role, Snapshot
 from tests.sim.core.clients import Clients, Read, Write
 from tests.sim.core.disk import FIRST_INDEX, Disk
 from tests.sim.core.invariants import Invariants
@@ -30,6 +30,8 @@ from tests.sim.violation import ViolationError, require
 
 _MOST_MEMBERS: Final = 9
 """That a run ever has."""
+
+_HEARTBEATS: Final = {MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_REPLY}
 
 _DIGEST: Final = (1 << 61) - 1
 
@@ -363,6 +365,15 @@ class Cluster:
             and self._leader() is not None
         )
 
+    def _is_idle(self) -> bool:
+        """Whether the leader knows that all have its log, and only heartbeats are on their way."""
+        leader = self._leader()
+        if leader is None or not self._is_settled():
+            return False
+        sent = {each.kind for *_, args in self._events for each in args if type(each) is Message}
+        matches = {each.match for each in leader.raw.progress().values()}
+        return sent <= _HEARTBEATS and matches == {leader.raw.last_index}
+
     def _leader(self) -> Member | None:
         """The member that all voters follow."""
         conf = self.invariants.conf_states[-1]
@@ -450,9 +461,8 @@ class Cluster:
         member = self.draw.choice(followers)
         copy = member.disk.copy()
         self._ask(leader, Write("probe", b"after the copy"), 10 * election)
-        require(self._run_until(self._is_settled, 10), "not settled before a loss:", self._looks())
-        # A repeated append that is still on its way would give the lost entry back.
-        self._run_until(lambda: False, 1)
+        # An append or a snapshot that is still on its way would give the lost entry back.
+        require(self._run_until(self._is_idle, 20), "not idle before a loss:", self._looks())
         for each in self.members.values():
             if each.up and each not in members:
                 each.crash()

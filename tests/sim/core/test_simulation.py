@@ -56,6 +56,7 @@ _KEPT = {
     1795276049783049: "without pre-votes, a removed member disturbed for longer than was allowed",
     7443: "a change of the configuration came late, and took away a majority",
     8245: "a candidate's request left when another had been elected, and had replaced its log",
+    1798232916629870: "a snapshot that was on its way gave a replaced disk its lost entry back",
 }
 """Seeds that failed, of the core or of the simulation, and why."""
 
