@@ -25,10 +25,14 @@ _QUICK_LEVEL: Final = 1
 _PIECE: Final = 1 << 20
 _LARGE: Final = 1 << 19
 """Bytes from which on zstd uses a thread of its own, if it may."""
-_REST: Final = 10
-"""So many times as long as it took to compress some data at the lowest priority, others are
-compressed at the usual one.
+_JOB: Final = 8 << 20
+"""The most bytes that this thread gets, as one job. Between two jobs, zstd's caller spins until the
+thread is free, and so keeps it from the processor.
 """
+_PATIENCE: Final = 0.05
+"""Seconds that it may take to compress some data at the lowest priority."""
+_REST: Final = 10
+"""So many times as long as it took beyond that, data is compressed at the usual priority."""
 
 
 class KeyFileError(Exception):
@@ -90,7 +94,7 @@ class Codec:
 
     def pack(self, data: bytes | memoryview) -> bytes:
         """Compresses some data. Several results, one after the other, are one object for zstd."""
-        if len(data) >= _LARGE and (packed := self._idle.compress(data)):
+        if _LARGE <= len(data) <= _JOB and (packed := self._idle.compress(data)):
             return packed
         try:
             packer = self._packers.pop()
@@ -184,7 +188,7 @@ class _IdlePacker:
             assert self._packer is not None
             packed = self._packer.compress(data)
             now = monotonic()
-            self._next = now + _REST * (now - began)
+            self._next = now + _REST * (now - began - _PATIENCE)
             return packed
         finally:
             self._free.release()
@@ -196,7 +200,10 @@ class _IdlePacker:
         if hasattr(os, "SCHED_IDLE"):
             with suppress(OSError):
                 os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        self._packer = zstandard.ZstdCompressor(_QUICK_LEVEL, write_checksum=True, threads=1)
+        how = zstandard.ZstdCompressionParameters.from_level(
+            _QUICK_LEVEL, write_checksum=True, threads=1, job_size=_JOB
+        )
+        self._packer = zstandard.ZstdCompressor(compression_params=how)
         self._packer.compress(bytes(_PIECE))
 
 
