@@ -34,8 +34,10 @@ _FIRST_SECONDS: Final = 4.0
 """After a base come a hash of all keys, as once an hour, and a look for old objects."""
 _TURNS: Final = 12
 """Of each member with each load. A turn is short: a shared machine's speed changes in seconds."""
-_CALLS, _PACED_CALLS = 20_000, 4_000
+_CALLS: Final = 20_000
 """In one turn."""
+_PACED_TURNS: Final = 5
+"""Each takes a second, in which the archive writes an object."""
 _RATE: Final = 100
 """Changes a second of the hour that is restored."""
 _DRAWS: Final = 1000
@@ -57,12 +59,14 @@ def _site(generators: Generators, folder: Path, flags: Sequence[str]) -> Iterato
         site.close()
 
 
-def _turns(sites: Sequence[Site], name: str) -> Iterator[tuple[int, bytes | Sequence[bytes]]]:
+def _turns(
+    sites: Sequence[Site], name: str, turns: int
+) -> Iterator[tuple[int, bytes | Sequence[bytes]]]:
     """The place of the member whose turn it is, and its requests. The other member's process is
     stopped meanwhile, so that work in the background delays only the member that it belongs to.
     """
     try:
-        for _ in range(_TURNS):
+        for _ in range(turns):
             bodies = _bodies(name)
             for at in random.sample((0, 1), 2):
                 os.kill(sites[1 - at].member.pid, signal.SIGSTOP)
@@ -79,7 +83,7 @@ def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[st
     file = sites[0].generators.folder / "records"
     rates: list[list[float]] = [[], []]
     delays: list[list[float]] = [[], []]
-    for at, bodies in _turns(sites, name):
+    for at, bodies in _turns(sites, name, _TURNS):
         calls = sites[at].port, path, bodies, 64, STREAMS
         counted = sites[at].generators.closed(*calls, *options, "--records", file, count=_CALLS)
         rates[at].append(counted.rate)
@@ -93,16 +97,18 @@ def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[st
 
 
 def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
-    """Each member's p99 of all its turns, at a pace that does not keep it busy."""
+    """Each member's p99 in its median turn, at a pace that does not keep it busy. The p99 of all
+    turns would be that of the one in which the disk stood still.
+    """
     file = sites[0].generators.folder / "records"
     took: list[list[float]] = [[], []]
-    for at, bodies in _turns(sites, name):
+    for at, bodies in _turns(sites, name, _PACED_TURNS):
         # The first update of each key creates it, and is not measured.
-        count = _PACED_CALLS + (0 if isinstance(bodies, bytes) else len(bodies))
+        count = _PACE + (0 if isinstance(bodies, bytes) else len(bodies))
         paced = (*options, "--records", str(file), "--count", str(count))
         sites[at].generators.paced(sites[at].port, path, bodies, 8, _PACE, *paced)
-        took[at] += durations(file)[100:]  # the first ones wait for their connections
-    return {f"p99 of {_PACE} {name}s a second, ms": list(map(_p99, took))}
+        took[at].append(_p99(durations(file)[100:]))  # the first ones wait for their connections
+    return {f"p99 of {_PACE} {name}s a second, ms": list(map(median, took))}
 
 
 def _p99(delays: list[float]) -> float:
