@@ -136,15 +136,22 @@ class Engine:
 
     def compact(self) -> None:
         """Rewrites the files that have deleted rows. Rows that a read can still see go when it has
-        ended. Blocks; for a worker thread.
+        ended. Blocks; for a worker thread. Raises OSError if a file could not be written.
         """
         # Where space matters, rows that a read has kept may not stay for a day. A young database is
         # compacted unasked, and keeps the delay for when it has grown.
         if self._delay and (self.is_small or self.size() > SMALL):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
                 self._delay_rewrites(0)
+        db, path = self._db, self.path
+        errors = db.property_int_value(_ERRORS)
         for table in self._all():
             table.compact_range(None, None)
+        if db.property_int_value(_ERRORS) != errors:  # `compact_range` reports no error
+            raise OSError(
+                f"the database in {path} could not be defragmented: is its disk full? "
+                "The file LOG there has the reason"
+            )
 
     def _delay_rewrites(self, seconds: int) -> None:
         for table in (self.tables.latest, self.tables.events):

@@ -40,9 +40,12 @@ class Defragmentation:
         self._log.info("starting defragment", **{"current-db-size-bytes": before})
         future = loop.run_in_executor(self._background, self._engine.compact)
 
-        def finish(_: "asyncio.Future[None]") -> None:
-            self._under_way = None
+        def finish(done: "asyncio.Future[None]") -> None:
+            self._under_way, error = None, done.exception()
             if self.is_stopped:
+                return
+            if error is not None:
+                self._log.warn("failed to defragment", error=str(error))
                 return
             self.durations.observe(loop.time() - began)
             self._log.info(

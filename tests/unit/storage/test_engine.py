@@ -291,6 +291,33 @@ def test_a_flush_that_fails_is_never_taken_for_one_that_did_not(tmp_path: Path) 
     assert done.stdout.count("refused: ") == 2
 
 
+FAILING_DEFRAGMENTATION = """
+import os, resource, sys
+from pathlib import Path
+from rusd.mvcc.tables import new_batch
+from rusd.storage.engine import Engine
+
+engine = Engine(Path(sys.argv[1]))
+for _ in range(2):
+    batch = new_batch()
+    for row in (b"one", b"two"):
+        batch.put(row, os.urandom(500_000), engine.tables.events_family)
+    engine.tables.write(batch)
+    engine.flush()
+resource.setrlimit(resource.RLIMIT_FSIZE, (500_000, resource.RLIM_INFINITY))
+try:
+    engine.compact()
+except OSError as error:
+    print(error, flush=True)
+os._exit(0)
+"""
+
+
+def test_a_defragmentation_that_finds_no_room_says_so(tmp_path: Path) -> None:
+    command = [sys.executable, "-c", FAILING_DEFRAGMENTATION, str(tmp_path)]
+    assert "could not be defragmented" in subprocess.check_output(command, text=True, timeout=60)
+
+
 FAILING_CLOSE = """
 import os, resource, sys
 from pathlib import Path
