@@ -44,6 +44,14 @@ class Verified(NamedTuple):
 
     revision: int
     keys: int
+    last: int
+    """The archive's last revision."""
+
+    def __str__(self) -> str:
+        text = f"revision {self.revision} with {self.keys:,} keys is as the cluster had it"
+        if self.last > self.revision:
+            text += f"; later ones, up to {self.last}, have no hash to compare with yet"
+        return text
 
 
 def verify(store: Store, codec: Codec, name: str, begin: Begin) -> Verified:
@@ -59,11 +67,13 @@ def verify(store: Store, codec: Codec, name: str, begin: Begin) -> Verified:
             with begin("Fetching", plan.size) as advance:
                 content = fetch(store, codec, plan, folder, advance)
             if content.hashes:
-                return _compared(content, folder / "restored", begin)
+                revision, keys = _compared(content, folder / "restored", begin)
+                return Verified(revision, keys, timeline.end() or revision)
     raise DifferentError("the archive has no hash to compare with yet: it comes after the base")
 
 
-def _compared(content: Archived, data: Path, begin: Begin) -> Verified:
+def _compared(content: Archived, data: Path, begin: Begin) -> tuple[int, int]:
+    """The revision that was compared, and the number of its keys."""
     revision, wanted = content.hashes[-1]
     with (
         content.up_to(Moment(revision)) as wanted_content,
@@ -76,7 +86,7 @@ def _compared(content: Archived, data: Path, begin: Begin) -> Verified:
         keyspace = Keyspace(tables, lessor)
         if run(hash_keys(keyspace, revision)).hash != wanted:
             raise DifferentError(f"revision {revision} of the archive is not what the cluster had")
-        return Verified(revision, len(keyspace.content))
+        return revision, len(keyspace.content)
 
 
 def main(url: str, key_file: str, timeline: str) -> int:
@@ -88,7 +98,7 @@ def main(url: str, key_file: str, timeline: str) -> int:
     except FAILURES as error:
         print(error)
         return 1
-    print(f"revision {found.revision} with {found.keys:,} keys is as the cluster had it")
+    print(found)
     return 0
 
 

@@ -180,7 +180,7 @@ def verify(url: str, key: str, timeline: str) -> None:
         found = check(opened(url, makes_folder=False), Codec.with_key(key), timeline, progress)
     except FAILURES as error:
         raise Exit(str(error)) from None
-    click.echo(f"revision {found.revision} with {found.keys:,} keys is as the cluster had it")
+    click.echo(str(found))
 
 
 def _planned(found: "list[Timeline]", at: str | None, name: str) -> "tuple[Timeline, Plan]":

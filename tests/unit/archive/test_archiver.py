@@ -20,6 +20,7 @@ from rusd.archive.search import Answers
 from rusd.archive.searcher import HISTORY, KEYS_AT
 from rusd.cli.archive import archive
 from rusd.environment import REAL
+from rusd.mvcc.hashing import HashResult
 from rusd.pb.insight_pb2 import (
     ArchivedHistoryRequest,
     HistoryResponse,
@@ -185,6 +186,25 @@ async def test_a_member_restores_its_archive_by_itself(tmp_path: Path) -> None:
         assert archiver is not None
         await until(lambda: archiver.is_verified is not None, "it was tried")
         assert archiver.is_verified
+
+
+async def test_verify_says_what_it_has_compared(tmp_path: Path) -> None:
+    url = f"file://{tmp_path / 'archive'}"
+    async with running(tmp_path / "data", f"--archive-url={url}") as member:
+        await member.ask(PutRequest(key=b"k", value=b"v"))
+
+        def verified() -> str:
+            return CliRunner().invoke(archive, ["verify", url], catch_exceptions=False).output
+
+        async with asyncio.timeout(60):  # the hash comes some seconds after the base
+            await archived(member)
+            while "is as the cluster had it" not in verified():
+                await archived(member)
+        await member.ask(PutRequest(key=b"later"))
+        await archived(member)
+    assert "revision 2 with 1 keys is as the cluster had it; later ones, up to 3," in verified()
+    with patch("rusd.archive.verifying.run", return_value=HashResult(0, 2, -1)):
+        assert "revision 2 of the archive is not what the cluster had" in verified()
 
 
 async def test_a_cluster_that_begins_anew_does_not_hide_the_one_before(tmp_path: Path) -> None:
