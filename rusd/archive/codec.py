@@ -3,13 +3,9 @@
 Both forms are those of common programs: `age -d -i KEY-FILE | zstd -d` reads every object.
 """
 
-import os
 from collections.abc import Iterable, Sequence
-from contextlib import suppress
 from io import BytesIO
 from pathlib import Path
-from threading import Lock, Thread
-from time import monotonic
 from typing import TYPE_CHECKING, Final, Self
 
 import zstandard
@@ -23,16 +19,6 @@ _LEVEL: Final = 3
 _QUICK_LEVEL: Final = 1
 """For changes: half of the time. They come all day long, and take little room."""
 _PIECE: Final = 1 << 20
-_LARGE: Final = 1 << 19
-"""Bytes from which on zstd uses a thread of its own, if it may."""
-_JOB: Final = 8 << 20
-"""The most bytes that this thread gets, as one job. Between two jobs, zstd's caller spins until the
-thread is free, and so keeps it from the processor.
-"""
-_PATIENCE: Final = 0.05
-"""Seconds that it may take to compress some data at the lowest priority."""
-_REST: Final = 10
-"""So many times as long as it took beyond that, data is compressed at the usual priority."""
 
 
 class KeyFileError(Exception):
@@ -53,7 +39,6 @@ class Codec:
         self._recipients, self._identities = recipients, identities
         self._packers: list[zstandard.ZstdCompressor] = []
         """Those that no thread uses. To make one takes as long as to compress 100 KiB."""
-        self._idle = _IdlePacker()
 
     @classmethod
     def with_key(cls, path: str) -> Self:
@@ -94,8 +79,6 @@ class Codec:
 
     def pack(self, data: bytes | memoryview) -> bytes:
         """Compresses some data. Several results, one after the other, are one object for zstd."""
-        if _LARGE <= len(data) <= _JOB and (packed := self._idle.compress(data)):
-            return packed
         try:
             packer = self._packers.pop()
         except IndexError:  # none, or other threads use them
@@ -163,48 +146,6 @@ class Codec:
             while piece := rest.read(_PIECE):
                 unpacked.write(piece)
         unpacked.finish()
-
-
-class _IdlePacker:
-    """A compressor whose thread runs while the processor has nothing else to do. At the usual
-    priority, a millisecond ten times a second makes the slowest hundredth of all requests a fifth
-    slower.
-    """
-
-    def __init__(self) -> None:
-        self._packer: zstandard.ZstdCompressor | None = None
-        self._free, self._next = Lock(), 0.0
-
-    def compress(self, data: bytes | memoryview) -> bytes | None:
-        """None if it is at work, or was kept from it for long: then nothing waits for it."""
-        began = monotonic()
-        if began < self._next or not self._free.acquire(blocking=False):
-            return None
-        try:
-            if self._packer is None:
-                thread = Thread(target=self._begin)
-                thread.start()
-                thread.join()
-            assert self._packer is not None
-            packed = self._packer.compress(data)
-            now = monotonic()
-            self._next = now + _REST * (now - began - _PATIENCE)
-            return packed
-        finally:
-            self._free.release()
-
-    def _begin(self) -> None:
-        """On a thread that ends at once: the compressor's own begins with the first data, and gets
-        this one's priority. To run more Python with it would hold up the whole program.
-        """
-        if hasattr(os, "SCHED_IDLE"):
-            with suppress(OSError):
-                os.sched_setscheduler(0, os.SCHED_IDLE, os.sched_param(0))
-        how = zstandard.ZstdCompressionParameters.from_level(
-            _QUICK_LEVEL, write_checksum=True, threads=1, job_size=_JOB
-        )
-        self._packer = zstandard.ZstdCompressor(compression_params=how)
-        self._packer.compress(bytes(_PIECE))
 
 
 _AGE: Final = b"age-encryption.org/v1"

@@ -347,11 +347,11 @@ def destroy(path: Path) -> bool:
 
 
 def _modest_threads() -> Env:
-    """Background threads that give way to the event loop and to the log's syncs."""
+    """Background threads whose writes give way to the log's syncs. They keep their share of the
+    processor: writes wait for them in the end (decision 0060).
+    """
     env = Env()
-    env.lower_thread_pool_cpu_priority()
     env.lower_thread_pool_io_priority()
-    env.lower_high_priority_thread_pool_cpu_priority()
     env.lower_high_priority_thread_pool_io_priority()
     return env
 

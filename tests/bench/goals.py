@@ -253,7 +253,8 @@ _BULK: Final = (
     "About 30 % of the event loop's time go into RocksDB: 0.4 µs to add a row to a batch, and 0.1"
     " to 0.8 to write it, with two or three rows a put. Tried without gain: memtables for one "
     "writer, unordered writes, other sizes of memtables. RocksDB's threads take most of the second "
-    "core; decision 0059 has what ended its stalls, and what did not help."
+    "core; decision 0059 has what ended its stalls, and what did not help. At a lower priority "
+    "they leave 6 % more, but starve on a busy machine (decision 0060)."
 )
 _UPDATES: Final = (
     "An update waits for the disk. Values of a KiB and more are written to RocksDB once now: half"
@@ -261,7 +262,7 @@ _UPDATES: Final = (
 )
 _WORST: Final = (
     "The disk: a sync of the log waits behind the files that RocksDB writes, though they are "
-    "small and its threads give way. Fewer merges of files (decision 0004) have made it a quarter"
+    "small. Fewer merges of files (decision 0004) have made it a quarter"
     " of what it was during a compaction, and a start has no files written again (decision 0059). "
     "The host shares its disk: some syncs are slow while this machine writes nothing else."
 )

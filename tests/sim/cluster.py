@@ -254,7 +254,7 @@ class Cluster:
             ) as folder,
             one_clock(lambda: world.current),
             patch.object(Engine, "size", _size),
-            # RocksDB's threads need not give way: all wait for them.
+            # RocksDB's writes need not give way: all wait for them.
             patch.object(engine, "_modest_threads", Env),
             patch.object(OpenBackup, "begin", self._begin_slowly),
             ExitStack() as limits,

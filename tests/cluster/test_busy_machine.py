@@ -1,0 +1,80 @@
+"""Other programs keep all processors busy: no part of a member may starve (decision 0060)."""
+
+import os
+import random
+import subprocess
+import sys
+import time
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
+from pathlib import Path
+
+import pytest
+
+from rusd.pb import rpc_pb2 as rpc
+from tests.cluster.calls import Connection, ask
+from tests.members import Member, running, rusd_command, wait_for
+
+_SECONDS = 20
+_VALUE_BYTES, _PAUSE = 100_000, 0.02
+"""At most 5 MB a second."""
+
+
+@pytest.fixture
+def member(tmp_path: Path) -> Iterator[Member]:
+    """One in the session of the tests, and so not forked: Linux shares the processors between
+    sessions first, whatever the priorities in them.
+    """
+    command, flags = (sys.executable, *rusd_command()), [f"--archive-url=file://{tmp_path}/store"]
+    with running(command, tmp_path, flags) as started:
+        wait_for(lambda: "the archive has a new base" in started.log, 60, "a base")
+        yield started
+
+
+@contextmanager
+def _busy_processors() -> Iterator[None]:
+    with ExitStack() as stack:
+        for _ in range(3 * (os.cpu_count() or 1)):
+            process = subprocess.Popen([sys.executable, "-c", "while True: pass"])
+            stack.enter_context(process)
+            stack.callback(process.kill)
+        yield
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
+def test_no_thread_has_a_lower_priority(member: Member) -> None:
+    for _ in range(10):  # more than a memtable, and than a piece of the archive
+        ask(member, rpc.PutRequest(key=b"k", value=random.randbytes(1 << 20)), rpc.PutResponse)
+    ask(member, rpc.DefragmentRequest(), rpc.DefragmentResponse, 60)
+    priorities = set()
+    for thread in Path(f"/proc/{member.pid}/task").iterdir():
+        with suppress(ProcessLookupError):
+            number = int(thread.name)
+            priorities.add((os.sched_getscheduler(number), os.getpriority(os.PRIO_PROCESS, number)))
+    assert len(priorities) == 1
+
+
+@pytest.mark.soak
+def test_puts_the_archive_and_the_end_of_a_member_do_not_wait(
+    member: Member, tmp_path: Path
+) -> None:
+    revisions: dict[float, int] = {}
+    slowest = 0.0
+    with _busy_processors(), closing(Connection(member)) as connection:
+        end = time.monotonic() + _SECONDS
+        while (began := time.monotonic()) < end:
+            put = rpc.PutRequest(key=b"k", value=random.randbytes(_VALUE_BYTES))
+            answer = connection.ask(put, rpc.PutResponse)
+            revisions[time.monotonic()] = answer.header.revision
+            slowest = max(slowest, time.monotonic() - began)
+            time.sleep(_PAUSE)
+        member.kill()
+        ending = time.monotonic() - began
+    command = (*rusd_command(), "archive", "restore", f"file://{tmp_path}/store")
+    said = subprocess.check_output((*command, f"--data-dir={tmp_path}/restored"), text=True)
+    restored = int(said.split("revision ")[1].split(",")[0])
+    lost = began - min((at for at, each in revisions.items() if each > restored), default=began)
+    print(f"slowest put {slowest:.2f} s, the end took {ending:.1f} s, lost {lost:.1f} s")
+    assert slowest < 0.5
+    assert ending < 2
+    assert lost < 5
