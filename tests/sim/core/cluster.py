@@ -461,8 +461,9 @@ class Cluster:
         member = self.draw.choice(followers)
         copy = member.disk.copy()
         self._ask(leader, Write("probe", b"after the copy"), 10 * election)
+        require(self._run_until(self._is_settled, 10), "not settled before a loss:", self._looks())
         # An append or a snapshot that is still on its way would give the lost entry back.
-        require(self._run_until(self._is_idle, 20), "not idle before a loss:", self._looks())
+        require(self._run_until(self._is_idle, 10), "not idle before a loss:", self._looks())
         for each in self.members.values():
             if each.up and each not in members:
                 each.crash()
