@@ -3,7 +3,8 @@ most calls to a learner, nearly all to a member that has diverged, and calls wit
 """
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 from weakref import WeakSet
 
@@ -43,6 +44,8 @@ _OF_DIVERGED: Final = frozenset(
 """The methods by which a member that has diverged tells so."""
 _PATIENCE: Final = 3
 """A stream that requires a leader ends when there was none for so many election timeouts."""
+_MOST_HELD: Final = 16 << 10
+"""Bytes of messages, with their five bytes of framing, that a stream may send while it is held."""
 
 
 class Gate:
@@ -60,7 +63,12 @@ class Gate:
         self._identities = identities
         self._turn: Turn | None = None
         self._loop = asyncio.get_running_loop()
-        self._patience = _PATIENCE * election_timeout
+        self._patience, self._grace = _PATIENCE * election_timeout, election_timeout
+        self._held: WeakSet[_Held] = WeakSet()
+        self._holding: asyncio.TimerHandle | None = None
+        """For an election timeout after the loss of the leader, new streams wait for the next one.
+        Clients come in just that moment, from the old leader, and take a refusal for final."""
+        self._had_leader = False
         self._guarded: WeakSet[_Guarded] = WeakSet()
         self._timer: asyncio.TimerHandle | None = None
         replica.on_leader_change.append(self._changed)
@@ -95,6 +103,10 @@ class Gate:
                 return _Refused()
             if not _wants_leader(stream.head):
                 return method.open(stream)
+            if self._holding is not None:
+                held = _Held(stream, partial(opened, stream))
+                self._held.add(held)
+                return held
             if not self._replica.leader:
                 stream.finish(errors.NO_LEADER)
                 return _Refused()
@@ -114,6 +126,20 @@ class Gate:
             self._timer = None
         elif not leader and self._timer is None:
             self._timer = self._loop.call_later(self._patience, self._end_streams)
+        if leader:
+            self._release()
+        elif self._had_leader:
+            self._holding = self._loop.call_later(self._grace, self._release)
+        self._had_leader = bool(leader)
+
+    def _release(self) -> None:
+        """Lets the streams that were held come to the gate again."""
+        if self._holding is not None:
+            self._holding.cancel()
+            self._holding = None
+            for held in list(self._held):
+                self._loop.call_soon(held.release)
+            self._held.clear()
 
     def _pass(self, path: str, calls: list[Call]) -> list[Call]:
         """Answers the calls that may not pass, and returns the others."""
@@ -164,9 +190,54 @@ class _Guarded:
         self._handler.writable()
 
     def end(self) -> None:
-        if not self._stream.closed and self._stream.ending is None:
+        if _is_open(self._stream):
             self._handler.closed()
             self._stream.finish(errors.NO_LEADER)
+
+
+class _Held:
+    """A stream that waits for a leader. What its client sends meanwhile is kept for its service."""
+
+    def __init__(self, stream: ServerStream, open_: Callable[[], StreamHandler]) -> None:
+        self._stream, self._open = stream, open_
+        self._handler: StreamHandler | None = None
+        self._messages: list[bytes] = []
+        self._room = _MOST_HELD
+        self._is_half_closed = False
+
+    def message(self, data: bytes) -> None:
+        if self._handler is not None:
+            self._handler.message(data)
+            return
+        self._room -= 5 + len(data)
+        if self._room < 0:
+            self._stream.finish(errors.NO_LEADER)
+        else:
+            self._messages.append(data)
+
+    def half_closed(self) -> None:
+        self._is_half_closed = True
+        if self._handler is not None:
+            self._handler.half_closed()
+
+    def closed(self) -> None:
+        if self._handler is not None:
+            self._handler.closed()
+
+    def writable(self) -> None:
+        if self._handler is not None:
+            self._handler.writable()
+
+    def release(self) -> None:
+        messages, self._messages = self._messages, []
+        if not _is_open(self._stream):
+            return
+        self._handler = self._open()
+        for data in messages:
+            if _is_open(self._stream):
+                self._handler.message(data)
+        if self._is_half_closed and _is_open(self._stream):
+            self._handler.half_closed()
 
 
 class _Refused:
@@ -183,6 +254,10 @@ class _Refused:
 
     def writable(self) -> None:
         pass
+
+
+def _is_open(stream: ServerStream) -> bool:
+    return not stream.closed and stream.ending is None
 
 
 def _wants_leader(head: RequestHead) -> bool:

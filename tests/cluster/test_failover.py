@@ -1,7 +1,11 @@
 """A leader that is killed."""
 
+import re
 import shutil
+import subprocess
 import time
+from contextlib import closing
+from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
 
@@ -11,9 +15,10 @@ from rusd.statemachine.membership import Action, MemberChange
 from rusd.storage.folders import wal_directory
 from rusd.storage.wal import Wal
 from tests.cluster.calls import ask, status
-from tests.members import running_cluster, rusd_command, wait_for
+from tests.members import Member, running_cluster, rusd_command, wait_for
 
 _REMOVED: Final = "permanently removed"
+_WATCHED: Final = re.compile(r'grpc_server_started_total{grpc_method="Watch",.* 1')
 
 
 def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_path: Path) -> None:
@@ -39,6 +44,35 @@ def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_pa
         assert [kv.value for kv in answer.kvs] == [b"new"]
         (aside,) = leader.data_dir.glob("aside-*")
         assert {each.name for each in aside.iterdir()} == {"member", "FORMAT", "DIVERGED"}
+
+
+def test_a_watch_that_comes_between_two_leaders_gets_its_events(
+    tmp_path: Path, etcd_programs: Path
+) -> None:
+    """`etcdctl watch` requires a leader, as Kubernetes does, and takes "no leader" for final."""
+    flags = ("--election-timeout=40000",)
+    with running_cluster(rusd_command(), tmp_path, flags=flags) as cluster:
+        leader = cluster.leader()
+        asked, slow = (member for member in cluster.members if member is not leader)
+        ask(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse, seconds=20)
+        slow.pause()
+        leader.kill()
+        wait_for(lambda: "etcd_server_has_leader 0" in _metrics(asked), 20, "the leader's loss")
+        watch = [f"{etcd_programs}/etcdctl", "--endpoints", asked.endpoint, "watch", "--rev=1", "k"]
+        with subprocess.Popen(watch, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
+            try:
+                wait_for(lambda: bool(_WATCHED.search(_metrics(asked))), 20, "the watch")
+                slow.resume()
+                assert process.stdout is not None
+                assert process.stdout.readline() == b"PUT\n"
+            finally:
+                process.kill()
+
+
+def _metrics(member: Member) -> str:
+    with closing(HTTPConnection(member.endpoint, timeout=20)) as connection:
+        connection.request("GET", "/metrics")
+        return connection.getresponse().read().decode()
 
 
 def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_itself(

@@ -158,44 +158,71 @@ class Load:
 
 
 class Watch:
-    """An `etcdctl watch` process that lives as long as the load."""
+    """An `etcdctl watch` process that lives as long as the load. It is started again, from the next
+    revision, after an end for which a release is `known`.
+    """
 
-    def __init__(self, load: Load) -> None:
+    def __init__(self, load: Load, known: tuple[str, ...] = ()) -> None:
         self.seen: dict[int, frozenset[Change]] = {}
         self.faults: list[str] = []
-        self._process = subprocess.Popen(
-            load.ctl("watch", "--prefix", PREFIX, "--rev", "1", "-w", "json"),
-            env=load.environment,
+        self._load, self._known = load, known
+        self._process = self._started()
+        self._thread = threading.Thread(target=self._follow)
+        self._thread.start()
+
+    def _started(self) -> "subprocess.Popen[str]":
+        first = str(max(self.seen, default=0) + 1)
+        return subprocess.Popen(
+            self._load.ctl("watch", "--prefix", PREFIX, "--rev", first, "-w", "json"),
+            env=self._load.environment,
             stdout=subprocess.PIPE,
             stderr=subprocess.STDOUT,
             text=True,
         )
-        self._thread = threading.Thread(target=self._read)
-        self._thread.start()
 
-    def _read(self) -> None:
-        assert self._process.stdout is not None
-        for line in self._process.stdout:
-            if not line.startswith("{"):
-                self.faults.append(f"etcdctl watch says: {line}")
-                continue
-            changes: dict[int, set[Change]] = {}
-            for event in json.loads(line).get("Events") or ():
-                item = event["kv"]
-                value = None if event.get("type") else base64.b64decode(item.get("value", ""))
-                changes.setdefault(item["mod_revision"], set()).add(
-                    (base64.b64decode(item["key"]), value)
-                )
-            for revision, changed in changes.items():
-                if self.seen and revision <= max(self.seen):
-                    self.faults.append(f"etcdctl watch: revision {revision} again, or late")
-                self.seen[revision] = frozenset(changed)
+    def _follow(self) -> None:
+        while (said := self._read()) and said[0] in self._known:
+            print(f"etcdctl watch is started again after: {said[0]}")
+            self._process = self._started()
+        self.faults += [f"etcdctl watch says: {line}" for line in said]
+
+    def _read(self) -> list[str]:
+        """Notes events until the process ends. Returns the other lines that it has printed."""
+        said = []
+        with self._process as process:
+            for line in process.stdout or ():
+                if line.startswith("{"):
+                    self._note(line)
+                else:
+                    said.append(line.strip())
+        return said
+
+    def _note(self, line: str) -> None:
+        changes: dict[int, set[Change]] = {}
+        for event in json.loads(line).get("Events") or ():
+            item = event["kv"]
+            value = None if event.get("type") else base64.b64decode(item.get("value", ""))
+            changes.setdefault(item["mod_revision"], set()).add(
+                (base64.b64decode(item["key"]), value)
+            )
+        for revision, changed in changes.items():
+            if self.seen and revision <= max(self.seen):
+                self.faults.append(f"etcdctl watch: revision {revision} again, or late")
+            self.seen[revision] = frozenset(changed)
+
+    def await_revision(self, revision: int) -> None:
+        """Raises AssertionError, with all that etcdctl has said, if the revision does not come."""
+        with suppress(TimeoutError):
+            wait_for(lambda: revision in self.seen or not self._thread.is_alive(), _SECONDS, "")
+        assert revision in self.seen, (
+            f"etcdctl watch has seen revision {max(self.seen, default=0)}, not {revision};"
+            f" its exit status is {self._process.poll()}; {self.faults}"
+        )
 
     def close(self) -> None:
         """Ends the process."""
         self._process.terminate()
         self._thread.join()
-        self._process.wait()
 
 
 class KeepAlive:
@@ -278,7 +305,7 @@ def run(
     with ExitStack() as ending:
         starved = Starved(cluster)
         ending.callback(starved.close)
-        watch = Watch(load)
+        watch = Watch(load, release.known)
         ending.callback(watch.close)
         keeper = KeepAlive(load)
         ending.callback(keeper.close)
@@ -295,7 +322,7 @@ def run(
         for client in clients:
             client.join()
         newest = max(load.record.acknowledged)
-        wait_for(lambda: newest in watch.seen, _SECONDS, f"revision {newest} at etcdctl watch")
+        watch.await_revision(newest)
         assert load.do("get", _LEASED, "--keys-only").strip() == _LEASED, "the lease was lost"
     faults = load.faults + watch.faults + keeper.faults
     assert not faults, faults

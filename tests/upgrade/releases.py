@@ -105,7 +105,10 @@ RELEASES: Final = (
     Release(
         "0.1.0",
         "d8a01bdb4cdcfc61bcf3b83780c09489f63a29b0",
-        known=("UNAVAILABLE etcdserver: leader changed",),  # for a read; etcd's clients repeat it
+        known=(
+            "UNAVAILABLE etcdserver: leader changed",  # for a read; etcd's clients repeat it
+            "watch was canceled (etcdserver: no leader)",  # it came to the member in that moment
+        ),
     ),
 )
 """All releases, the oldest first."""

@@ -27,7 +27,7 @@ def put(key: bytes = b"k") -> bytes:
     return PutRequest(key=key).SerializeToString()
 
 
-async def test_without_a_leader_who_wants_one_is_refused_at_once_and_others_are_not(
+async def test_without_a_leader_who_wants_one_is_refused_and_others_are_not(
     trio: Trio,
 ) -> None:
     gated = Gated(trio[1])
@@ -40,6 +40,9 @@ async def test_without_a_leader_who_wants_one_is_refused_at_once_and_others_are_
         SERVED,
         errors.NO_LEADER,
     ]
+    held, _kept = gated.open(WATCH, WITH)
+    await until(lambda: held.ended, "the wait for a leader ends")
+    assert held.ended == [errors.NO_LEADER]
     refused, handler = gated.open(WATCH, WITH)
     assert refused.ended == [errors.NO_LEADER]
     assert not gated.opened
@@ -90,6 +93,30 @@ async def test_streams_go_on_when_there_is_a_leader_in_time(trio: Trio) -> None:
     await trio.depose(2)
     await trio.elect(1)
     assert not client.ended
+
+
+async def test_a_stream_that_comes_between_two_leaders_waits_for_the_next(trio: Trio) -> None:
+    gated = Gated(trio[1])
+    gated.gate._patience = gated.gate._grace = 60
+    await trio.depose(1)
+    (waits, handler), (gone, left), (greedy, floods) = (gated.open(WATCH, WITH) for _ in range(3))
+    handler.message(b"first")
+    handler.message(b"second")
+    handler.half_closed()
+    gone.closed = True
+    left.closed()
+    for _ in range(4000):
+        floods.message(b"")
+    assert (waits.ended, greedy.ended, gated.opened) == ([], [errors.NO_LEADER], [])
+    trio.heal()
+    await trio.elect(2)
+    await until(lambda: gated.opened, "it is opened")
+    handler.writable()
+    handler.closed()
+    assert [each.heard for each in gated.opened] == [
+        [b"first", b"second", "half closed", "writable", "closed"]
+    ]
+    assert not waits.ended
 
 
 async def test_a_learner_answers_serializable_ranges_and_its_status_alone(trio: Trio) -> None:
