@@ -232,12 +232,17 @@ class _Held:
         messages, self._messages = self._messages, []
         if not _is_open(self._stream):
             return
-        self._handler = self._open()
-        for data in messages:
-            if _is_open(self._stream):
-                self._handler.message(data)
-        if self._is_half_closed and _is_open(self._stream):
-            self._handler.half_closed()
+        try:
+            self._handler = self._open()
+            for data in messages:
+                if _is_open(self._stream):
+                    self._handler.message(data)
+            if self._is_half_closed and _is_open(self._stream):
+                self._handler.half_closed()
+        except Exception:
+            self.closed()
+            self._stream.finish(errors.INTERNAL)
+            raise
 
 
 class _Refused:
