@@ -71,8 +71,8 @@ class Environment:
     """The highest feature level that the member's program knows."""
 
     def executor(self, threads: int, name: str) -> Executor:
-        """Threads for work that blocks."""
-        return ThreadPoolExecutor(threads, thread_name_prefix=name)
+        """Threads for work that blocks, and that no write waits for at once."""
+        return ThreadPoolExecutor(threads, name, initializer=system.give_way)
 
     def thread(self, run: Callable[[], None], name: str) -> Thread:
         """Starts a thread that does not keep the process from ending."""

@@ -34,7 +34,7 @@ from rusd.storage.divergence import blocking_aside, put_aside
 from rusd.storage.errors import DamagedLogError
 from rusd.storage.format import is_etcds
 from rusd.supervisor import READY, STOPPING, tell
-from rusd.system import private_files
+from rusd.system import give_way, private_files, threads_named
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import open_tls
 from rusd.upkeep.hash_comparison import CorruptDataError
@@ -186,6 +186,8 @@ async def _serve(
         _calm_garbage_collector()
         _share_the_interpreter()
         _keep_freed_memory()
+        for thread in threads_named("rocksdb"):
+            give_way(thread)
         joined = loop.create_task(member.join())
         await asyncio.wait((joined, stopped), return_when=asyncio.FIRST_COMPLETED)
         if joined.done() and not stopped.done():

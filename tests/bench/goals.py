@@ -92,6 +92,7 @@ ONE_MEMBER: tuple[Row, ...] = (
     _rate(
         "range-64", "Range of one key, linearizable, 64 connections", Ratio(8.0), plain=Ratio(6.0)
     ),
+    _rate("range-light-64", "the same by load.c, which needs less of the machine than h2load"),
     _rate("serial-8", "Range of one key, serializable, 8 connections", Ratio(1.5)),
     _rate("serial-64", "Range of one key, serializable, 64 connections", Ratio(1.5)),
     _rate("tls-put", "put-same-64 with TLS 1.3"),

@@ -310,6 +310,14 @@ GROUPS: tuple[Group, ...] = (
         (
             _repeated("range-8", _RANGE, _ONE, 8),
             _repeated("range-64", _RANGE, _ONE, 64),
+            one(
+                "range-light-64",
+                lambda site: (
+                    site.generators.closed(
+                        site.port, _RANGE, _ONE, 64, STREAMS, seconds=site.sizes.seconds
+                    ).rate
+                ),
+            ),
             _repeated("serial-8", _RANGE, _ONE_SERIALIZABLE, 8),
             _repeated("serial-64", _RANGE, _ONE_SERIALIZABLE, 64),
         ),
