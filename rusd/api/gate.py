@@ -88,6 +88,11 @@ class Gate:
         self._identities.again = turn.add
         self._changed()
 
+    def stop(self) -> None:
+        """Ends the streams that are held: the member stops. Clients go on at another member."""
+        while self._held:
+            self._held.pop().stream.finish(errors.STOPPED)
+
     def _guard(self, method: StreamMethod) -> StreamMethod:
 
         def opened(stream: ServerStream) -> StreamHandler:
@@ -133,13 +138,16 @@ class Gate:
         self._had_leader = bool(leader)
 
     def _release(self) -> None:
-        """Lets the streams that were held come to the gate again."""
         if self._holding is not None:
             self._holding.cancel()
             self._holding = None
-            for held in list(self._held):
-                self._loop.call_soon(held.release)
-            self._held.clear()
+            self._loop.call_soon(self._release_next)
+
+    def _release_next(self) -> None:
+        """Lets the streams that were held come to the gate again, one in each turn of the loop."""
+        if self._held and self._holding is None:
+            self._loop.call_soon(self._release_next)
+            self._held.pop().release()
 
     def _pass(self, path: str, calls: list[Call]) -> list[Call]:
         """Answers the calls that may not pass, and returns the others."""
@@ -199,7 +207,7 @@ class _Held:
     """A stream that waits for a leader. What its client sends meanwhile is kept for its service."""
 
     def __init__(self, stream: ServerStream, open_: Callable[[], StreamHandler]) -> None:
-        self._stream, self._open = stream, open_
+        self.stream, self._open = stream, open_
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
         self._room = _MOST_HELD
@@ -211,7 +219,7 @@ class _Held:
             return
         self._room -= 5 + len(data)
         if self._room < 0:
-            self._stream.finish(errors.NO_LEADER)
+            self.stream.finish(errors.NO_LEADER)
         else:
             self._messages.append(data)
 
@@ -230,18 +238,18 @@ class _Held:
 
     def release(self) -> None:
         messages, self._messages = self._messages, []
-        if not _is_open(self._stream):
+        if not _is_open(self.stream):
             return
         try:
             self._handler = self._open()
             for data in messages:
-                if _is_open(self._stream):
+                if _is_open(self.stream):
                     self._handler.message(data)
-            if self._is_half_closed and _is_open(self._stream):
+            if self._is_half_closed and _is_open(self.stream):
                 self._handler.half_closed()
         except Exception:
             self.closed()
-            self._stream.finish(errors.INTERNAL)
+            self.stream.finish(errors.INTERNAL)
             raise
 
 

@@ -155,6 +155,7 @@ class Services:
     async def stop(self) -> None:
         """Ends all streams: their clients go on at another member, or later."""
         self._health.stop()
+        self._gate.stop()
         self._end_streams()
         await self.backup.stop()
 

@@ -221,8 +221,9 @@ class Watch:
 
     def close(self) -> None:
         """Ends the process."""
-        self._process.terminate()
-        self._thread.join()
+        while self._thread.is_alive():  # it may just be starting another process
+            self._process.terminate()
+            self._thread.join(_LOOK)
 
 
 class KeepAlive:

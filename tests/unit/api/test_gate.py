@@ -119,6 +119,15 @@ async def test_a_stream_that_comes_between_two_leaders_waits_for_the_next(trio: 
     assert not waits.ended
 
 
+async def test_a_member_that_stops_sends_away_who_waits_for_a_leader(trio: Trio) -> None:
+    gated = Gated(trio[1])
+    gated.gate._patience = gated.gate._grace = 60
+    await trio.depose(1)
+    waits, _handler = gated.open(WATCH, WITH)
+    gated.gate.stop()
+    assert waits.ended == [errors.STOPPED]
+
+
 async def test_a_learner_answers_serializable_ranges_and_its_status_alone(trio: Trio) -> None:
     member = trio[3]
     row = member.applier.membership.members[3]
