@@ -276,8 +276,12 @@ TRIED: Final[dict[str, str]] = {
     "put-serial": _ALONE,
     "three-serial": f"{_ALONE} {_SHARED}",
     "three-64": _SHARED,
-    "serving": f"{_SHARED} Nothing was tried: two runs on one day gave 79 and 130 %.",
-    "range-64": "The load generator is the slower side: it takes the whole of one of two cores.",
+    "serving": f"{_SHARED} Six runs gave 70 to 84 %, with long time slices for the snapshot's "
+    "threads and without. Half of the snapshot's rate gave 78 and 99 %, and the follower waits "
+    "twice as long; twice the rate gave 67 %.",
+    "delay-p50": _ALONE,
+    "range-64": "The load generator is the slower side: it takes the whole of one of two cores. "
+    "The next row has a lighter one.",
     "bulk-new": _BULK,
     "bulk-over": _BULK,
     "bulk-million": _BULK,
@@ -294,11 +298,11 @@ TRIED: Final[dict[str, str]] = {
     "millions-restart": "Each key is read and put into a dictionary, which takes 1.4 to 2.6 µs: "
     "from 4 to 8 s in four runs on the same day, as fast as the machine was. Huge pages: a tenth "
     "less.",
-    "millions-compact": "One run had 1.5 s, and its cause is not known. Two more of the same had "
-    "22 and 20 ms, and no stall in RocksDB's log.",
+    "millions-compact": f"{_WORST} An earlier run had 1.5 s, and its cause is not known.",
     "millions-backup": _WORST,
     "millions-defrag": _WORST,
-    "large-compact": "All events up to the revision are read, with their values.",
+    "large-compact": "All events up to the revision are read, with their values. That is half of "
+    "the time, and the pauses of `--compaction-sleep-interval` are the other half.",
     "large-backup": "The data is read twice: for the size, and then for the content. Larger "
     "messages have halved the client's processor time.",
     "large-hash": "RocksDB checks, unpacks and copies each value, which etcd reads in mapped "
