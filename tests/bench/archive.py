@@ -17,13 +17,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import product
+from math import inf
 from operator import sub
 from pathlib import Path
 from statistics import geometric_mean, harmonic_mean, median, quantiles
 from typing import Final
 
 from tests.bench import requests
-from tests.bench.load import Generators, durations
+from tests.bench.load import Generators, LoadError, durations
 from tests.bench.machine import threads
 from tests.bench.site import STREAMS, Site, Sizes, members_of
 from tests.members import rusd_command, wait_for
@@ -106,8 +107,16 @@ def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[s
         # The first update of each key creates it, and is not measured.
         count = _PACE + (0 if isinstance(bodies, bytes) else len(bodies))
         paced = (*options, "--records", str(file), "--count", str(count))
-        sites[at].generators.paced(sites[at].port, path, bodies, 8, _PACE, *paced)
-        took[at].append(_p99(durations(file)[100:]))  # the first ones wait for their connections
+        try:
+            sites[at].generators.paced(sites[at].port, path, bodies, 8, _PACE, *paced)
+        except LoadError as error:
+            if "more calls at a time than messages" not in str(error):
+                raise
+            # All keys wait for their answers: this is the member's worst turn.
+            print(f"the member {('without', 'with')[at]} an archive stood still for a turn")
+            took[at].append(inf)
+        else:
+            took[at].append(_p99(durations(file)[100:]))  # the first ones wait for connections
     return {f"p99 of {_PACE} {name}s a second, ms": list(map(median, took))}
 
 
