@@ -276,10 +276,14 @@ TRIED: Final[dict[str, str]] = {
     "put-serial": _ALONE,
     "three-serial": f"{_ALONE} {_SHARED}",
     "three-64": _SHARED,
-    "serving": f"{_SHARED} Six runs gave 70 to 84 %, with long time slices for the snapshot's "
+    "serving": f"{_SHARED} Six other runs gave 70 to 84 %, with long time slices for the snapshot's "
     "threads and without. Half of the snapshot's rate gave 78 and 99 %, and the follower waits "
     "twice as long; twice the rate gave 67 %.",
     "delay-p50": _ALONE,
+    "keep-alive": "Nothing was tried. The rounds of one run had 151,000 to 298,000 a second, and "
+    "etcd's 74,000 to 152,000.",
+    "catch-up": "It is one round. Seven others on the same day took 3.4 to 4.2 s, with long time "
+    "slices for the snapshot's threads and without.",
     "range-64": "The load generator is the slower side: it takes the whole of one of two cores. "
     "The next row has a lighter one.",
     "bulk-new": _BULK,
