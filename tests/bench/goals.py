@@ -276,9 +276,9 @@ TRIED: Final[dict[str, str]] = {
     "put-serial": _ALONE,
     "three-serial": f"{_ALONE} {_SHARED}",
     "three-64": _SHARED,
-    "serving": f"{_SHARED} Six other runs gave 70 to 84 %, with long time slices for the snapshot's "
-    "threads and without. Half of the snapshot's rate gave 78 and 99 %, and the follower waits "
-    "twice as long; twice the rate gave 67 %.",
+    "serving": f"{_SHARED} Six other runs gave 70 to 84 %, with long time slices for the "
+    "snapshot's threads and without. Half of the snapshot's rate gave 78 and 99 %, and the "
+    "follower waits twice as long; twice the rate gave 67 %.",
     "delay-p50": _ALONE,
     "keep-alive": "Nothing was tried. The rounds of one run had 151,000 to 298,000 a second, and "
     "etcd's 74,000 to 152,000.",
