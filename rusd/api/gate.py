@@ -66,9 +66,8 @@ class Gate:
         self._patience, self._grace = _PATIENCE * election_timeout, election_timeout
         self._held: WeakSet[_Held] = WeakSet()
         self._holding: asyncio.TimerHandle | None = None
-        """For an election timeout after the loss of the leader, new streams wait for the next one.
-        Clients come in just that moment, from the old leader, and take a refusal for final."""
-        self._had_leader = False
+        """In the first election timeout without a leader, new streams wait for one. Clients come in
+        just that moment, from the old leader, and take a refusal for final."""
         self._guarded: WeakSet[_Guarded] = WeakSet()
         self._timer: asyncio.TimerHandle | None = None
         replica.on_leader_change.append(self._changed)
@@ -129,13 +128,10 @@ class Gate:
         if leader and self._timer is not None:
             self._timer.cancel()
             self._timer = None
+            self._release()
         elif not leader and self._timer is None:
             self._timer = self._loop.call_later(self._patience, self._end_streams)
-        if leader:
-            self._release()
-        elif self._had_leader:
             self._holding = self._loop.call_later(self._grace, self._release)
-        self._had_leader = bool(leader)
 
     def _release(self) -> None:
         if self._holding is not None:

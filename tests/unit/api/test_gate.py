@@ -119,6 +119,15 @@ async def test_a_stream_that_comes_between_two_leaders_waits_for_the_next(trio: 
     assert not waits.ended
 
 
+async def test_a_member_that_begins_without_a_leader_lets_streams_wait_for_one(trio: Trio) -> None:
+    await trio.depose(1)
+    gated = Gated(trio[1])
+    waits, _handler = gated.open(WATCH, WITH)
+    assert (waits.ended, gated.opened) == ([], [])
+    await until(lambda: waits.ended, "the wait for a leader ends")
+    assert waits.ended == [errors.NO_LEADER]
+
+
 async def test_a_member_that_stops_sends_away_who_waits_for_a_leader(trio: Trio) -> None:
     gated = Gated(trio[1])
     gated.gate._patience = gated.gate._grace = 60
