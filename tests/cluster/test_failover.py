@@ -1,11 +1,8 @@
 """A leader that is killed."""
 
-import re
 import shutil
 import subprocess
 import time
-from contextlib import closing
-from http.client import HTTPConnection
 from pathlib import Path
 from typing import Final
 
@@ -15,10 +12,10 @@ from rusd.statemachine.membership import Action, MemberChange
 from rusd.storage.folders import wal_directory
 from rusd.storage.wal import Wal
 from tests.cluster.calls import ask, status
+from tests.compat import scrape
 from tests.members import Member, running_cluster, rusd_command, wait_for
 
 _REMOVED: Final = "permanently removed"
-_WATCHED: Final = re.compile(r'grpc_server_started_total{grpc_method="Watch",.* 1')
 
 
 def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_path: Path) -> None:
@@ -57,11 +54,11 @@ def test_a_watch_that_comes_between_two_leaders_gets_its_events(
         ask(leader, rpc.PutRequest(key=b"k"), rpc.PutResponse, seconds=20)
         slow.pause()
         leader.kill()
-        wait_for(lambda: "etcd_server_has_leader 0" in _metrics(asked), 20, "the leader's loss")
+        wait_for(lambda: not scrape.of(asked)("etcd_server_has_leader"), 20, "the leader's loss")
         watch = [f"{etcd_programs}/etcdctl", "--endpoints", asked.endpoint, "watch", "--rev=1", "k"]
         with subprocess.Popen(watch, stdout=subprocess.PIPE, stderr=subprocess.STDOUT) as process:
             try:
-                wait_for(lambda: bool(_WATCHED.search(_metrics(asked))), 20, "the watch")
+                wait_for(lambda: _watches(asked) > 0, 20, "the watch")
                 slow.resume()
                 assert process.stdout is not None
                 assert process.stdout.readline() == b"PUT\n"
@@ -69,10 +66,8 @@ def test_a_watch_that_comes_between_two_leaders_gets_its_events(
                 process.kill()
 
 
-def _metrics(member: Member) -> str:
-    with closing(HTTPConnection(member.endpoint, timeout=20)) as connection:
-        connection.request("GET", "/metrics")
-        return connection.getresponse().read().decode()
+def _watches(member: Member) -> float:
+    return scrape.of(member)("grpc_server_started_total", grpc_method="Watch")
 
 
 def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_itself(

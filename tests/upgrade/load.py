@@ -162,7 +162,7 @@ class Watch:
     revision, after an end for which a release is `known`.
     """
 
-    def __init__(self, load: Load, known: tuple[str, ...] = ()) -> None:
+    def __init__(self, load: Load, known: tuple[str, ...]) -> None:
         self.seen: dict[int, frozenset[Change]] = {}
         self.faults: list[str] = []
         self._load, self._known = load, known
