@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from rusd.mvcc.hashing import HashResult
+from rusd.mvcc.recorder import PUT_MARK
 from rusd.mvcc.records import REVISION, varint, varint_at
 from rusd.pb import archive_pb2 as pb
 
@@ -55,9 +56,14 @@ def unpacked(data: bytes) -> Iterator[Changes]:
 
 def _events(message: pb.Changes) -> Iterator[Event]:
     for data in message.events:
-        position = 0
+        position, row = 0, b""
         while position < len(data):
-            start = position + REVISION.size
-            size, value = varint_at(data, start)
-            yield data[position:start], data[value : value + size]
-            position = value + size
+            mark = position + REVISION.size
+            if data[mark] == PUT_MARK:
+                row, start = REVISION.pack(REVISION.unpack(row)[0] + 1, 0), position
+                size, rest = varint_at(data, mark + 1)
+            else:
+                size, rest = varint_at(data, mark)
+                row, start = data[position:mark], rest
+            position = rest + size
+            yield row, data[start:position]

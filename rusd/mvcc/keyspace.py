@@ -203,7 +203,7 @@ class Keyspace:
         if self.watched:
             unwritten.changes.append((key, item, replaced))
         if self.recorder is not None:
-            self.recorder.add(place, event)
+            self.recorder.add(unwritten.revision, place, event)
 
     def delete(self, key: bytes) -> None:
         """Deletes a live key in the transaction under way."""
@@ -228,7 +228,7 @@ class Keyspace:
         if self.watched:
             unwritten.changes.append((key, event, old[:12]))
         if self.recorder is not None:
-            self.recorder.add(revision, stored)
+            self.recorder.add(unwritten.revision, revision, stored)
 
     def delete_together(self, deletion: Deletion) -> None:
         """Deletes very many live keys, whose events `deletion.write_ahead` has written."""

@@ -10,6 +10,10 @@ from rusd.mvcc.packs import Place
 from rusd.mvcc.records import varint
 from rusd.mvcc.tables import row_in
 
+PUT_MARK: Final = 0x12
+"""Follows the first 12 bytes of a put's value. No value has this size, so in a piece it shows that
+a row's key and size are left out.
+"""
 _FULL: Final = 4 << 20
 """Bytes of a piece. Handing a piece to a thread costs the event loop 0.3 ms, whatever its size."""
 _MORE: Final = 512 << 10
@@ -20,7 +24,7 @@ _KEPT: Final = 3
 
 class Piece(NamedTuple):
     """Some events, as rows of their table: of each its key, the varint of its value's size, and the
-    value.
+    value. A put that begins the revision after that of the event before may be its value alone.
     """
 
     data: bytes | memoryview
@@ -69,36 +73,37 @@ class Recorder:
         """Packs among the events of the buffer, each with its place there."""
         self._written = 0
         """Bytes of the buffer that `undo` leaves."""
+        self._following = 0
+        """The revision after that of the last event in the buffer; 0 if a key has to be written."""
         self._buffer: BytesIO
         self._write: Callable[[bytes], int]
         self._next_buffer()
 
     def _next_buffer(self) -> None:
-        if self._free:
-            self._buffer = self._free.pop()
-        else:
-            self._buffer = BytesIO()
-            # Python would make it larger in many steps, and copy what is there in each.
-            self._buffer.seek(_FULL + _MORE)
-            self._buffer.write(b"\0")
+        # Python would make an empty one larger in many steps, and copy what is there in each.
+        self._buffer = self._free.pop() if self._free else BytesIO(bytes(_FULL + _MORE))
         self._buffer.seek(0)
-        self._write = self._buffer.write
+        self._write, self._following = self._buffer.write, 0
 
-    def add(self, row: bytes, value: bytes) -> None:
-        """Notes an event."""
-        self._write(row)
-        self._write(varint(len(value)))
+    def add(self, revision: int, row: bytes, value: bytes) -> None:
+        """Notes an event of a revision. Each call of the buffer costs a put about 1 % more time."""
+        if revision != self._following or value[12] != PUT_MARK:
+            self._write(row)
+            self._write(varint(len(value)))
         self._write(value)
+        self._following = revision + 1
 
     def add_packs(self, packs: list[Place], events: Snapshot) -> None:
         """Notes packs, which are read later: `events` is the table with them."""
         found = Packs([place.row for place in packs], events)
         self._packs.append((self._buffer.tell(), found))
+        self._following = 0
 
     def undo(self) -> None:
         """Forgets the events since `settle`. Names of state rows stay: rows are read later."""
         self._packs.clear()
         self._buffer.seek(self._written)
+        self._following = 0
 
     def settle(self) -> None:
         """The changes so far are written: `undo` goes back to here."""

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rusd.archive.changes import unpacked
 from rusd.mvcc import deletion, long_txn, packs
 from rusd.mvcc import recorder as recorder_module
-from rusd.mvcc.recorder import Packs, Piece, Recorder
+from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of
 from rusd.mvcc.tables import rows
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from tests.unit.archive.objects import object_of
@@ -56,6 +56,7 @@ STEPS = st.tuples(
 
 
 @example([(ALL, ""), (ONE, "")])
+@example([(ALL, "cut"), (PutRequest(key=b"y"), ""), (ONE, "")])
 @given(st.lists(STEPS, min_size=10, max_size=30))
 def test_all_events_that_were_written_are_there_once_and_in_order(script: list[Any]) -> None:
     with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
@@ -79,3 +80,17 @@ def test_all_events_that_were_written_are_there_once_and_in_order(script: list[A
                             recorder.reuse(piece)
                     taken.clear()
         assert found == list(rows(keyspace.tables.events, b"", None))
+
+
+def test_a_put_that_begins_the_next_revision_is_noted_without_its_key() -> None:
+    with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
+        keyspace, taken = opened.keyspace, list[Piece | Packs]()
+        recorder = keyspace.recorder = Recorder(taken.append)
+        for key in (b"a", b"b"):
+            opened.ask(PutRequest(key=key))
+        keyspace.write()
+        recorder.cut()
+        first, (_, value) = rows(keyspace.tables.events, b"", None)
+        (piece,) = taken
+        assert isinstance(piece, Piece)
+        assert bytes(piece.data) == bytes(piece_of([first], 0).data) + value
