@@ -70,6 +70,7 @@ class Gate:
         just that moment, from the old leader, and take a refusal for final."""
         self._guarded: WeakSet[_Guarded] = WeakSet()
         self._timer: asyncio.TimerHandle | None = None
+        """Ends the guarded streams, once in a time without a leader; None with a leader."""
         replica.on_leader_change.append(self._changed)
         replica.on_conf_change.append(self._changed)
         identities.store.on_change.append(self._changed)
@@ -170,7 +171,6 @@ class Gate:
         return passed
 
     def _end_streams(self) -> None:
-        self._timer = None
         for guarded in list(self._guarded):
             guarded.end()
 

@@ -77,6 +77,9 @@ async def test_streams_that_want_a_leader_end_when_there_was_none_for_three_elec
     assert kept is not handler
     assert (ended.ended, gated.opened[1].heard) == ([None], [])
     assert (does_not.ended, gated.opened[2].heard) == ([], [])
+    trio[1].replica.conf_changed()
+    late, _ = gated.open(WATCH, WITH)
+    assert late.ended == [errors.NO_LEADER], "streams are held only at the beginning"
 
 
 async def test_streams_go_on_when_there_is_a_leader_in_time(trio: Trio) -> None:
