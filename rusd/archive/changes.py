@@ -3,6 +3,7 @@
 from collections.abc import Iterable, Iterator, Mapping
 from typing import NamedTuple
 
+from rusd.archive.codec import UnreadableError
 from rusd.mvcc.hashing import HashResult
 from rusd.mvcc.recorder import PUT_MARK
 from rusd.mvcc.records import REVISION, varint, varint_at
@@ -36,6 +37,7 @@ class Changes(NamedTuple):
     """What was changed between two moments."""
 
     events: Iterable[Event]
+    """Raises UnreadableError."""
     state: Mapping[bytes, bytes | None]
     is_whole: bool
     last: int
@@ -55,15 +57,25 @@ def unpacked(data: bytes) -> Iterator[Changes]:
 
 
 def _events(message: pb.Changes) -> Iterator[Event]:
-    for data in message.events:
-        position, row = 0, b""
-        while position < len(data):
-            mark = position + REVISION.size
-            if data[mark] == PUT_MARK:
-                row, start = REVISION.pack(REVISION.unpack(row)[0] + 1, 0), position
-                size, rest = varint_at(data, mark + 1)
-            else:
-                size, rest = varint_at(data, mark)
-                row, start = data[position:mark], rest
-            position = rest + size
-            yield row, data[start:position]
+    try:
+        for data in message.events:
+            yield from _rows(data)
+    except IndexError:
+        raise UnreadableError(f"the events up to revision {message.last} are damaged") from None
+
+
+def _rows(data: bytes) -> Iterator[Event]:
+    """The rows in a recorder's pieces. Raises IndexError for one that is cut off."""
+    position, row = 0, b""
+    while position < len(data):
+        mark = position + REVISION.size
+        is_alone = data[mark] == PUT_MARK
+        size, rest = varint_at(data, mark + is_alone)
+        if is_alone:
+            row, start = row and REVISION.pack(REVISION.unpack(row)[0] + 1, 0), position
+        else:
+            row, start = data[position:mark], rest
+        position = rest + size
+        if not row or position > len(data):
+            raise IndexError
+        yield row, data[start:position]
