@@ -29,10 +29,12 @@ LEFT_OUT: Final[Mapping[str, str]] = {
 
 KNOWN: Final[Mapping[str, str]] = {
     "TestCtlV3SnapshotVersion": "backups say 3.6 and not 3.7, so that etcd 3.6 can start with them",
+    "TestCurlV3MaintenanceDowngrade": "the refusal says that there is nothing to downgrade",
     "TestEtcdPeerCNAuth": "where two members refuse each other's certificates, each logs its own "
     "reason, and not the other's",
     "TestEtcdPeerLocalAddr": "OpenSSL takes a certificate whose subject is its authority's for "
     "self-signed",
+    "TestGateway": "there is no `etcd gateway`: any TCP proxy does that",
     "TestNoMetricsMissing": "has metrics of Go's runtime and of etcd's store",
 }
 """Tests that rusd fails."""
