@@ -5,6 +5,7 @@ is added through the client API, and gets a vote later (`rusd.upkeep.replacement
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
@@ -29,6 +30,8 @@ _AGAIN: Final = 30.0
 """Seconds after which the same reasons are logged again."""
 _REFUSALS: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
 """Codes of errors that another attempt does not mend."""
+_RUSD_ONLY_METHOD: Final = "/rusd.Insight/RevisionAt"
+"""A cheap read that every rusd release implements and etcd does not."""
 
 if TYPE_CHECKING:
     from ssl import SSLContext
@@ -45,7 +48,9 @@ class Joining:
         self._own = [url.text for url in config.initial_advertise_peer_urls]
 
     async def identify(self) -> Identity:
-        """Tries until the cluster has a place. Raises BootstrapError when it refuses one."""
+        """Tries until the cluster has a place. Raises BootstrapError when it refuses one, or
+        when it is not a rusd cluster.
+        """
         logged: dict[str, str] = {}
         loop, again = asyncio.get_running_loop(), 0.0
         while True:
@@ -109,7 +114,12 @@ class Joining:
             answer = await self._ask([url.text], Method.MEMBERS, b"", _PATIENCE_OF_PEERS)
         except (PeerCallError, PeerUnreachableError, RefusedError, TimeoutError):
             request = rpc.MemberListRequest(linearizable=True)
-            return await self._call([url], "MemberList", request, rpc.MemberListResponse), [url]
+            try:
+                return await self._call([url], "MemberList", request, rpc.MemberListResponse), [url]
+            except (CallError, OSError):
+                if await asyncio.to_thread(self._is_etcd_peer_url, url):
+                    raise _not_rusd_error(url) from None
+                raise
         running = rpc.MemberListResponse.FromString(answer)
         voters = [each for each in running.members if not each.isLearner]
         return running, [parse_url(text) for each in voters for text in each.clientURLs]
@@ -126,11 +136,39 @@ class Joining:
         raise failure
 
     def _call_one(self, url: Url, method: str, request: Message) -> bytes:
-        """Blocks."""
+        """Blocks. Raises BootstrapError, without sending the request, if the server is not rusd."""
         path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
         context = self._context() if url.is_secure else None
         with closing(connected(url.host, url.port, context, _PATIENCE)) as connection:
+            # etcd would accept MemberAdd and keep a learner that can never start. The check uses
+            # the request's own connection, because a load balancer may have both kinds behind it.
+            try:
+                connection.call(_RUSD_ONLY_METHOD, b"", _PATIENCE)
+            except CallError as error:
+                if error.status.code == Code.UNIMPLEMENTED:
+                    raise _not_rusd_error(url) from None
+                raise
             return connection.call(path, message, _PATIENCE, [(JOINS.decode(), "true")])
+
+    def _is_etcd_peer_url(self, url: Url) -> bool:
+        """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Blocks."""
+        config = self._config
+        try:
+            if url.is_secure:
+                # Unverified, as with --peer-auto-tls: the response only selects an error message.
+                context = trust("", config.peer_cert_file, config.peer_key_file, verify=False)
+                context.set_alpn_protocols(["http/1.1"])
+                connection: HTTPConnection = HTTPSConnection(
+                    url.host, url.port, timeout=_PATIENCE_OF_PEERS, context=context
+                )
+            else:
+                connection = HTTPConnection(url.host, url.port, timeout=_PATIENCE_OF_PEERS)
+            with closing(connection):
+                connection.request("GET", "/members")
+                with connection.getresponse() as response:
+                    return "X-Etcd-Cluster-ID" in response.headers
+        except (OSError, HTTPException):
+            return False
 
     def _context(self) -> "SSLContext":
         """This member's certificate and authorities, for its clients or else for other members."""
@@ -139,3 +177,11 @@ class Joining:
         if config.cert_file:
             return trust(authority, config.cert_file, config.key_file)
         return trust(authority, config.peer_cert_file, config.peer_key_file)
+
+
+def _not_rusd_error(url: Url) -> BootstrapError:
+    return BootstrapError(
+        f"--join={url}: this server is etcd, or another program that is not rusd. rusd cannot join "
+        "an etcd cluster, because their peer protocols differ. The cluster was not changed. To "
+        "migrate from etcd, see docs/migrate.md"
+    )
