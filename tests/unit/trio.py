@@ -19,6 +19,7 @@ from unittest.mock import AsyncMock, patch
 import uvloop
 
 from rusd.environment import Environment
+from rusd.levels import LEVEL
 from rusd.node.bootstrap import Identity
 from rusd.node.pipeline import PipelineLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutResponse
@@ -185,9 +186,11 @@ class Trio:
         self._cut.clear()
         self.lose(0)
 
-    async def start(self, id_: int, directory: Path) -> Member:
-        """Starts a member with a data directory, an empty one for a new member."""
-        self.members[id_] = member = await _start(self, id_, directory, self._limits)
+    async def start(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
+        """Starts a member with a data directory, an empty one for a new member. `level` is the
+        highest feature level that its release knows.
+        """
+        self.members[id_] = member = await _start(self, id_, directory, self._limits, level)
         return member
 
     async def come_back(self, id_: int, directory: Path) -> Member:
@@ -213,10 +216,10 @@ class Trio:
         await listen(member.peers)
         return member
 
-    async def restart(self, id_: int, directory: Path) -> Member:
+    async def restart(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
         """Ends a member, and starts it with another data directory, or the same."""
         await stop(self[id_])
-        return await self.start(id_, directory)
+        return await self.start(id_, directory, level)
 
     async def elect(self, id_: int) -> Member:
         """Makes a member the leader of all that it reaches, once the others have not heard of one
@@ -292,13 +295,17 @@ class Trio:
         await self.level()
 
 
-async def _start(trio: Trio, id_: int, directory: Path, limits: PipelineLimits) -> Member:
+async def _start(
+    trio: Trio, id_: int, directory: Path, limits: PipelineLimits, level: int
+) -> Member:
     local = trio.rows[id_]
     others = tuple(row for row in trio.rows.values() if row is not local)
     with patch("rusd.member.identify", AsyncMock(return_value=Identity(CLUSTER_ID, local, others))):
         member = await Member.at(
             directory,
-            environment=Environment(ticks=False, random=_Never(), peers=partial(Link, trio)),
+            environment=Environment(
+                ticks=False, random=_Never(), peers=partial(Link, trio), level=level
+            ),
             limits=limits,
         )
     # The members share a loop, which must not wait for a disk that the test has stopped.

@@ -1,0 +1,108 @@
+"""The conditions that keep a member from clearing an alarm, or from compacting, on its own."""
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from rusd.api.errors import NO_SPACE
+from rusd.pb.rpc_pb2 import (
+    CORRUPT,
+    NOSPACE,
+    AlarmRequest,
+    CompactionRequest,
+    RangeRequest,
+    RangeResponse,
+)
+from rusd.statemachine.entry import Kind
+from rusd.upkeep import reclaiming, replacement
+from tests.unit.running import MEMBER_ID, Running, running, until
+from tests.unit.trio import joined, stop, three
+from tests.unit.upkeep.test_reclaiming import QUOTA, overwritten
+
+POLL_S = 0.01
+
+
+@pytest.fixture(autouse=True)
+def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(reclaiming, "_LOOK", POLL_S)
+    monkeypatch.setattr(replacement, "_LOOK", POLL_S)
+
+
+async def alarms_after_polls(member: Running) -> set[tuple[int, int]]:
+    """Returns the alarms once the member has polled them and applied whatever it proposed."""
+    for _ in range(3):
+        # The member's timers are in this event loop, so those that are due earlier fire first.
+        await asyncio.sleep(2 * POLL_S)
+        await member.propose(Kind.ALARM, AlarmRequest(action=AlarmRequest.GET))
+    return set(member.applier.alarms.raised())
+
+
+async def activate(member: Running, member_id: int, alarm: int) -> None:
+    """Raises an alarm as a client does."""
+    request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member_id, alarm=alarm)  # type: ignore[arg-type]
+    await member.ask(request)
+
+
+@pytest.mark.parametrize("member_id", [MEMBER_ID, 0, 7])
+async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, member_id: int) -> None:
+    async with running(tmp_path) as member:
+        await activate(member, member_id, NOSPACE)
+        await activate(member, member_id, CORRUPT)
+        assert await alarms_after_polls(member) == {(member_id, NOSPACE), (member_id, CORRUPT)}
+
+
+@pytest.mark.parametrize("rule", [(), ("--auto-compaction-retention=1h",)])
+async def test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases(
+    tmp_path: Path, rule: tuple[str, ...]
+) -> None:
+    async with running(tmp_path, QUOTA, *rule) as member:
+        assert await overwritten(member, 100) == NO_SPACE
+        assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
+        assert isinstance(await member.ask(RangeRequest(key=b"a", revision=1)), RangeResponse)
+
+
+async def test_exceeded_quota_compacts_no_further_than_the_retention(tmp_path: Path) -> None:
+    rule = "--auto-compaction-mode=revision", "--auto-compaction-retention=1000"
+    async with running(tmp_path, QUOTA, *rule) as member:
+        assert await overwritten(member, 100) == NO_SPACE
+        await alarms_after_polls(member)
+        assert isinstance(await member.ask(RangeRequest(key=b"a", revision=1)), RangeResponse)
+
+
+async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) -> None:
+    async with running(tmp_path, QUOTA, "--reclaim-space=false") as member:
+        assert await overwritten(member, 100) == NO_SPACE
+        await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
+        await member.defragmentation.start()
+        assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}
+
+
+async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(reclaiming, "_PATIENCE", 0.0)
+    async with three(tmp_path) as trio:
+        leader, follower = trio[1], trio[2]
+        for member in (leader, follower):
+            member.start()
+            await joined(leader, member)
+        await activate(leader, 3, CORRUPT)
+        await activate(leader, 3, NOSPACE)
+        both = {(3, NOSPACE), (3, CORRUPT)}
+        assert await alarms_after_polls(leader) == both, "the member is connected"
+
+        monkeypatch.setattr(reclaiming, "_PATIENCE", 3600.0)
+        await stop(trio.members.pop(3))
+        await until(
+            lambda: not any(each.connections.is_reachable(3) for each in trio), "it is gone"
+        )
+        assert await alarms_after_polls(leader) == both, "it may only be restarting"
+
+        with monkeypatch.context() as patch:
+            patch.setattr(leader.connections, "has_lost", lambda *_: False)
+            monkeypatch.setattr(reclaiming, "_PATIENCE", 0.0)
+            assert await alarms_after_polls(follower) == both, "only a follower has lost it"
+
+        await until(lambda: NOSPACE not in leader.applier.alarms, "the NOSPACE alarm is cleared")
+        assert await alarms_after_polls(leader) == {(3, CORRUPT)}

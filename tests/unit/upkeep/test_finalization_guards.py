@@ -1,0 +1,120 @@
+"""The conditions that prevent the finalization of an upgrade, after which there is no rollback."""
+
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from dataclasses import replace
+from pathlib import Path
+from unittest.mock import patch
+
+import pytest
+
+from rusd.environment import REAL
+from rusd.levels import LEVEL
+from rusd.peers.errors import PeerCallError
+from rusd.peers.protocol import Method
+from rusd.storage.format import claim
+from rusd.upkeep.finalization import FinalizationError
+from tests.unit.running import Running, running, until
+from tests.unit.trio import IDS, Trio, stop, three
+
+NEXT = LEVEL + 1
+
+
+def assert_can_roll_back(*members: Running) -> None:
+    """Asserts that the level is unchanged, and that the previous version accepts each directory."""
+    for member in members:
+        assert member.applier.level.number == LEVEL
+        claim(member.directory, LEVEL)
+
+
+@asynccontextmanager
+async def upgraded(root: Path, *ids: int) -> AsyncIterator[Trio]:
+    """Runs three members, of which `ids` were restarted with the next release. Member 1 leads."""
+    async with three(root) as trio:
+        for id_ in ids:
+            await trio.restart(id_, root / str(id_), NEXT)
+        await until(
+            lambda: all(
+                member.peers.level_of(other) == (NEXT if other in ids else LEVEL)
+                for member in trio
+                for other in set(IDS) - {member.id}
+            ),
+            "all members are connected",
+        )
+        await trio.reset()
+        yield trio
+
+
+async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay(
+    tmp_path: Path,
+) -> None:
+    async with AsyncExitStack() as stack:
+        members: list[Running] = []
+        for delay in ("0", "1h", "1500ms"):
+            async with running(tmp_path / delay):
+                pass
+            flag, environment = f"--upgrade-finalize={delay}", replace(REAL, level=NEXT)
+            member = running(tmp_path / delay, flag, environment=environment)
+            members.append(await stack.enter_async_context(member))
+        *waiting, control = members
+        await until(lambda: control.applier.level.number == NEXT, "the control is finalized")
+        assert_can_roll_back(*waiting)
+
+
+async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version(
+    tmp_path: Path,
+) -> None:
+    async with upgraded(tmp_path, 1, 2) as trio:
+        assert trio[1].finalization.left is None
+        with pytest.raises(FinalizationError):
+            await trio[1].finalization.finalize()
+        with pytest.raises(PeerCallError):
+            await trio[1].peers.call(3, Method.PREPARE, bytes((NEXT,)), 10)
+        assert_can_roll_back(*trio)
+
+
+async def test_upgrade_is_not_finalized_while_a_member_is_down(tmp_path: Path) -> None:
+    """It may be down for a rollback. The delay starts again when it is back."""
+    async with upgraded(tmp_path, *IDS) as trio:
+        for member in trio:
+            member.finalization.start()
+        counting = [member.id for member in trio if member.finalization.left is not None]
+        assert counting == [1], "only the leader finalizes automatically"
+        await stop(trio.members.pop(3))
+        await until(lambda: trio[1].finalization.left is None, "the countdown is cancelled")
+        with pytest.raises(FinalizationError):
+            await trio[1].finalization.finalize()
+        assert_can_roll_back(*trio)
+
+
+@pytest.mark.parametrize("failing", [1, 3], ids=["leader", "follower"])
+async def test_level_is_not_raised_unless_every_data_directory_is_marked(
+    tmp_path: Path, failing: int
+) -> None:
+    """The previous version would open the unmarked directory, and meet entries it cannot apply."""
+    async with upgraded(tmp_path, *IDS) as trio:
+        (trio[failing].directory / "FORMAT").write_text("unreadable")
+        with pytest.raises(FinalizationError):
+            await trio[1].finalization.finalize()
+        await trio.level()
+        assert {member.applier.level.number for member in trio} == {LEVEL}
+
+
+async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
+    """The new member may run the previous version."""
+    async with upgraded(tmp_path, *IDS) as trio:
+        leader, call = trio[1], trio[1].peers.call
+
+        async def add_a_member_first(to: int, method: int, body: bytes, timeout: float) -> bytes:
+            if to == 2:
+                await leader.reconfiguration.add(["http://127.0.0.1:1"], True)
+            return await call(to, method, body, timeout)
+
+        with (
+            patch.object(leader.reconfiguration, "_strict", False),
+            patch.object(leader.peers, "call", add_a_member_first),
+            pytest.raises(FinalizationError),
+        ):
+            await leader.finalization.finalize()
+        assert len(leader.membership.members) == 4
+        assert leader.applier.level.number == LEVEL
