@@ -31,7 +31,8 @@ from tests.cluster.guards import (
     voter_ids,
     wait_rejoined,
 )
-from tests.members import Member, free_ports, rusd_command
+from tests.compat import scrape
+from tests.members import Member, free_ports, rusd_command, wait_for
 
 PUT = rpc.PutRequest(key=b"later")
 
@@ -68,6 +69,17 @@ def test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing(
             assert_not_bootstrapped(*cluster.members)
         for member in cluster.start(TIMEOUT_S).members:
             assert_has_data(member)
+
+
+def test_quarantined_member_does_not_count_as_an_empty_one_for_a_bootstrap(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path) as cluster:
+        cluster.close()
+        wiped, *corrupt = cluster.members
+        shutil.rmtree(wiped.data_dir)
+        for member in corrupt:
+            corrupt_wal(member)
+        launch_and_settle(*cluster.members)
+        assert_not_bootstrapped(*cluster.members)
 
 
 def test_force_new_cluster_left_in_the_flags_does_not_remove_members_again(tmp_path: Path) -> None:
@@ -108,11 +120,16 @@ def test_wiped_member_does_not_vote_or_rejoin_until_the_others_have_a_quorum(
 
 def test_connected_member_is_not_replaced_by_a_process_at_its_peer_url(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path) as cluster:
-        leader, _, moved = cluster.members
+        leader, follower, moved = cluster.members
         voters = voter_ids(leader)
         moved.kill()
         listen_elsewhere(moved)
         moved.start()
+
+        def is_connected(member: Member) -> bool:
+            return scrape.of(member)("etcd_network_active_peers") == 2
+
+        wait_for(lambda: is_connected(leader) and is_connected(follower), TIMEOUT_S, "connections")
         launch_and_settle(impersonator(cluster, moved))
         assert voter_ids(leader) == voters
         assert_has_data(moved)
@@ -159,7 +176,7 @@ def test_removed_member_neither_rejoins_nor_bootstraps(tmp_path: Path) -> None:
 
 
 def test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted(tmp_path: Path) -> None:
-    """With two voters, a member that joined by itself would be promoted."""
+    """With two voters, a member that used --join would be promoted."""
     with cluster_with_data(tmp_path, 2, ["--strict-reconfig-check=false"]) as cluster:
         leader = cluster.members[0]
         voters = voter_ids(leader)
