@@ -159,13 +159,18 @@ class Member(Launched):
             return Process(self.arguments()[1:], self.folder)
         return Program(self.arguments(), self.log_file, self.environment, cwd=self.folder)
 
-    def _healthy(self) -> bool:
+    def get(self, path: str) -> bytes:
+        """Returns the body of a successful HTTP GET at the client URL. Raises OSError."""
         opener = _direct
         if self.certificates is not None:
             handler = urllib.request.HTTPSHandler(context=self.certificates.context())
             opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), handler)
-        with suppress(OSError), opener.open(f"{self.client_url}/health", timeout=5) as answer:
-            return answer.status == 200 and b'"true"' in answer.read()
+        with opener.open(f"{self.client_url}{path}", timeout=5) as response:
+            return bytes(response.read())
+
+    def _healthy(self) -> bool:
+        with suppress(OSError):
+            return b'"true"' in self.get("/health")
         return False
 
 

@@ -26,6 +26,7 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import await_agreement
 from tests.cluster.load import Change, Record, check, history
 from tests.members import Cluster, wait_for
+from tests.upgrade.known_errors import KnownErrors
 from tests.upgrade.releases import Release
 
 PREFIX: Final = "/load/"
@@ -52,6 +53,8 @@ class Call:
     begun: float
     seconds: float
     error: str = ""
+    is_forgiven: bool = False
+    """Whether the error is a known one of the previous release, and came from such a member."""
 
 
 @dataclass
@@ -60,6 +63,7 @@ class Load:
 
     cluster: Cluster
     etcdctl: Path
+    known: KnownErrors
     record: Record = field(default_factory=Record)
     calls: list[Call] = field(default_factory=list)
     faults: list[str] = field(default_factory=list)
@@ -148,24 +152,25 @@ class Load:
                     self.faults.append(f"{name} put {value!r}, and read {found}")
 
     def _ask(self, client: str, method: grpc.UnaryUnaryMultiCallable, request: Message) -> Any:
-        begun, answer, error = time.monotonic(), None, ""
+        begun, answer, error, old = time.monotonic(), None, "", self.known.old_members()
         try:
             answer = method(request, timeout=_SECONDS)
         except grpc.RpcError as failure:
             error = f"{failure.code().name} {failure.details()}"
-        self.calls.append(Call(client, begun, time.monotonic() - begun, error))
+        seconds, name = time.monotonic() - begun, type(request).__name__.removesuffix("Request")
+        self.calls.append(Call(client, begun, seconds, error, self.known.forgive(name, error, old)))
         return answer
 
 
 class Watch:
     """An `etcdctl watch` process that lives as long as the load. It is started again, from the next
-    revision, after an end for which a release is `known`.
+    revision, after an error that `load.known` forgives.
     """
 
-    def __init__(self, load: Load, known: tuple[str, ...]) -> None:
+    def __init__(self, load: Load) -> None:
         self.seen: dict[int, frozenset[Change]] = {}
         self.faults: list[str] = []
-        self._load, self._known = load, known
+        self._load = load
         self._process = self._started()
         self._thread = threading.Thread(target=self._follow)
         self._thread.start()
@@ -181,7 +186,8 @@ class Watch:
         )
 
     def _follow(self) -> None:
-        while (said := self._read()) and said[0] in self._known:
+        known = self._load.known
+        while (said := self._read()) and known.forgive("Watch", said[0]):
             print(f"etcdctl watch is started again after: {said[0]}")
             self._process = self._started()
         self.faults += [f"etcdctl watch says: {line}" for line in said]
@@ -294,10 +300,10 @@ def run(
 ) -> None:
     """Does `work` while clients use the cluster. Raises AssertionError where they have noticed it:
     a call failed or took long, an event or the lease was lost, or the members do not all have what
-    was acknowledged. Calls may get the errors for which the release is known, and wait for an
-    `outage` of so many seconds.
+    was acknowledged. Members that run `release` may return its known errors, and calls may wait
+    for an `outage` of so many seconds.
     """
-    load = Load(cluster, etcdctl)
+    load = Load(cluster, etcdctl, KnownErrors(cluster, release))
     clients = [
         threading.Thread(target=load.put_with_etcdctl),
         threading.Thread(target=load.call_with_grpcio, args=("balanced", "round_robin")),
@@ -306,7 +312,7 @@ def run(
     with ExitStack() as ending:
         starved = Starved(cluster)
         ending.callback(starved.close)
-        watch = Watch(load, release.known)
+        watch = Watch(load)
         ending.callback(watch.close)
         keeper = KeepAlive(load)
         ending.callback(keeper.close)
@@ -329,12 +335,10 @@ def run(
     assert not faults, faults
     _compare(cluster, load, watch, newest)
     await_agreement(cluster)
-    _judge(load.calls, begun, outage, release.known, starved)
+    _judge(load.calls, begun, outage, starved)
 
 
-def _judge(
-    calls: list[Call], begun: float, outage: float, known: tuple[str, ...], starved: Starved
-) -> None:
+def _judge(calls: list[Call], begun: float, outage: float, starved: Starved) -> None:
     """Raises AssertionError where a call failed, or waited for something else than a processor."""
     usual = {
         client: median(each.seconds for each in calls if each.client == client)
@@ -345,7 +349,9 @@ def _judge(
         for call in calls
     }
     most = _NOTICED + outage
-    noticed = [call for call in calls if waits[call] > most or call.error not in ("", *known)]
+    noticed = [
+        call for call in calls if waits[call] > most or (call.error and not call.is_forgiven)
+    ]
     report = f"{_report(calls, begun)}\nlongest wait: {max(waits.values()):.3f} s"
     print(report)
     assert not noticed, f"{_report(noticed, begun)}\nof {report}"

@@ -28,7 +28,7 @@ class Release:
     version: str
     commit: str
     known: tuple[str, ...] = ()
-    """Errors that its members give while another one takes the lead. Later releases do not."""
+    """Errors that its members return during a leader transfer. Forgiven only from those."""
 
     @property
     def kept(self) -> Path:

@@ -1,0 +1,63 @@
+"""Forgives the known errors of an old release, but only from members that run it.
+
+Neither grpcio nor etcdctl says which member sent an error, so the members' metrics are consulted.
+"""
+
+import re
+import threading
+from collections import Counter
+from collections.abc import Set
+from http.client import HTTPException
+
+from tests.members import Cluster, Member
+from tests.upgrade.releases import Release
+
+
+class KnownErrors:
+    """Attributes the errors that clients get to the members of a cluster. Thread-safe."""
+
+    def __init__(self, cluster: Cluster, release: Release) -> None:
+        self._cluster, self._errors, self._command = cluster, release.known, release.command()
+        self._forgiven = Counter[tuple[int, str]]()
+        """By process ID and method. An error that a member counted excuses one failure only."""
+        self._lock = threading.Lock()
+
+    def old_members(self) -> set[Member]:
+        """Returns the members that run the old release now."""
+        return {member for member in self._cluster.members if member.command == self._command}
+
+    def forgive(self, method: str, error: str, old_before: Set[Member] = frozenset()) -> bool:
+        """Returns whether an error that a client has just got is a known one from an old member.
+
+        `method` is a gRPC method such as "Range". `old_before` is `old_members()` from before the
+        request was sent: a member that is stopping takes its counters with it, and is presumed to
+        be the sender if no other member is.
+        """
+        if error not in self._errors:
+            return False
+        with self._lock:
+            counted: list[tuple[int, str]] = []
+            stopped: set[Member] = set()
+            for member in self._cluster.members:
+                is_old = member.command == self._command
+                try:
+                    key, count = (member.pid, method), _unavailable_count(member, method)
+                except (OSError, HTTPException, RuntimeError):
+                    stopped.add(member)
+                    continue
+                if count and not is_old:
+                    return False
+                if count > self._forgiven[key]:
+                    counted.append(key)
+                elif member in old_before and not is_old:
+                    stopped.add(member)  # and upgraded since
+            self._forgiven.update(counted[:1])
+            return bool(counted) or (bool(stopped) and stopped <= old_before)
+
+
+def _unavailable_count(member: Member, method: str) -> int:
+    """Returns how many calls of a method the member's process has failed with UNAVAILABLE."""
+    sample = (
+        rf'^grpc_server_handled_total{{grpc_code="Unavailable",grpc_method="{method}",.* (\d+)$'
+    )
+    return sum(map(int, re.findall(sample, member.get("/metrics").decode(), re.MULTILINE)))
