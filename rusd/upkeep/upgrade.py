@@ -3,40 +3,103 @@
 import re
 from collections.abc import Iterator, Sequence
 
+from rusd.levels import RELEASES
 from rusd.pb.overview_pb2 import MemberState
+
+
+class UnsafeVersionError(Exception):
+    """The members cannot be moved to a version one by one. The text says why, and what to do."""
 
 
 def newest(versions: Sequence[str]) -> str:
     """The highest of some versions: "0.10.0" of that and "0.9.1"."""
+    return max(versions, key=_numbers)
 
-    def key(version: str) -> list[int]:
-        return [int(part) for part in re.findall(r"[0-9]+", version)]
 
-    return max(versions, key=key)
+def check_target(members: Sequence[MemberState], level: int, target: str) -> None:
+    """Raises UnsafeVersionError unless a rolling restart can move the members to `target`.
+
+    `target` is a version such as "0.2.0", and `level` is the cluster's feature level. A release
+    interoperates with the previous and the next minor release only.
+    """
+    series = _series(target)
+    if series < _series(RELEASES[1]):
+        raise UnsafeVersionError(f"there is no rusd {target}: the first release is {RELEASES[1]}")
+    # For a level that is newer than this program, the members' versions are the only bound known.
+    reported = [_version_of(each) for each in members if each.HasField("status")]
+    oldest = RELEASES.get(level) or min(reported, key=_numbers)
+    if series < _series(oldest):
+        raise UnsafeVersionError(
+            f"cannot roll back to rusd {target}: the cluster is finalized at rusd {oldest}, so"
+            f" {target} cannot open the data and no member would start. To run {target}, restore"
+            " a snapshot into a new cluster"
+        )
+    for each in members:
+        responds = each.HasField("status")
+        version = _version_of(each) if responds else oldest
+        major, minor = _series(version)
+        if series[0] != major or abs(series[1] - minor) > 1:
+            runs = "runs" if responds else "does not respond and may run"
+            between = minor + 1 if series > (major, minor) else minor - 1
+            raise UnsafeVersionError(
+                f"rusd {target} skips a release: {_name_of(each)} {runs} rusd {version}, which"
+                " interoperates only with the previous and the next minor release. Move all"
+                f" members to rusd {major}.{between} first"
+            )
 
 
 def steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[str]:
     """What is to be done, in order, until all members run a release and the upgrade is finalized.
     `level` is the cluster's feature level.
     """
+    left = max((each.report.finalizes_in for each in members), default=0)
+    needs_finalization = level not in RELEASES or _series(release) > _series(RELEASES[level])
+    if left and not needs_finalization:
+        yield (
+            f"Begin the rollback within {_minutes(left)}. Then the upgrade is finalized "
+            "automatically, and a rollback is no longer possible."
+        )
+    responding = [each for each in members if each.HasField("status")]
     for each in members:
         if not each.HasField("status"):
-            name = each.member.name or f"{each.member.ID:x}"
-            yield f"Start {name}, which does not answer ({each.error})."
-    older = [each for each in members if each.HasField("status") and each.rusd_version != release]
+            yield f"Start {_name_of(each)}, which does not answer ({each.error})."
+    others = [each for each in responding if _version_of(each) != release]
     # The leader last: so the lead moves once.
-    for each in sorted(older, key=lambda each: each.status.leader == each.member.ID):
-        version = f"rusd {each.rusd_version}" if each.rusd_version else "an older rusd"
-        yield f"Restart {each.member.name}, which runs {version}, with rusd {release}."
+    for each in sorted(others, key=lambda each: each.status.leader == each.member.ID):
+        name, version = _name_of(each), _version_of(each)
+        yield f"Restart {name}, which runs rusd {version}, with rusd {release}."
     known = min((each.report.level or 1 for each in members), default=1)
-    if not older and known <= level:
+    if not needs_finalization or (not others and known <= level):
         return
-    left = max((each.report.finalizes_in for each in members), default=0)
-    when = f", or wait {_minutes(left)}" if left else ""
-    yield (
-        f"When all is well, run `rusd upgrade finalize`{when}. Until then the release before can "
-        "be started again on each member's data."
+    when = (
+        f"in {_minutes(left)}"
+        if left and not others
+        else "once all members have run the new release for the time in --upgrade-finalize "
+        "(1h by default; 0 disables this)"
     )
+    yield (
+        "When all is well, run `rusd upgrade finalize`. Otherwise the upgrade is finalized "
+        f"automatically {when}. A rollback is possible only until it is finalized."
+    )
+
+
+def _numbers(version: str) -> list[int]:
+    return [int(part) for part in re.findall(r"[0-9]+", version)]
+
+
+def _series(version: str) -> tuple[int, int]:
+    """Returns the major and minor version. Patch releases of one series share their formats."""
+    major, minor, *_ = _numbers(version)
+    return major, minor
+
+
+def _version_of(member: MemberState) -> str:
+    """Returns the version of a member that responds. Only the first release reports none."""
+    return member.rusd_version or RELEASES[1]
+
+
+def _name_of(member: MemberState) -> str:
+    return member.member.name or f"{member.member.ID:x}"
 
 
 def _minutes(seconds: int) -> str:

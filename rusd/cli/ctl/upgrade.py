@@ -1,15 +1,17 @@
 """`rusd upgrade`: what an upgrade of the members needs next, and its end."""
 
+import re
 from typing import Final
 
 import rusd
 from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.methods import Method
 from rusd.cli.ctl.session import Session
 from rusd.cli.table import Table
 from rusd.levels import RELEASES
 from rusd.pb import overview_pb2 as pb
-from rusd.upkeep.upgrade import newest, steps
+from rusd.upkeep.upgrade import UnsafeVersionError, check_target, newest, steps
 
 MEMBERS: Final = Method("/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, True)
 _FINALIZE: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)
@@ -40,9 +42,18 @@ def status(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
 
 @command("plan", "[VERSION]")
 def plan(session: Session, words: tuple[str, ...]) -> None:
-    """See the steps of an upgrade to a release: without a VERSION, to that of this program."""
+    """See the steps of an upgrade to a release: without a VERSION, to that of this program.
+
+    Refuses a version that skips a release, and a rollback after finalization.
+    """
+    release = words[0].removeprefix("v") if words else rusd.__version__
+    if words and not re.fullmatch(r"(0|[1-9][0-9]{0,8})(\.(0|[1-9][0-9]{0,8})){2}", release):
+        raise bad_arguments(f'"{words[0]}" is not a version: give one such as {rusd.__version__}')
     answer = session.call(MEMBERS, pb.MembersRequest())
-    release = words[0] if words else rusd.__version__
+    try:
+        check_target(answer.members, answer.level or 1, release)
+    except UnsafeVersionError as error:
+        raise Exit(str(error)) from None
     session.printer.show(answer, lambda: _show(answer, release))
 
 

@@ -1,0 +1,105 @@
+"""`rusd upgrade plan` refuses a version that the members cannot be moved to one by one."""
+
+from collections.abc import Iterator
+
+import pytest
+
+import rusd
+from rusd.cli.ctl.upgrade import upgrade
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.overview_pb2 import MemberState, Report
+from rusd.upkeep.upgrade import UnsafeVersionError, check_target, steps
+from tests.lines import run_line
+from tests.members import Member, running, rusd_command
+
+MAJOR, MINOR = map(int, rusd.__version__.split(".")[:2])
+
+
+@pytest.fixture(scope="module")
+def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+    with running(rusd_command(), tmp_path_factory.mktemp("upgrade")) as member:
+        yield member
+
+
+def states(*versions: str | None, finalizes_in: int = 0) -> list[MemberState]:
+    """Returns members with these versions: "" for 0.1.0, None for one that is down."""
+    return [
+        MemberState(
+            member=rpc.Member(ID=id_, name=f"m{id_}"),
+            status=None if version is None else rpc.StatusResponse(leader=1),
+            rusd_version=version,
+            report=Report(level=2, finalizes_in=finalizes_in) if version else None,
+        )
+        for id_, version in enumerate(versions, 1)
+    ]
+
+
+@pytest.mark.parametrize("output", ["simple", "json"])
+@pytest.mark.parametrize(
+    ("version", "explanation"),
+    [
+        *((each, "is not a version") for each in ("banana", "", "0.3", "0.3.0x", "0.03.0")),
+        (f"{MAJOR}.{MINOR + 2}.0", "skips a release"),
+        (f"{MAJOR + 1}.{MINOR}.0", "skips a release"),
+        ("0.1.0", "cannot roll back"),
+        ("0.0.1", "the first release is"),
+    ],
+)
+def test_plan_refuses_an_unsafe_version(
+    member: Member, version: str, explanation: str, output: str
+) -> None:
+    result = run_line(upgrade, ["plan", version, "--endpoints", member.endpoint, "-w", output])
+    assert result.exit_code != 0
+    assert explanation in result.stderr
+    assert not result.stdout
+
+
+@pytest.mark.parametrize("prefix", ["", "v"])
+def test_plan_for_the_next_release_mentions_automatic_finalization(
+    member: Member, prefix: str
+) -> None:
+    version = f"{MAJOR}.{MINOR + 1}.0"
+    result = run_line(upgrade, ["plan", prefix + version, "--endpoints", member.endpoint])
+    assert result.exit_code == 0
+    assert f"with rusd {version}." in result.stdout
+    assert "finalized automatically" in result.stdout
+    assert "--upgrade-finalize" in result.stdout
+
+
+@pytest.mark.parametrize(
+    ("versions", "level", "target", "refusal"),
+    [
+        (("0.2.0", ""), 1, "0.2.0", None),
+        (("0.2.0", "0.2.0"), 1, "0.1.0", None),
+        (("0.2.1", "0.2.1"), 2, "0.2.0", None),
+        (("0.2.0", None), 2, "0.3.0", None),
+        (("0.9.0", "0.9.0"), 99, "0.10.0", None),
+        (("0.2.0", ""), 1, "0.3.0", "m2 runs rusd 0.1.0"),
+        (("0.2.0", None), 1, "0.3.0", "m2 does not respond"),
+        (("0.3.0", "0.2.0"), 1, "0.1.0", "m1 runs rusd 0.3.0"),
+        (("0.2.0", "0.2.0"), 2, "0.1.9", "cannot roll back"),
+        (("0.9.0", "0.9.0"), 99, "0.8.0", "cannot roll back"),
+    ],
+)
+def test_target_is_checked_against_every_member_and_the_feature_level(
+    versions: tuple[str | None, ...], level: int, target: str, refusal: str | None
+) -> None:
+    if refusal is None:
+        check_target(states(*versions), level, target)
+    else:
+        with pytest.raises(UnsafeVersionError, match=refusal):
+            check_target(states(*versions), level, target)
+
+
+def test_steps_give_the_time_until_automatic_finalization() -> None:
+    members = states("0.2.0", "0.2.0", finalizes_in=600)
+    (step,) = steps(members, 1, "0.2.0")
+    assert "finalized automatically in 10 min" in step
+    deadline, *restarts = steps(members, 1, "0.1.0")
+    assert "rollback within 10 min" in deadline
+    assert [step.split(",")[0] for step in restarts] == ["Restart m2", "Restart m1"]
+
+
+def test_rollback_restarts_only_upgraded_members_and_is_not_finalized() -> None:
+    (step,) = steps(states("", "0.2.0"), 1, "0.1.0")
+    assert step.startswith("Restart m2")
