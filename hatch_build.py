@@ -1,10 +1,11 @@
 """Compiles the modules that each request passes, for `pip install` and `make dist`.
 
 mypyc makes C of the typed Python, and a C compiler makes one library of the C, which lies beside
-the Python files in the wheel. pyproject.toml lists the modules. Where no C compiler is, and for
-`pip install -e`, rusd runs interpreted. RUSD_COMPILE=0 leaves the library out; with RUSD_COMPILE=1
-a build without it fails. MYPYC_OPT_LEVEL is the C compiler's -O, 3 unless it is set: 0 compiles in
-half of the processor time.
+the Python files in the wheel. pyproject.toml lists the modules. Without a C compiler or Python's
+headers, and for `pip install -e`, rusd runs interpreted. With both, a failed compile fails the
+build, because pip hides warnings. RUSD_COMPILE=0 skips compiling; with RUSD_COMPILE=1 a missing
+compiler is an error too. MYPYC_OPT_LEVEL is the C compiler's -O, 3 by default: 0 compiles in half
+the CPU time.
 """
 
 import os
@@ -32,21 +33,23 @@ class Compiler(BuildHookInterface[Any]):
         """Adds the compiled modules to the wheel."""
         if version == "editable":
             return
-        hindrance = self._hindrance()
-        if not hindrance:
-            self.app.display_waiting("compiling: this takes two minutes on two cores")
-            self._folder = TemporaryDirectory(prefix="rusd-")
-            try:
-                libraries = _compiled(self._modules(), Path(self._folder.name))
-            except (Exception, SystemExit) as error:  # mypy exits when it finds an error
-                hindrance = f"compiling failed: {error}"
-            else:
-                build_data["force_include"].update(libraries)
-                build_data.update(pure_python=False, infer_tag=True)
-        if hindrance and os.environ.get("RUSD_COMPILE") == "1":
-            self.app.abort(hindrance)
-        if hindrance:
+        if hindrance := self._hindrance():
+            if os.environ.get("RUSD_COMPILE") == "1":
+                self.app.abort(hindrance)
             self.app.display_warning(f"rusd will run interpreted, and slower: {hindrance}")
+            return
+        self.app.display_waiting("compiling: this takes two minutes on two cores")
+        self._folder = TemporaryDirectory(prefix="rusd-")
+        try:
+            libraries = _compiled(self._modules(), Path(self._folder.name))
+        except (Exception, SystemExit) as error:  # mypy exits when it finds an error
+            self.app.abort(
+                f"compiling rusd failed ({error!r}); see the output above. To install it "
+                "interpreted, which is slower, set RUSD_COMPILE=0."
+            )
+        else:
+            build_data["force_include"].update(libraries)
+            build_data.update(pure_python=False, infer_tag=True)
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
         """Removes what the compiler has left."""
@@ -77,7 +80,9 @@ def _compiled(modules: list[str], folder: Path) -> dict[str, str]:
     from setuptools.command.build_ext import build_ext
 
     extensions = mypycify(
-        modules,
+        # mypy also reads every module that the compiled ones import, transitively. Those may import
+        # optional packages that the build environment lacks, so errors in them must not count.
+        ["--follow-imports=silent", *modules],
         group_name="rusd",
         target_dir=str(folder),
         multi_file=True,

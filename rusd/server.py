@@ -238,6 +238,8 @@ def _log_start(config: Config, log: Logger) -> None:
             **config.settings(),
         },
     )
+    if not rusd.is_compiled():
+        log.warn("running interpreted: writes take about twice the CPU", remedy=rusd.COMPILE_REMEDY)
     for notice in config.notices:
         log.warn(notice)
     for name in config.ignored:

@@ -131,6 +131,7 @@ class Overview:
             concerns=[concern for source in self._concerns for concern in source()],
             time=int(1000 * time.time()),
             last_backup=self._backup.last,
+            interpreted=not rusd.is_compiled(),
         )
         archiver = self._archiver
         if archiver is not None and archiver.writes:

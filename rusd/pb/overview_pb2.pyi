@@ -62,7 +62,7 @@ class Act(_message.Message):
     def __init__(self, time: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
 
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "concerns", "time", "last_backup", "archive")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "concerns", "time", "last_backup", "archive", "interpreted")
     RUSD_VERSION_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     FINALIZES_IN_FIELD_NUMBER: _ClassVar[int]
@@ -71,6 +71,7 @@ class Report(_message.Message):
     TIME_FIELD_NUMBER: _ClassVar[int]
     LAST_BACKUP_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
+    INTERPRETED_FIELD_NUMBER: _ClassVar[int]
     rusd_version: str
     level: int
     finalizes_in: int
@@ -79,7 +80,8 @@ class Report(_message.Message):
     time: int
     last_backup: int
     archive: Archive
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., concerns: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ...) -> None: ...
+    interpreted: bool
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., concerns: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size")

@@ -4,6 +4,7 @@ import os
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import zipfile
 from collections.abc import Sequence
@@ -65,6 +66,27 @@ def test_the_wheel_is_typed_and_has_the_program_and_nothing_else(built: Path) ->
     assert {"rusd = rusd.cli:main", "rusd = rusd.testing.plugin"} <= set(entries)
     needed = [each for each in metadata.get_all("Requires-Dist", []) if "extra ==" not in each]
     assert not [each for each in needed if each.startswith("pytest")]
+
+
+def test_a_failed_compile_fails_the_build_and_names_the_way_out(tmp_path: Path) -> None:
+    if not Path(sysconfig.get_path("include"), "Python.h").exists():
+        pytest.skip("Python's headers are not installed")
+    for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
+        shutil.copy(_ROOT / name, tmp_path)
+    (tmp_path / "rusd").mkdir()
+    shutil.copy(_ROOT / "rusd" / "__init__.py", tmp_path / "rusd")
+    (tmp_path / "rusd" / "histogram.py").write_text("not Python\n(")
+    build = subprocess.run(
+        [sys.executable, "-m", "hatchling", "build", "--target=wheel"],
+        cwd=tmp_path,
+        env={**os.environ, "CC": "true", "RUSD_COMPILE": ""},
+        capture_output=True,
+        text=True,
+        check=False,
+    )
+    assert build.returncode != 0
+    assert "RUSD_COMPILE=0" in build.stderr
+    assert not [*tmp_path.glob("dist/*.whl")]
 
 
 def test_the_source_distribution_has_what_its_tests_read(built: Path) -> None:
