@@ -4,8 +4,9 @@ import gc
 import os
 import shutil
 import subprocess
+import tempfile
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import ExitStack
+from contextlib import ExitStack, chdir
 from pathlib import Path
 
 import pytest
@@ -36,6 +37,30 @@ def pytest_collection_finish() -> None:
     """Keeps the garbage collector from walking all modules in each of many tests."""
     gc.collect()
     gc.freeze()
+
+
+@pytest.fixture(scope="session", autouse=True)
+def _isolated_session(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
+    """Hides the caller's working directory and etcd variables from all fixtures and tests."""
+    directory = tmp_path_factory.mktemp("cwd")
+    with pytest.MonkeyPatch.context() as patch:
+        if paths := os.environ.get("PYTHONPATH"):  # child processes must still find these
+            absolute = map(os.path.abspath, paths.split(os.pathsep))
+            patch.setenv("PYTHONPATH", os.pathsep.join(absolute))
+        for name in [name for name in os.environ if name.startswith(("ETCD_", "ETCDCTL_"))]:
+            patch.delenv(name)
+        patch.chdir(directory)
+        yield directory
+
+
+@pytest.fixture(autouse=True)
+def _empty_working_directory(_isolated_session: Path) -> Iterator[None]:
+    """Runs each test in an empty directory, so that defaults such as ./default.etcd find nothing.
+
+    It is not `tmp_path`, which is removed after the test: a shared process may have started in it.
+    """
+    with chdir(tempfile.mkdtemp(dir=_isolated_session)):
+        yield
 
 
 @pytest.fixture(scope="session")
