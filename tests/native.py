@@ -1,7 +1,8 @@
 """Makes a folder with the compiled form of rusd, as in a wheel: `python -m tests.native FOLDER`.
 
 Compiling takes two minutes of processor time. So the compiled libraries are kept for all clones, in
-~/.cache/rusd-tests, named by a hash of all that the compiler reads.
+~/.cache/rusd-tests, named by a hash of all that the compiler reads. With a second argument, the
+site-packages directory into which this checkout was installed, its libraries are taken instead.
 """
 
 import ast
@@ -29,14 +30,14 @@ _VARIABLES: Final = ("CC", "CFLAGS", "MYPYC_OPT_LEVEL")
 def main() -> None:
     """Replaces the folder; call it in the checkout."""
     folder = Path(sys.argv[1])
-    libraries = _libraries()
+    libraries = _libraries(*map(Path, sys.argv[2:]))
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree("rusd", folder / "rusd", ignore=shutil.ignore_patterns("__pycache__"))
     with ZipFile(libraries) as archive:
         archive.extractall(folder)
 
 
-def _libraries() -> Path:
+def _libraries(installed: Path | None = None) -> Path:
     """The archive of the libraries for these sources; they are compiled if it is not there."""
     kept = _CACHE / "compiled"
     kept.mkdir(parents=True, exist_ok=True)
@@ -45,14 +46,16 @@ def _libraries() -> Path:
         archive.touch()
         return archive
     with tempfile.TemporaryDirectory(dir=kept) as scratch:
-        build = (sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", scratch)
-        subprocess.run(build, env={**os.environ, "RUSD_COMPILE": "1"}, check=True)
-        (wheel,) = Path(scratch).glob("*.whl")
+        if installed is None:
+            installed = Path(scratch, "unpacked")
+            build = (sys.executable, "-m", "build", "--wheel", "--no-isolation", "-o", scratch)
+            subprocess.run(build, env={**os.environ, "RUSD_COMPILE": "1"}, check=True)
+            (wheel,) = Path(scratch).glob("*.whl")
+            shutil.unpack_archive(wheel, installed, "zip")
         made = Path(scratch, archive.name)
-        with ZipFile(wheel) as source, ZipFile(made, "w", ZIP_DEFLATED) as target:
-            for name in source.namelist():
-                if name.endswith(".so"):
-                    target.writestr(name, source.read(name))
+        with ZipFile(made, "w", ZIP_DEFLATED) as target:
+            for library in (*installed.glob("rusd*.so"), *installed.glob("rusd/**/*.so")):
+                target.write(library, library.relative_to(installed))
         made.replace(archive)
     newest = sorted(kept.glob("*.zip"), key=lambda each: each.stat().st_mtime, reverse=True)
     for old in newest[_KEPT:]:
