@@ -190,6 +190,9 @@ kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on rea
 suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd and on real etcd: an hour (SUITES_ARGS="--only ...")
 	$(BIN)/python -m tests.suites $(SUITES_ARGS)
 
+# Tests with limits on elapsed or CPU time, which only `make soak` enforces (tests/timing.py).
+TIMED := tests/compat/test_tracing.py tests/fuzz/test_steps.py tests/unit/auth/test_token_fuzz.py tests/upgrade
+
 soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CALLS=, then kill (KILLS=) and compare (SOAK_RUNS=)
 	$(BIN)/python -m tests.sim --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.core --compiled --minutes $(MINUTES)
@@ -200,6 +203,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest tests/cluster/test_kill.py --kills $(KILLS)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest tests/compat/test_busy_client.py --busy 300
 	PATH="$$(tests/fetch-etcd):$$PATH" PYTHONPATH=$(MACOS) $(BIN)/pytest tests/cluster/test_kill.py
+	PATH="$$(tests/fetch-etcd):$$PATH" RUSD_TEST_TIMING=1 $(BIN)/pytest $(TIMED)
 	$(BIN)/python -m tests.bench --short
 	for kind in kv auth jwt any $$(command -v go >/dev/null && echo newer); do PATH="$$(tests/fetch-etcd):$$PATH" \
 		$(BIN)/python -m tests.compat --kind $$kind --steps 5000 --runs $(SOAK_RUNS) || exit 1; done

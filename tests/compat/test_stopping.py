@@ -215,10 +215,9 @@ def test_a_second_signal_ends_it_at_once(
         assert silent.recv(100)
         member.terminate()
         wait_for(lambda: "shutting down" in member.log, SECONDS, "the first signal")
-        begin = time.monotonic()
         member.terminate()
         assert member.wait_exit(SECONDS) == -signal.SIGTERM
-        assert time.monotonic() - begin < 3
+        assert "closed etcd server" not in member.log, "it finished its graceful shutdown"
     client.close()
     member.start()
     client = Client(member.channel())

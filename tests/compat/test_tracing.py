@@ -21,6 +21,7 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.compat.client import Client
 from tests.conftest import StartMember
 from tests.members import Member, rusd_command
+from tests.timing import time_limit
 
 SECONDS = 30.0
 TRACE = "0af7651916cd43dd8448eb211c80319c"
@@ -174,7 +175,7 @@ def test_a_collector_that_is_not_there_holds_up_nothing(
     some_calls(member)
     begin = time.monotonic()
     member.stop()
-    assert time.monotonic() - begin < 10
+    assert time.monotonic() - begin < time_limit(10)
 
 
 def test_without_the_extra_the_member_says_what_to_install(tmp_path: Path) -> None:

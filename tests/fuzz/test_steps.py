@@ -19,9 +19,10 @@ from tests.fuzz.steps import (
     to_methods_at_length,
     to_pages,
 )
+from tests.timing import time_limit
 from tests.unit.users import Users
 
-_LONGEST = 0.020
+_LONGEST = time_limit(0.020)
 """Seconds of a quiet core. A follower misses no heartbeat of its leader for that."""
 _MANY = 200
 """Connections on which the same arrives at once."""
@@ -35,7 +36,7 @@ def slow(attacks: Attacks, longest: Callable[[list[bytes]], float]) -> dict[str,
     for name, sent in attacks:
         # The first of a kind may import a module, and the machine may disturb one.
         times: list[float] = []
-        while len(times) < 4 and min(times, default=1.0) > _LONGEST:
+        while not times or (len(times) < 4 and min(times) > _LONGEST):
             times.append(longest([*sent]) / slowness())
         if min(times) > _LONGEST:
             found[name] = times

@@ -26,6 +26,7 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import await_agreement
 from tests.cluster.load import Change, Record, check, history
 from tests.members import Cluster, wait_for
+from tests.timing import time_limit
 from tests.upgrade.known_errors import KnownErrors
 from tests.upgrade.releases import Release
 
@@ -37,7 +38,7 @@ _LANES: Final = 8
 """Calls that a grpcio client has under way."""
 _CALM_CALLS: Final = 200
 """Calls before the first restart, and after the last one."""
-_NOTICED: Final = 0.5
+_NOTICED: Final = time_limit(0.5)
 """Seconds for which a call may wait."""
 _LOOK: Final = 0.05
 _PAUSE: Final = 0.02

@@ -66,12 +66,14 @@ async def test_streams_that_want_a_leader_end_when_there_was_none_for_three_elec
     )
     ended.finish(None)
     handler.message(b"passed on")
-    loop = asyncio.get_running_loop()
-    began = loop.time()
+    # Timers fire in the order of their deadlines, however late the loop is.
+    earlier: list[bool] = []
+    asyncio.get_running_loop().call_later(
+        2.9 * ELECTION_TIMEOUT, lambda: earlier.append(bool(wants.ended))
+    )
     await trio.depose(1)
-    assert not wants.ended
     await until(lambda: wants.ended, "it ends")
-    assert loop.time() - began >= 3 * ELECTION_TIMEOUT
+    assert earlier == [False]
     assert wants.ended == [errors.NO_LEADER]
     assert gated.opened[0].heard == [b"passed on", "closed"]
     assert kept is not handler
@@ -84,18 +86,19 @@ async def test_streams_that_want_a_leader_end_when_there_was_none_for_three_elec
 
 async def test_streams_go_on_when_there_is_a_leader_in_time(trio: Trio) -> None:
     gated = Gated(trio[1])
-    gated.gate._patience = 1.0
+    gated.gate._patience = 60
     client, _ = gated.open(WATCH, WITH)
-    await trio.depose(1)
-    trio.heal()
-    await trio.elect(2)
-    assert gated.gate._timer is None
-    assert not client.ended
-    # It is as patient with the next.
-    gated.gate._patience = 0.05
-    await trio.depose(2)
-    await trio.elect(1)
-    assert not client.ended
+    for _ in range(2):  # each time without a leader has a timeout of its own
+        await trio.depose(1)
+        timer = gated.gate._timer
+        assert timer is not None
+        assert not timer.cancelled()
+        trio.heal()
+        await trio.elect(2)
+        assert timer.cancelled()
+        await trio.reset()
+        assert gated.gate._timer is None
+        assert not client.ended
 
 
 async def test_a_stream_that_comes_between_two_leaders_waits_for_the_next(trio: Trio) -> None:

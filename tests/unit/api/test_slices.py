@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Generator
-from time import monotonic, sleep
+from time import sleep
 
 from rusd.api import errors, slices
 from rusd.api.slices import run_sliced
@@ -20,20 +20,24 @@ def read(length: int) -> Generator[None, None, int]:
 
 
 async def test_many_long_reads_hold_the_loop_no_longer_than_one() -> None:
+    """Counts slices per loop iteration: a busy machine can only make them fewer."""
     done: list[int] = []
-    turns = 0
-    began = monotonic()
+    counts = [0]
+
+    def counted() -> Generator[None, None, int]:
+        for _ in read(2):
+            counts[-1] += 1
+            yield
+        return 2
+
     for tag in range(200):
-        run_sliced(read(2), Recorder(), tag, done.append, lambda _: None)
-    longest = monotonic() - began
+        run_sliced(counted(), Recorder(), tag, done.append, lambda _: None)
     while len(done) < 200:
-        began = monotonic()
+        counts.append(0)
         await asyncio.sleep(0)
-        longest = max(longest, monotonic() - began)
-        turns += 1
-    # Ten times a turn's share: the machine may be busy. All reads at once took 200 ms.
-    assert longest < 10 * slices._TURN
-    assert turns > 20
+    assert sum(counts) == 400
+    # One new and one continued read always get a slice.
+    assert max(counts) <= slices._TURN / SLICE + 2
 
 
 async def test_a_short_read_passes_long_ones_that_have_begun() -> None:

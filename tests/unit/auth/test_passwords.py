@@ -3,7 +3,6 @@
 import asyncio
 import os
 import signal
-import time
 from asyncio import Future, ensure_future
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager, contextmanager, suppress
@@ -65,17 +64,11 @@ async def test_no_password_is_that_of_nobody(hashed: bytes | None) -> None:
 
 
 async def test_nobody_takes_as_long_as_somebody() -> None:
-    """By the processor time of the thread, in which the rest of the machine does not count."""
-    async with opened(cost=9) as passwords:
-        hashed = await passwords.hash("secret")
-        seconds: dict[bytes, list[float]] = {hashed: [], passwords._nobody: []}
-        for _ in range(5):
-            for against, spent in seconds.items():
-                begun = time.thread_time()
-                assert not bcrypt.checkpw(b"wrong", against)
-                spent.append(time.thread_time() - begun)
-        wrong, nobody = (min(each) for each in seconds.values())
-        assert 0.5 < nobody / wrong < 2
+    """Bcrypt's work depends only on the cost, if it accepts the salt."""
+    async with opened(cost=5) as passwords:
+        for against in (await passwords.hash("secret"), passwords._nobody):
+            assert not bcrypt.checkpw(b"wrong", against)
+            assert bcrypt.hashpw(b"wrong", against).startswith(b"$2b$05$")
 
 
 @contextmanager

@@ -17,13 +17,14 @@ from rusd.auth.errors import InvalidAuthTokenError
 from rusd.auth.jwt_tokens import METHODS, JwtTokens
 from rusd.auth.provider import TokenOptionsError, provider
 from rusd.auth.store import Identity
+from tests.timing import time_limit
 from tests.unit.auth.keys import private_key, public_pem, write_private, write_public
 from tests.unit.users import knows
 
 ROOT = Identity("root", 7)
 CLAIMS: dict[str, Any] = {"username": "root", "revision": 7, "exp": 2**33}
 HEADER = {"alg": "RS256", "typ": "JWT"}
-SECONDS = 1.0
+SECONDS = time_limit(1.0)
 
 
 @pytest.fixture(scope="module")

@@ -25,7 +25,7 @@ def start() -> Iterator[Start]:
 
 
 def test_without_tls(start: Start) -> None:
-    settings = Settings.with_defaults(dial_timeout=0.2)
+    settings = Settings.with_defaults(dial_timeout=30)
     plain = start()
     assert unreachable(plain, False, settings) == ""
     assert f"http://{plain}" in unreachable(plain, True, settings)
@@ -36,6 +36,7 @@ def test_without_tls(start: Start) -> None:
     assert "not known" in unreachable("nosuch.invalid:1", False, settings)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
+        settings = Settings.with_defaults(dial_timeout=0.2)
         assert unreachable(address, False, settings) == "no answer to the greeting"
         assert unreachable(address, True, settings) == "no answer to the TLS handshake"
 

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -79,9 +80,12 @@ async def test_more_than_may_wait_is_refused_at_once(
 
 async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
     """A request that timed out may still be applied."""
-    async with waiting(tmp_path, PipelineLimits(request_timeout=0.2)) as (member, disk, caller):
+    limits = PipelineLimits(request_timeout=SECONDS)
+    async with waiting(tmp_path, limits) as (member, disk, caller):
+        member.pipeline.limits = limits._replace(request_timeout=0.2)
         member.put(caller, 1, b"waiting")
         assert [await caller.answer(tag) for tag in range(2)] == [errors.TIMEOUT] * 2
+        member.pipeline.limits = limits
         disk.go_on()
         assert isinstance(await member.propose(Kind.PUT, PutRequest(key=b"later")), bytes)
         assert {b"k", b"later"} <= set(member.keyspace.live(b"", None))
@@ -91,16 +95,20 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request that has just arrived is not as old as the queue."""
-    monkeypatch.setattr(pipeline, "_LOOK", 0.05)
-    limits = PipelineLimits(request_timeout=0.4, entry_requests=2)
+    monkeypatch.setattr(pipeline, "_LOOK", 0.002)
+    limits = PipelineLimits(request_timeout=0.4, entry_requests=2, next_batch=0)
     async with running(tmp_path, limits=limits) as member:
         caller, tag = Recorder(), 0
-        end = member.replica.loop.time() + 1.2
-        while member.replica.loop.time() < end:
+        # Each response takes 5 ms on the pipeline's clock, so a request waits for 0.1 s.
+        loop = Mock(wraps=member.replica.loop)
+        start = loop.time()
+        loop.time = lambda: start + 0.005 * len(caller.answers)
+        member.pipeline._loop = loop
+        while len(caller.answers) < 400:
             while tag - len(caller.answers) < 20:
                 member.put(caller, tag)
                 tag += 1
-            await asyncio.sleep(0.005)
+            await asyncio.sleep(0)
         await member.pipeline.idle()
         assert not [each for each in caller.answers.values() if isinstance(each, Status)]
 

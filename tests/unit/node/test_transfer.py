@@ -74,5 +74,5 @@ async def test_a_leader_that_cannot_be_succeeded_stops_all_the_same(
     async with asyncio.timeout(leader.transfer._timeout / 2):
         await leader.transfer.away()
     nobody = Transfer(leader.replica, leader.applier.membership, 5.0, lambda _: False)
-    async with asyncio.timeout(0.05):
+    async with asyncio.timeout(0):  # expires at the first suspension
         await nobody.away()

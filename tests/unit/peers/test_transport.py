@@ -533,7 +533,9 @@ async def test_a_member_can_be_told_from_which_address_to_dial() -> None:
         assert two.peers._peers[1]._heard_from == "127.0.0.1"
 
 
-async def test_back_off_begins_anew_after_a_connection_that_lasted() -> None:
+async def test_back_off_begins_anew_after_a_connection_that_lasted(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
     limits = replace(QUICK, max_backoff=0.4)
     async with network(2, limits) as (one, two), Relay(two.port) as relay:
         server, nobody = await serve_bytes(b"")
@@ -541,20 +543,25 @@ async def test_back_off_begins_anew_after_a_connection_that_lasted() -> None:
         await server.wait_closed()
         one.peers.update({}, ())
         one.peers.update({2: [nobody]}, ())
-        await asyncio.sleep(1.0)  # at the longest wait now
+        lane, timeout = one.peers._peers[2].control, asyncio.timeout
+        waits: list[float] = []
+
+        def recorded(delay: float) -> asyncio.Timeout:
+            # The timeouts for dialing are longer than any back-off.
+            if asyncio.current_task() is lane.task and delay <= limits.max_backoff:
+                waits.append(delay)
+            return timeout(delay)
+
+        monkeypatch.setattr(asyncio, "timeout", recorded)
+        await eventually(lambda: max(waits, default=0) > limits.max_backoff / 2)
         one.peers._peers[2].arrived([relay.url], "127.0.0.1")
-        await eventually(lambda: one.active(two))
-        lane = one.peers._peers[2].control
-        await asyncio.sleep(0.6)
-        gaps = []
-        for _ in range(3):
-            began = asyncio.get_running_loop().time()
-            assert lane.connection is not None
-            lane.connection.abort("test")
-            await eventually(lambda: lane.connection is None)
-            await eventually(lambda: lane.connection is not None)
-            gaps.append(asyncio.get_running_loop().time() - began)
-        assert min(gaps) < 0.15, gaps
+        await eventually(lambda: lane.connection is not None)
+        await asyncio.sleep(1.5 * limits.max_backoff)  # the connection lasts
+        waits.clear()
+        assert lane.connection is not None
+        lane.connection.abort("test")
+        await eventually(lambda: bool(waits))
+        assert waits[0] <= limits.max_backoff / 20
 
 
 async def test_every_peer_url_of_a_member_is_tried_and_first_the_one_that_worked() -> None:

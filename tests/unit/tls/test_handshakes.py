@@ -6,10 +6,10 @@ import select
 import socket
 import ssl
 import threading
-import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import ExitStack, asynccontextmanager, suppress
 from dataclasses import replace
+from itertools import count, pairwise
 from pathlib import Path
 from typing import Any
 
@@ -21,6 +21,7 @@ from rusd.tls.files import Reloaded
 from rusd.tls.handshakes import HandshakeLimits, Handshakes
 from rusd.tls.settings import Settings
 from rusd.tls.transport import TlsTransport
+from rusd.wire import rotation
 from tests.unit.collecting import uncollected
 from tests.unit.tls.site import SECONDS, Lines, Site, dialing
 
@@ -99,7 +100,11 @@ class Collect(Echo):
         self.received += data
 
 
-async def test_many_handshakes_at_once_leave_others_their_turn(site: Site, lines: Lines) -> None:
+async def test_many_handshakes_at_once_leave_others_their_turn(
+    site: Site, lines: Lines, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    # Each reading of the clock takes a quarter of a time slice.
+    monkeypatch.setattr(rotation, "monotonic", count(1.0, rotation.Rotation.SLICE / 4).__next__)
     settings = site.peers()
     hello = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
@@ -114,13 +119,11 @@ async def test_many_handshakes_at_once_leave_others_their_turn(site: Site, lines
                 await asyncio.sleep(0)
             for client in opened:
                 client.sendall(first)
-            longest, began = 0.0, time.thread_time()
-            before = began
-            while len(select.select(opened, (), (), 0)[0]) < len(opened):
+            answered = [0]
+            while answered[-1] < len(opened):
                 await asyncio.sleep(0)
-                now = time.thread_time()
-                longest, before = max(longest, now - before), now
-    assert longest < (before - began) / 10
+                answered.append(len(select.select(opened, (), (), 0)[0]))
+    assert max(after - before for before, after in pairwise(answered)) <= len(opened) / 10
 
 
 async def test_a_certificate_must_name_what_is_expected_instead_of_the_host(

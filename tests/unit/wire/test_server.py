@@ -12,9 +12,9 @@ from .peer import DEADLINE, RawClient, dial, ends, prefixed, serving
 
 SOON = Limits(
     check_interval=0.02,
-    handshake_timeout=0.1,
+    handshake_timeout=0.5,
     keepalive_interval=0.1,
-    keepalive_timeout=0.1,
+    keepalive_timeout=1.0,
     idle_http1_timeout=0.2,
 )
 
@@ -135,14 +135,12 @@ def test_drain_ends_when_its_time_is_up() -> None:
     with serving() as running, RawClient(running.port) as client:
         client.open("/test.Test/Silent")
         running.service.expect(("open", ""))
-        begin = time.monotonic()
         drained = running.start(running.server.drain(0.1))
         running.service.expect(("closed", ""))
         while client.next() is not None:
             pass
         client.close()
         drained.result(DEADLINE)
-        assert time.monotonic() - begin < DEADLINE
 
 
 def test_close_says_goaway() -> None:

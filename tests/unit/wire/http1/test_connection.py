@@ -185,7 +185,7 @@ SLOW = {
 
 @pytest.mark.parametrize("case", SLOW)
 def test_a_request_that_does_not_go_on_ends_the_connection(case: str) -> None:
-    with serving(Limits(handshake_timeout=0.2, check_interval=0.05)) as hasty:
+    with serving(Limits(handshake_timeout=0.5, check_interval=0.05)) as hasty:
         with dial(hasty.port) as raw:
             assert exchange(raw, SLOW[case]) == b""
         with dial(hasty.port) as raw:
