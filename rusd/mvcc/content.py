@@ -100,6 +100,10 @@ class Content:
         """Items that were written or read last; when they are too many, they become the older."""
         self.older: dict[bytes, bytes] = {}
         self.recent_bytes = 0
+        self.bare_items: dict[bytes, bytes] = {}
+        """Cached items without values, for `keys_only` ranges. They match the tables: a key is
+        evicted when its change is written, and the cache is not used while changes are unwritten.
+        """
         self._generation_bytes = cache_bytes // 2
         self.logged = logged_in(tables.state)
         """What of the member's log is on disk, if entries after that are applied; else None."""
@@ -207,6 +211,15 @@ class Content:
         self.recent[key] = item
         self.recent_bytes += len(item)
         self.age()
+
+    def evict_changed_bare_items(self) -> None:
+        """Must be called when the unwritten changes are written."""
+        cached, changed = self.bare_items, self.unwritten.changed
+        if len(changed) > len(cached):
+            cached.clear()
+        else:
+            for key in changed:
+                cached.pop(key, None)
 
     def age(self) -> None:
         """Drops the older items in memory if the recent ones are too many."""

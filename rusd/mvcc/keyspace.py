@@ -317,6 +317,8 @@ class Keyspace:
         if content.logged is not None:
             batch.put(LOGGED_ROW, LOGGED.pack(*content.logged))
         content.tables.write(batch)
+        if content.bare_items:
+            content.evict_changed_bare_items()
         unwritten.clear()
         if self.recorder is not None:
             self.recorder.settle()

@@ -9,10 +9,9 @@ first page's revision: what has changed since is kept for the next page.
 from abc import ABC, abstractmethod
 from bisect import bisect_left
 from collections.abc import Generator, Iterator
-from functools import lru_cache
 from itertools import islice, starmap
 from operator import itemgetter
-from typing import Final
+from typing import Final, cast
 
 from rocksdict import Snapshot
 
@@ -105,7 +104,13 @@ class Present(View):
             return starmap(_bare_item, rows(content.tables.latest, start, end, again=True))
         first = content.keys.bisect_left(start)
         keys = content.keys[first : first + self.count]
-        return map(_known_bare_item, keys, content.index.metas(keys))
+        if content.unwritten.changed:
+            return map(_bare_item, keys, content.index.metas(keys))
+        cached = list(map(content.bare_items.get, keys))
+        if all(cached):
+            return iter(cast("list[bytes]", cached))
+        missing = [keys[at] for at, item in enumerate(cached) if item is None]
+        return _fill_bare_items(content, cached, iter(missing), iter(content.index.metas(missing)))
 
 
 _ITEM: Final = itemgetter(slice(META_SIZE, None))
@@ -124,9 +129,24 @@ def _bare_item(key: bytes, value: bytes) -> bytes:
     return item_of(key, create, mod, version, b"", lease)
 
 
-_known_bare_item = lru_cache(1 << 16)(_bare_item)
-"""Keeps items for the next time: Kubernetes lists the same keys again and again, to learn how many
-objects there are."""
+def _fill_bare_items(
+    content: Content, cached: list[bytes | None], keys: Iterator[bytes], metas: Iterator[bytes]
+) -> Iterator[bytes]:
+    """Yields the cached items, and builds and caches the missing ones from `keys` and `metas`."""
+    for item in cached:
+        if item is None:
+            key, meta = next(keys), next(metas)
+            item = _bare_item(key, meta)
+            # The key may have changed since the read began.
+            if content.index.get(key) == meta:
+                if len(content.bare_items) >= _MAX_CACHED_BARE_ITEMS:
+                    content.bare_items.clear()
+                content.bare_items[key] = item
+        yield item
+
+
+_MAX_CACHED_BARE_ITEMS: Final = 1 << 16
+"""Kubernetes lists the same keys again and again, to count its objects."""
 
 _FROM_MEMORY: Final = 20_000
 """Up to so many keys are listed from memory, which takes 2 ms at once."""

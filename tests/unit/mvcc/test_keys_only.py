@@ -1,0 +1,56 @@
+"""The cache behind `keys_only` ranges never serves an outdated item."""
+
+from collections.abc import Iterator
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from rusd.mvcc.views import Present, parse
+from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from tests.unit.mvcc.opened import Opened
+
+
+@pytest.fixture
+def store(tmp_path: Path) -> Iterator[Opened]:
+    """Has the keys a, b and c, each in its first version."""
+    with closing(Opened(tmp_path)) as opened:
+        for key in (b"a", b"b", b"c"):
+            opened.ask(PutRequest(key=key))
+        opened.keyspace.write()
+        yield opened
+
+
+def begin_read(store: Opened) -> Iterator[bytes]:
+    return Present(store.keyspace, b"a", None).bare_items()
+
+
+def versions(items: Iterator[bytes]) -> dict[bytes, int]:
+    return {kv.key: kv.version for kv in map(parse, items)}
+
+
+@pytest.mark.parametrize("puts", [1, 5], ids=["few changes", "more changes than cached items"])
+def test_keys_only_sees_changes_to_cached_keys(store: Opened, puts: int) -> None:
+    assert versions(begin_read(store)) == {b"a": 1, b"b": 1, b"c": 1}
+    assert len(store.keyspace.content.bare_items) == 3
+    for _ in range(puts):
+        store.ask(PutRequest(key=b"a"))
+    store.ask(DeleteRangeRequest(key=b"b"))
+    assert versions(begin_read(store)) == {b"a": 1 + puts, b"c": 1}
+    store.keyspace.write()
+    assert versions(begin_read(store)) == {b"a": 1 + puts, b"c": 1}
+
+
+def test_keys_only_does_not_cache_a_key_that_changed_during_the_read(store: Opened) -> None:
+    paused = begin_read(store)
+    store.ask(PutRequest(key=b"b"))
+    store.keyspace.write()
+    assert versions(paused) == {b"a": 1, b"b": 1, b"c": 1}
+    assert versions(begin_read(store)) == {b"a": 1, b"b": 2, b"c": 1}
+
+
+def test_keys_only_does_not_cache_a_change_that_is_undone(store: Opened) -> None:
+    store.ask(PutRequest(key=b"b"))
+    assert versions(begin_read(store))[b"b"] == 2
+    store.keyspace.undo()
+    assert versions(begin_read(store))[b"b"] == 1
