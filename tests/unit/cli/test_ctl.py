@@ -95,7 +95,8 @@ def test_a_variable_that_nobody_reads_is_named(monkeypatch: pytest.MonkeyPatch) 
 
 def test_secrets_are_not_among_what_debug_shows() -> None:
     """That they are given, is."""
-    shown = run("get", "a", "--debug", "--user=u:secret", "--command-timeout=1ms").stderr
+    flags = ("--debug", "--user=u:secret", "--command-timeout=1ms", "--endpoints=127.0.0.1:1")
+    shown = run("get", "a", *flags).stderr
     assert "ETCDCTL_USER=u\n" in shown
     assert "secret" not in shown
     assert shown.count("ETCDCTL_") == len(GLOBAL_FLAGS)
