@@ -179,9 +179,9 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation into site/: web pag
 # Members run compiled, as users have them. For another Python: PYTHON=python3.12 VENV=.venv-3.12
 bench kubernetes suites: export PYTHONPATH := $(abspath $(NATIVE))
 bench: COST := $(filter cost,$(ONLY))
-bench: $(NATIVE)/ready  ## measure rusd beside real etcd; writes docs/benchmarks.md (LARGE=10: a store of 10 GB; ONLY=cost BASE=COMMIT: the loop's time for a call)
+bench: $(NATIVE)/ready  ## measure rusd beside etcd 3.7 (needs Go); writes docs/benchmarks.md (LARGE=10: a store of 10 GB; ONLY=cost BASE=COMMIT: the loop's time for a call)
 	$(BIN)/python -m tests.bench$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(LARGE), --only 'large-*' --store-gb $(LARGE))) $(BENCH_ARGS)
-	$(if $(COST)$(LARGE)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/python -m tests.bench.archive)
+	$(if $(COST)$(LARGE)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m tests.bench.archive)
 
 kubernetes: $(NATIVE)/ready  ## run Kubernetes' control plane on rusd and on real etcd; writes a table into docs/kubernetes.md
 	$(BIN)/python -m tests.kubernetes $(KUBERNETES_ARGS)

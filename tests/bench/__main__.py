@@ -1,4 +1,4 @@
-"""Measure rusd beside real etcd: `python -m tests.bench --help`.
+"""Measure rusd beside etcd 3.7, which is built with Go: `python -m tests.bench --help`.
 
 Both run in turn, round by round, each time as fresh members on empty directories. A complete run
 writes docs/benchmarks.md; the rows of large stores, which take long, only run when they are
@@ -22,9 +22,9 @@ from pathlib import Path
 
 from tests.bench import large, millions, three, workloads
 from tests.bench.figures import SECTIONS, Figures, Run, load_runs, save_runs
-from tests.bench.goals import BY_NAME, LARGE_STORE, MILLIONS, PLAIN, ROWS, Row
+from tests.bench.goals import BY_NAME, LARGE_STORE, MILLIONS, ROWS
 from tests.bench.load import Generators
-from tests.bench.machine import Others, Work, description, filesystem, is_plain
+from tests.bench.machine import Others, Work, description, filesystem
 from tests.bench.report import notes, page, shown, table
 from tests.bench.site import SHORT, Group, Site, Sizes, Workload, members_of
 from tests.members import rusd_command
@@ -50,6 +50,7 @@ def _arguments(given: Sequence[str] | None) -> argparse.Namespace:
         "--store-gb", type=float, metavar="GB", help="how large the large store is (default: 10)"
     )
     parser.add_argument("--seconds", type=float, help="how long a rate is measured, each time")
+    parser.add_argument("--rounds", type=int, help="rounds per row (default: 3)")
     parser.add_argument("--folder", type=Path, help="where the members keep data (default: temp)")
     parser.add_argument(
         "--subject", choices=("rusd", "etcd"), default="rusd", help="what runs as rusd"
@@ -73,7 +74,7 @@ def _arguments(given: Sequence[str] | None) -> argparse.Namespace:
 
 def _etcd_command() -> tuple[str, ...]:
     script = _ROOT / "tests" / "fetch-etcd"
-    folder = subprocess.run([script], stdout=subprocess.PIPE, text=True, check=True).stdout.strip()
+    folder = subprocess.check_output([script, "3.7"], text=True).strip()
     return (str(Path(folder) / "etcd"),)
 
 
@@ -200,7 +201,9 @@ def main(given: Sequence[str] | None = None) -> int:
             break
         figures = Figures()
         day = datetime.datetime.now(datetime.UTC).date().isoformat()
-        store = large.description(sizes) if section == "large" else []
+        conditions = large.description(sizes) if section == "large" else []
+        if section == "members":
+            conditions.append(("rounds", f"{sizes.rounds}; fewer for the rows that take longest"))
         try:
             with tempfile.TemporaryDirectory(dir=folder) as scratch:
                 measure(figures, subjects, names, sizes, Path(scratch))
@@ -209,12 +212,12 @@ def main(given: Sequence[str] | None = None) -> int:
             figures.failures.append("all that is missing: the run was ended early")
             if section != "large":  # which takes so long that a part of it is worth keeping
                 whole -= {section}
-        runs[section] = Run(day, [*machine, *store], figures)
-        print(table(figures, _with_goals(names)))
+        runs[section] = Run(day, [*machine, *conditions], figures)
+        print(table(figures, [BY_NAME[name] for name in names]))
         for note in notes(figures):
             print(note)
         if section in whole:
-            kept = load_runs(_RUNS) | {_kept_as(section): runs[section]}
+            kept = load_runs(_RUNS) | {section: runs[section]}
             save_runs(_RUNS, kept)
             _PAGE.write_text(page(kept))
     print(f"{time.monotonic() - begin:.0f} s", file=sys.stderr)
@@ -234,16 +237,6 @@ def _sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
     return {section: names for section, names in wanted.items() if names}
 
 
-def _kept_as(section: str) -> str:
-    return "plain" if section == "members" and is_plain() else section
-
-
-def _with_goals(names: Sequence[str]) -> list[Row]:
-    """The rows with the goals for this Python."""
-    plain = {row.name: row for row in PLAIN} if is_plain() else {}
-    return [plain.get(name, BY_NAME[name]) for name in names]
-
-
 def _whole(arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]]) -> set[str]:
     """The sections that are measured as they stand in the page."""
     if arguments.short or arguments.seconds or arguments.subject == "etcd":
@@ -257,6 +250,8 @@ def _sizes(arguments: argparse.Namespace) -> Sizes:
     sizes = SHORT if arguments.short else Sizes()
     if arguments.seconds:
         sizes = replace(sizes, seconds=arguments.seconds)
+    if rounds := arguments.rounds:
+        sizes = replace(sizes, rounds=rounds, many_rounds=min(rounds, sizes.many_rounds))
     if arguments.store_gb:
         sizes = replace(sizes, store_gb=arguments.store_gb)
     return sizes

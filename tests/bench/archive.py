@@ -196,7 +196,7 @@ def restorations(folder: Path, keys: int, changes: int) -> None:
         program = (*rusd_command(), "snapshot", "save", "--endpoints", site.member.endpoint)
         subprocess.run((*program, str(folder / "backup")), check=True, capture_output=True)
     etcdutl = shutil.which("etcdutl")
-    assert etcdutl, "etcdutl is missing: PATH=$(tests/fetch-etcd):$PATH"
+    assert etcdutl, "etcdutl is missing: PATH=$(tests/fetch-etcd 3.7):$PATH"
     commands = {
         "rusd archive restore": (*rusd_command(), "archive", "restore", url),
         "etcdutl snapshot restore": (etcdutl, "snapshot", "restore", str(folder / "backup")),

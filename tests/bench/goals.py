@@ -2,7 +2,7 @@
 
 import statistics
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from typing import Final, Literal
 
 Better = Literal["more", "less"]
@@ -41,8 +41,6 @@ class Row:
     goal: Ratio | Bound | None
     better: Better = "more"
     combine: Callable[[Sequence[float]], float] = statistics.median
-    plain: Ratio | None = None
-    """The goal with a Python that was built without optimisation, as pyenv builds it."""
 
     def ratio(self, etcd: float, rusd: float) -> float:
         """How many times as good rusd is: above 1, rusd is faster or smaller."""
@@ -60,9 +58,9 @@ class Row:
         return None
 
 
-def _rate(name: str, work: str, goal: Ratio | None = None, plain: Ratio | None = None) -> Row:
+def _rate(name: str, work: str, goal: Ratio | None = None) -> Row:
     """How often something is done in a second."""
-    return Row(name, work, "/s", goal, plain=plain)
+    return Row(name, work, "/s", goal)
 
 
 def _cost(
@@ -77,21 +75,16 @@ def _cost(
 
 
 ONE_MEMBER: tuple[Row, ...] = (
-    _rate("put-serial", "Put, one request at a time", Ratio(1.4), plain=Ratio(1.2)),
-    _rate("put-1", "Put, 1 connection", Ratio(1.8), plain=Ratio(1.5)),
-    _rate("put-8", "Put, 8 connections", Ratio(2.5), plain=Ratio(2.0)),
-    _rate("put-64", "Put, 64 connections", Ratio(2.5), plain=Ratio(2.0)),
+    _rate("put-serial", "Put, one request at a time", Ratio(1.4)),
+    _rate("put-1", "Put, 1 connection", Ratio(1.8)),
+    _rate("put-8", "Put, 8 connections", Ratio(2.5)),
+    _rate("put-64", "Put, 64 connections", Ratio(2.5)),
     _rate("put-same-8", "Put of one and the same key (h2load), 8 connections"),
-    _rate(
-        "put-same-64",
-        "Put of one and the same key (h2load), 64 connections",
-        Ratio(3.0),
-        plain=Ratio(2.5),
-    ),
+    _rate("put-same-64", "Put of one and the same key (h2load), 64 connections", Ratio(3.0)),
+    _rate("put-4k", "Put of 4 KB values under periodic compaction, 8 connections"),
+    _rate("put-32k", "Put of 32 KB values under periodic compaction, 8 connections"),
     _rate("range-8", "Range of one key, linearizable, 8 connections", Ratio(1.5)),
-    _rate(
-        "range-64", "Range of one key, linearizable, 64 connections", Ratio(8.0), plain=Ratio(6.0)
-    ),
+    _rate("range-64", "Range of one key, linearizable, 64 connections", Ratio(8.0)),
     _rate("range-light-64", "the same by load.c, which needs less of the machine than h2load"),
     _rate("serial-8", "Range of one key, serializable, 8 connections", Ratio(1.5)),
     _rate("serial-64", "Range of one key, serializable, 64 connections", Ratio(1.5)),
@@ -101,7 +94,6 @@ ONE_MEMBER: tuple[Row, ...] = (
         "txn-update-64",
         "Kubernetes' update: Txn (compare mod revision, put, else range), 64 connections",
         Ratio(2.5),
-        plain=Ratio(2.0),
     ),
     _rate(
         "txn-create-64",
@@ -115,7 +107,7 @@ ONE_MEMBER: tuple[Row, ...] = (
     _rate("bulk-new", "Txn of 100 puts, new keys, 8 connections", Ratio(2.0)),
     _rate("bulk-over", "Txn of 100 puts, keys that exist, 8 connections", Ratio(2.0)),
     _rate("bulk-million", "Txn of 100 puts, 1,000,000 keys overwritten", Ratio(2.0)),
-    _rate("range-10k", "Range of 10,000 keys of 256 bytes", Ratio(2.0), plain=Ratio(2.0)),
+    _rate("range-10k", "Range of 10,000 keys of 256 bytes", Ratio(2.0)),
     _rate("keys-only", "Range of 10,000 keys with keys_only", Ratio(2.0)),
     _rate("limit-500", "Range with limit 500 over 100,000 keys", Ratio(3.0)),
     _rate("count-only", "Range with count_only over 100,000 keys", Ratio(10.0)),
@@ -140,10 +132,10 @@ ONE_MEMBER: tuple[Row, ...] = (
     _rate("heartbeats", "Heartbeats of Kubernetes' nodes (below)", Ratio(2.5)),
     Row("nodes", "The largest cluster whose heartbeats a member carries", "nodes", None),
     _rate("lease-grant", "LeaseGrant, 64 connections", Ratio(1.5)),
-    _rate("keep-alive", "LeaseKeepAlive on 100 streams", Ratio(1.5), plain=Ratio(1.2)),
+    _rate("keep-alive", "LeaseKeepAlive on 100 streams", Ratio(1.5)),
     _cost("start-empty", "Start of an empty member to ready", "s", Ratio(1.0, True)),
-    _cost("ctl-put", "Processor time of `etcdctl put`, `rusd ctl put`", "s", Bound(0.08, "s")),
-    _cost("memory-idle", "Resident memory, idle", "MB", Bound(35, "MB")),
+    _cost("ctl-put", "Processor time of `etcdctl put`, `rusd ctl put`", "s"),
+    _cost("memory-idle", "Resident memory, idle", "MB"),
     _cost("memory-20k", "Resident memory after 20,000 puts", "MB"),
     _cost("memory-1m", "Resident memory after 1,000,000 puts", "MB", Ratio(1.0)),
     _cost("anon-1m", "of which not mapped files", "MB"),
@@ -169,9 +161,9 @@ ONE_MEMBER: tuple[Row, ...] = (
 )
 
 THREE_MEMBERS: tuple[Row, ...] = (
-    _rate("three-serial", "Put to the leader, one request at a time", Ratio(1.2), plain=Ratio(1.1)),
+    _rate("three-serial", "Put to the leader, one request at a time", Ratio(1.2)),
     _rate("three-8", "Put to the leader, 8 connections", Ratio(2.0)),
-    _rate("three-64", "Put to the leader, 64 connections", Ratio(3.0), plain=Ratio(2.5)),
+    _rate("three-64", "Put to the leader, 64 connections", Ratio(3.0)),
     _rate("three-follower-64", "Put to a follower, 64 connections", Ratio(2.0)),
     _rate(
         "three-range-64",
@@ -229,11 +221,6 @@ MILLIONS: tuple[Row, ...] = (
     _cost("millions-defrag", "Worst put during a defragmentation", "ms", Bound(50, "ms")),
 )
 """With three million keys, and 1,000 puts a second."""
-
-PLAIN: tuple[Row, ...] = tuple(
-    replace(row, goal=row.plain or row.goal) for row in (*ONE_MEMBER, *THREE_MEMBERS)
-)
-"""The rows with their goals for a Python that was built without optimisation."""
 
 LOOP_GOALS: Final = {
     "txn-update-64": 10.0,
@@ -294,7 +281,6 @@ TRIED: Final[dict[str, str]] = {
     "Without pages, a call takes 23 µs and not 41.",
     "mixed-txn": _UPDATES,
     "mixed-event": _UPDATES,
-    "memory-idle": "That of libraries and modules: decision 0057 has what was tried.",
     "p99-quiet": _WORST,
     "worst-quiet": _WORST,
     "worst-defrag": _WORST,

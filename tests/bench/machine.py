@@ -142,7 +142,7 @@ def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str
         ("kernel", f"{platform.system()} {platform.release()}"),
         ("disk", f"{filesystem(folder)}, {syncs_a_second(folder):,.0f} fdatasync a second"),
         ("Python", f"{platform.python_implementation()} {platform.python_version()}, {build()}"),
-        ("rusd", rusd.__version__),
+        ("rusd", f"{rusd.__version__}, {'compiled' if rusd.is_compiled() else 'interpreted'}"),
     ]
     for package in ("uvloop", "rocksdict", "protobuf"):
         lines.append((package, importlib.metadata.version(package)))
@@ -150,11 +150,6 @@ def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str
         lines.append(("etcd", _first_line([*etcd, "--version"]).removeprefix("etcd Version: ")))
     lines.append(("h2load", _first_line(["h2load", "--version"])))
     return lines
-
-
-def is_plain() -> bool:
-    """Whether this interpreter was built without optimisation."""
-    return build().startswith("configured without PGO")
 
 
 def build() -> str:

@@ -9,7 +9,6 @@ from tests.bench.goals import (
     LOOP_TRIED,
     MILLIONS,
     ONE_MEMBER,
-    PLAIN,
     THREE_MEMBERS,
     TRIED,
     Row,
@@ -34,6 +33,9 @@ core for a call.
 * The last column has the processor time that a call took, the least of the rounds: of all of etcd's
   threads; of all of rusd's, and in brackets of its event loop, the thread that sets how much one
   member can do.
+* Puts under periodic compaction: the values are random bytes, and overwrite 1,000 keys in turn.
+  Once a second, a client compacts up to the revision of the previous second, as Kubernetes does
+  every five minutes. The rate is measured for three times as long as in the other rows.
 * Ranges of many keys: 4 connections, one request at a time.
 * Kubernetes' update: 1,024 keys, each written by one stream that puts the revision of its last
   write into the next comparison, so every one succeeds. Create: a new key each. Conflict: every
@@ -171,33 +173,22 @@ def page(runs: Mapping[str, Run]) -> str:
     ]
     if run := runs.get("members"):
         lines += [
-            *("## One member", "", f"On {run.day}, by `make bench`.", ""),
+            *("## One member", "", f"{_origin(run)}, by `make bench`.", ""),
             *(table(run.figures, ONE_MEMBER), ""),
             *_missed(run.figures, ONE_MEMBER),
-            *("## Three members on one machine", ""),
+            *("## Three members on one machine", "", f"{_origin(run)}, in the same run.", ""),
             *(table(run.figures, THREE_MEMBERS), ""),
             *_missed(run.figures, THREE_MEMBERS),
             *_notes(run),
             *("### Machine", "", *_machine(run), ""),
-        ]
-    if run := runs.get("plain"):
-        lines += [
-            *("## With a Python that was built without optimisation", ""),
-            f"On {run.day}. `pyenv install` builds Python so, unless it is told otherwise.",
-            *("", table(run.figures, PLAIN), ""),
-            *_missed(run.figures, PLAIN),
-            *_notes(run),
-            *("### Its machine", "", *_machine(run), ""),
-        ]
-    if "members" in runs:
-        lines += [
             *("## What is measured", "", _LOADS),
         ]
     if run := runs.get("millions"):
         lines += [
             *("## Three million keys", ""),
-            f"On {run.day}, by `make bench BENCH_ARGS=\"--only 'millions-*'\"`: one member, values "
-            "of 256 bytes, a third of the keys written twice, 1,000 puts a second meanwhile.",
+            f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'millions-*'\"`: one member, "
+            "values of 256 bytes, a third of the keys written twice, 1,000 puts a second "
+            "meanwhile.",
             *("", table(run.figures, MILLIONS), ""),
             *_missed(run.figures, MILLIONS),
             *_notes(run),
@@ -205,7 +196,8 @@ def page(runs: Mapping[str, Run]) -> str:
         ]
     if run := runs.get("large"):
         lines += [
-            *("## A large store", "", f"On {run.day}, by `make bench LARGE=10`, 10 being the GB."),
+            *("## A large store", ""),
+            f"{_origin(run)}, by `make bench LARGE=10`, 10 being the GB.",
             *(f"It had {dict(run.machine)['store']}.", ""),
             *(table(run.figures, LARGE_STORE), ""),
             *_missed(run.figures, LARGE_STORE),
@@ -214,6 +206,11 @@ def page(runs: Mapping[str, Run]) -> str:
             *("### How it is measured", "", _LARGE),
         ]
     return "\n".join(lines)
+
+
+def _origin(run: Run) -> str:
+    """When a section was measured, and against which etcd: sections are rerun separately."""
+    return f"Measured against etcd {dict(run.machine)['etcd']} on {run.day}"
 
 
 def _notes(run: Run) -> list[str]:

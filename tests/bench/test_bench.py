@@ -1,5 +1,6 @@
 """The benchmark itself: its figures are those of calls that succeeded, and its table is whole."""
 
+import re
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -9,9 +10,10 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.bench import __main__ as bench
 from tests.bench import requests
 from tests.bench.__main__ import GROUPS
-from tests.bench.figures import Figures
+from tests.bench.figures import SECTIONS, Figures, Run
 from tests.bench.goals import BY_NAME, ROWS, Bound, Ratio, Row
 from tests.bench.load import Generators, LoadError
+from tests.bench.report import page
 from tests.bench.site import SHORT, Group, Site, call, one
 from tests.members import Member
 
@@ -41,6 +43,15 @@ def test_a_goal_is_met_only_on_its_good_side(
 ) -> None:
     assert row.ratio(etcd, rusd) == pytest.approx(ratio)
     assert row.met(etcd, rusd) is met
+
+
+def test_each_section_of_the_page_names_its_own_etcd_version() -> None:
+    runs = {
+        section: Run("2026-12-26", [("etcd", f"3.{number}.0"), ("store", "1 GB")], Figures())
+        for number, section in enumerate(SECTIONS)
+    }
+    versions = re.findall(r"^## .*\n\nMeasured against etcd (\S+)", page(runs), re.MULTILINE)
+    assert versions == ["3.0.0", "3.0.0", "3.1.0", "3.2.0"]
 
 
 @pytest.fixture(scope="module")

@@ -3,11 +3,13 @@
 Workloads that need the same data form a group and run in order on one fresh member.
 """
 
+import random
 import resource
 import statistics
 import subprocess
 import time
 from collections.abc import Callable, Mapping
+from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
 
 from rusd.pb import rpc_pb2 as rpc
@@ -30,6 +32,7 @@ _WATCHED_KEYS = 1000
 _FIRST_LEASE = 10**12
 _KEPT_LEASES = 100
 _SETTLE_SECONDS = 2.0
+_OVERWRITTEN_KEYS = 1000
 
 
 def _distinct_puts(name: str, connections: int, streams: int = STREAMS) -> Workload:
@@ -52,6 +55,33 @@ def _repeated(
     name: str, path: str, body: bytes, connections: int, streams: int = STREAMS
 ) -> Workload:
     return one(name, lambda site: site.repeat(path, body, connections, streams))
+
+
+def _compacted_puts(name: str, value_bytes: int) -> Group:
+    """Overwrites keys with incompressible values while the history is compacted periodically."""
+
+    def measure(site: Site) -> float:
+        randbytes = random.Random(0).randbytes
+        bodies = [
+            requests.put(name, number, randbytes(value_bytes))
+            for number in range(_OVERWRITTEN_KEYS)
+        ]
+        seconds, compacted, previous = 3 * site.sizes.seconds, 0, 0
+        with ThreadPoolExecutor(1) as thread:
+            load = thread.submit(
+                site.generators.closed, site.port, _PUT, bodies, 8, STREAMS, seconds=seconds
+            )
+            while wait([load], timeout=site.sizes.seconds / 2).not_done:
+                if previous > compacted:
+                    site.call(rpc.CompactionRequest(revision=previous))
+                    compacted = previous
+                previous = site.call(rpc.RangeRequest(key=b"none")).header.revision
+        rate = load.result().rate
+        if not compacted:
+            raise LoadError("no compaction ran during the puts")
+        return rate
+
+    return Group(name, nothing, (one(name, measure),))
 
 
 def updates(site: Site, port: int) -> float:
@@ -304,6 +334,8 @@ GROUPS: tuple[Group, ...] = (
             _repeated("put-same-64", _PUT, requests.put("same", 0), 64),
         ),
     ),
+    _compacted_puts("put-4k", 4 << 10),
+    _compacted_puts("put-32k", 32 << 10),
     Group(
         "range",
         one_key,
