@@ -303,6 +303,7 @@ async def _start(
     with patch("rusd.member.identify", AsyncMock(return_value=Identity(CLUSTER_ID, local, others))):
         member = await Member.at(
             directory,
+            f"--initial-advertise-peer-urls={local.peerURLs[0]}",
             environment=Environment(
                 ticks=False, random=_Never(), peers=partial(Link, trio), level=level
             ),
