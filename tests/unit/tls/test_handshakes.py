@@ -119,11 +119,11 @@ async def test_many_handshakes_at_once_leave_others_their_turn(
                 await asyncio.sleep(0)
             for client in opened:
                 client.sendall(first)
-            answered = [0]
-            while answered[-1] < len(opened):
+            responses = [0]
+            while responses[-1] < len(opened):
                 await asyncio.sleep(0)
-                answered.append(len(select.select(opened, (), (), 0)[0]))
-    assert max(after - before for before, after in pairwise(answered)) <= len(opened) / 10
+                responses.append(len(select.select(opened, (), (), 0)[0]))
+    assert max(after - before for before, after in pairwise(responses)) <= len(opened) / 10
 
 
 async def test_a_certificate_must_name_what_is_expected_instead_of_the_host(
