@@ -22,7 +22,6 @@ from rusd.auth.tokens import TokenAheadError
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.history import differences, history
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import range_end
 from rusd.mvcc.search import search
 from rusd.mvcc.usage import Grouping, Usage, usage
 from rusd.node.headers import Headers
@@ -31,7 +30,7 @@ from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
-from rusd.pb.ranges import prefix_end
+from rusd.pb.ranges import KeyRange, key_range, prefix_range
 from rusd.statemachine.rights import READ
 from rusd.statemachine.writers import writer_of
 from rusd.upkeep.revision_times import RevisionTimes
@@ -89,10 +88,10 @@ class Insight:
             UnaryMethod(_SERVICE + "RevisionAt", self.revision_at),
         ]
 
-    def _may_read(self, caller: Client, tag: int, key: bytes, range_end: bytes) -> bool:
+    def _may_read(self, caller: Client, tag: int, keys: KeyRange) -> bool:
         """Whether the caller may read all of a range; if not, its call fails."""
         try:
-            self._auth.check(identity_of(caller), READ, key or b"\0", range_end)
+            self._auth.check(identity_of(caller), READ, keys.start, keys.range_end)
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return False
@@ -131,8 +130,7 @@ class Insight:
 
     def usage(self, calls: list[Call]) -> None:
         for caller, tag, _, request in parsed(calls, pb.UsageRequest.FromString):
-            prefix = request.grouping.prefix
-            if self._may_read(caller, tag, prefix, prefix_end(prefix)):
+            if self._may_read(caller, tag, prefix_range(request.grouping.prefix)):
                 self._run(caller, tag, self._usage(request))
 
     def _usage(self, request: pb.UsageRequest) -> Generator[None, None, pb.UsageResponse]:
@@ -157,8 +155,7 @@ class Insight:
 
     def top(self, calls: list[Call]) -> None:
         for caller, tag, _, request in parsed(calls, pb.TopRequest.FromString):
-            prefix = request.grouping.prefix
-            if self._may_read(caller, tag, prefix, prefix_end(prefix)):
+            if self._may_read(caller, tag, prefix_range(request.grouping.prefix)):
                 wanted = request.milliseconds or 1000
                 seconds = max(_LEAST_MILLISECONDS, min(wanted, _MOST_MILLISECONDS)) / 1000
                 self.sampler.begin()
@@ -249,7 +246,7 @@ class Insight:
         for caller, tag, _, request in parsed(calls, pb.HistoryRequest.FromString):
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
-            elif self._may_read(caller, tag, request.key, b""):
+            elif self._may_read(caller, tag, key_range(request.key)):
                 shows_users = self._may_see_users(caller)
                 self._run_linearizable(caller, tag, self._history(request, shows_users))
 
@@ -281,7 +278,7 @@ class Insight:
 
     def diff(self, calls: list[Call]) -> None:
         for caller, tag, _, request in parsed(calls, pb.DiffRequest.FromString):
-            if self._may_read(caller, tag, request.prefix, prefix_end(request.prefix)):
+            if self._may_read(caller, tag, prefix_range(request.prefix)):
                 self._run_linearizable(caller, tag, self._diff(request))
 
     def _diff(self, request: pb.DiffRequest) -> Generator[None, None, pb.DiffResponse]:
@@ -313,16 +310,18 @@ class Insight:
 
     def search(self, calls: list[Call]) -> None:
         for caller, tag, _, request in parsed(calls, pb.SearchRequest.FromString):
+            keys = key_range(request.key, request.range_end)
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
-            elif self._may_read(caller, tag, request.key, request.range_end):
-                self._run(caller, tag, self._search(request))
+            elif self._may_read(caller, tag, keys):
+                self._run(caller, tag, self._search(request, keys))
 
-    def _search(self, request: pb.SearchRequest) -> Generator[None, None, pb.SearchResponse]:
-        start, end = request.key, range_end(request.range_end or request.key + b"\0")
+    def _search(
+        self, request: pb.SearchRequest, keys: KeyRange
+    ) -> Generator[None, None, pb.SearchResponse]:
         most = min(request.limit or _FOUND, _MOST_FOUND)
         parts = request.parts[:_MOST_PARTS]
-        found = yield from search(self._keyspace, start, end, parts, most, _MOST_SEEN)
+        found = yield from search(self._keyspace, keys.start, keys.end, parts, most, _MOST_SEEN)
         return pb.SearchResponse(keys=found.keys, next_key=found.following)
 
     # Moments.

@@ -1,6 +1,6 @@
 """Insight.KeysAt and Insight.ArchivedHistory: what the archive has, however long ago."""
 
-from typing import Any, Final
+from typing import Final
 
 from rusd.api import errors
 from rusd.api.identities import Identities, identity_of
@@ -11,6 +11,7 @@ from rusd.auth.store import Identity
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.headers import Headers
 from rusd.pb import insight_pb2 as pb
+from rusd.pb.ranges import KeyRange, key_range
 from rusd.statemachine.rights import READ
 from rusd.tasks import Tasks
 from rusd.wire.grpc import Code, Status
@@ -49,33 +50,38 @@ class PastService:
 
     def keys_at(self, calls: list[Call]) -> None:
         for caller, tag, message, request in parsed(calls, pb.KeysAtRequest.FromString):
-            self._begin(caller, tag, KEYS_AT, message, request)
+            self._begin(caller, tag, KEYS_AT, message, key_range(request.key, request.range_end))
 
     def history(self, calls: list[Call]) -> None:
         for caller, tag, message, request in parsed(calls, pb.ArchivedHistoryRequest.FromString):
             if request.key:
-                self._begin(caller, tag, HISTORY, message, request)
+                self._begin(caller, tag, HISTORY, message, key_range(request.key))
             else:
                 caller.fail(tag, errors.EMPTY_KEY)
 
-    def _may_read(self, identity: Identity | None, request: Any) -> None:
+    def _may_read(self, identity: Identity | None, keys: KeyRange) -> None:
         """Raises AuthError. What counts are the rights of today, as for all old revisions."""
-        end = getattr(request, "range_end", b"")
-        self._auth.check(identity, READ, request.key or b"\0", end)
+        self._auth.check(identity, READ, keys.start, keys.range_end)
 
-    def _begin(self, caller: Client, tag: int, kind: int, message: bytes, request: Any) -> None:
+    def _begin(self, caller: Client, tag: int, kind: int, message: bytes, keys: KeyRange) -> None:
         try:
-            self._may_read(identity_of(caller), request)
+            self._may_read(identity_of(caller), keys)
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return
         if self._searcher is None:
             caller.fail(tag, errors.NO_ARCHIVE)
             return
-        self._tasks.start(self._answer(self._searcher, caller, tag, kind, message, request))
+        self._tasks.start(self._answer(self._searcher, caller, tag, kind, message, keys))
 
     async def _answer(
-        self, searcher: Searcher, caller: Client, tag: int, kind: int, message: bytes, request: Any
+        self,
+        searcher: Searcher,
+        caller: Client,
+        tag: int,
+        kind: int,
+        message: bytes,
+        keys: KeyRange,
     ) -> None:
         identity = identity_of(caller)
         try:
@@ -83,7 +89,7 @@ class PastService:
             # That may have taken minutes, in which users have changed, perhaps this one.
             if identity is not None:
                 identity = self._auth.identity(identity.user)
-            self._may_read(identity, request)
+            self._may_read(identity, keys)
         except SearchError as error:
             caller.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
             return

@@ -24,9 +24,10 @@ from rusd.archive.names import GapError, Moment, Part, Plan, chosen, line_of, pa
 from rusd.archive.searcher import KEYS_AT, SIZE
 from rusd.backup.schema import SchemaError
 from rusd.bbolt import BboltError
-from rusd.mvcc.records import REVISION, U64, range_end
+from rusd.mvcc.records import REVISION, U64
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
+from rusd.pb.ranges import key_range
 from rusd.storage.objects import Store, StoreError, opened
 
 _MOST_BYTES: Final = 512 << 20
@@ -211,8 +212,8 @@ class Answers:
         return past
 
     def _keys_at(self, asked: pb.KeysAtRequest) -> pb.KeysAtResponse:
-        start = b"" if asked.key == b"\0" else asked.key
-        end, moment = range_end(asked.range_end or start + b"\0"), _moment(asked.at)
+        start, end = key_range(asked.key, asked.range_end)
+        moment = _moment(asked.at)
         past = self._read(start, end, moment, moment, not asked.after_key)
         chain, revision = past.chain_at(moment)
         answer = pb.KeysAtResponse(revision=revision, time=past.time_of(revision))
@@ -227,8 +228,9 @@ class Answers:
         return answer
 
     def _history(self, asked: pb.ArchivedHistoryRequest) -> pb.HistoryResponse:
-        key, most, since = asked.key, min(asked.limit or 100, _PAGE), _moment(asked.since)
-        past = self._read(key, key + b"\0", since, Moment(), not asked.before)
+        start, end = key_range(asked.key)
+        most, since = min(asked.limit or 100, _PAGE), _moment(asked.since)
+        past = self._read(start, end, since, Moment(), not asked.before)
         answer = pb.HistoryResponse()
         size = 0
         for change in past.changes():

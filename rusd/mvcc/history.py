@@ -17,12 +17,11 @@ from rusd.mvcc.records import (
     U64,
     delete_event,
     escape,
-    range_end,
 )
 from rusd.mvcc.tables import backwards, get, row_if_any, row_in
 from rusd.mvcc.views import parse, past
 from rusd.pb.kv_pb2 import KeyValue
-from rusd.pb.ranges import prefix_end
+from rusd.pb.ranges import prefix_range
 
 _MOST_BYTES: Final = 2 << 20
 """An answer ends with the item that makes it larger than this."""
@@ -113,7 +112,8 @@ def differences(
     """
     older, newer = sorted(revisions)
     check_revision(keyspace, newer)
-    start, end = max(prefix, after and after + b"\0"), range_end(prefix_end(prefix))
+    start, end = prefix_range(prefix)
+    start = max(start, after and after + b"\0")
     tables = keyspace.tables
     latest, events = tables.latest.snapshot(), tables.events.snapshot()
     since_newer = dict(zip(*(yield from _changed(keyspace, start, end, newer)), strict=True))

@@ -15,7 +15,7 @@ from rusd.mvcc.errors import TooManyGroupsError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.records import META_SIZE, NO_REVISION, REVISION, history_range, range_end, unescape
 from rusd.mvcc.tables import Tables, get, get_all, rows
-from rusd.pb.ranges import prefix_end
+from rusd.pb.ranges import prefix_end, prefix_range
 
 _CHUNK: Final = 1000
 """Keys or rows between two yields: about half a millisecond."""
@@ -99,7 +99,7 @@ def usage(
     missing. With `keys_only`, nothing is read. `draw` chooses where a sample begins. Raises
     TooManyGroupsError and DamagedTableError.
     """
-    start, end = grouping.prefix, range_end(prefix_end(grouping.prefix))
+    start, end = prefix_range(grouping.prefix)
     found: defaultdict[bytes, Usage] = defaultdict(Usage)
     tables, deleted = keyspace.tables, list(keyspace.content.packs)
     # The iterator shows the history as of now.
