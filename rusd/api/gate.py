@@ -4,6 +4,7 @@ most calls to a learner, nearly all to a member that has diverged, and calls wit
 
 import asyncio
 from collections.abc import Callable, Sequence
+from enum import Enum, auto
 from functools import partial
 from typing import Final
 from weakref import WeakSet
@@ -12,9 +13,11 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.identities import Identities
+from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.statemachine.membership import Membership
+from rusd.wire.grpc import Status
 from rusd.wire.service import (
     Call,
     RequestHead,
@@ -46,6 +49,16 @@ _PATIENCE: Final = 3
 """A stream that requires a leader ends when there was none for so many election timeouts."""
 _MOST_HELD: Final = 16 << 10
 """Bytes of messages, with their five bytes of framing, that a stream may send while it is held."""
+_MAX_CATCHING_UP_STREAMS: Final = 1000
+"""Streams that may be held at once because their tokens are ahead of this member."""
+
+
+class _CatchUp(Enum):
+    """Whether a stream has waited for this member to apply the entries that its token refers to."""
+
+    NOT_TRIED = auto()
+    DONE = auto()
+    ABANDONED = auto()
 
 
 class Gate:
@@ -54,13 +67,16 @@ class Gate:
     def __init__(
         self,
         replica: Replica,
+        reads: Reads,
         membership: Membership,
         identities: Identities,
         election_timeout: float,
     ) -> None:
         """`election_timeout` is in seconds."""
         self._replica, self._membership = replica, membership
-        self._identities = identities
+        self._identities, self._reads = identities, reads
+        self._catching_up: set[_Held] = set()
+        """Streams whose tokens are ahead of this member. They move to `_held` to be released."""
         self._turn: Turn | None = None
         self._loop = asyncio.get_running_loop()
         self._patience, self._grace = _PATIENCE * election_timeout, election_timeout
@@ -90,36 +106,66 @@ class Gate:
 
     def stop(self) -> None:
         """Ends the streams that are held: the member stops. Clients go on at another member."""
-        while self._held:
-            self._held.pop().stream.finish(errors.STOPPED)
+        for streams in (self._held, self._catching_up):
+            while streams:
+                streams.pop().stream.finish(errors.STOPPED)
 
     def _guard(self, method: StreamMethod) -> StreamMethod:
+        return StreamMethod(method.path, partial(self._open, method, _CatchUp.NOT_TRIED))
 
-        def opened(stream: ServerStream) -> StreamHandler:
-            if self._replica.divergence is not None and method.path not in _OF_DIVERGED:
-                stream.finish(errors.DIVERGED)
-                return _Refused()
-            if self._membership.is_learner and method.path not in _FOR_LEARNERS:
-                stream.finish(errors.NOT_SUPPORTED_FOR_LEARNER)
-                return _Refused()
-            refusal = self._identities.refusal(method.path, stream)
-            if refusal is not None:
-                stream.finish(refusal)
-                return _Refused()
-            if not _wants_leader(stream.head):
-                return method.open(stream)
-            if self._holding is not None:
-                held = _Held(stream, partial(opened, stream))
-                self._held.add(held)
-                return held
-            if not self._replica.leader:
-                stream.finish(errors.NO_LEADER)
-                return _Refused()
-            guarded = _Guarded(stream, method.open(stream))
-            self._guarded.add(guarded)
-            return guarded
+    def _open(
+        self, method: StreamMethod, catch_up: _CatchUp, stream: ServerStream
+    ) -> StreamHandler:
+        """Passes a stream to its service, rejects it, or holds it and is called again later."""
+        if self._replica.divergence is not None and method.path not in _OF_DIVERGED:
+            return _reject(stream, errors.DIVERGED)
+        if self._membership.is_learner and method.path not in _FOR_LEARNERS:
+            return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
+        wants_leader = _wants_leader(stream.head)
+        if wants_leader and self._holding is not None:
+            resume = partial(self._open, method, catch_up, stream)
+            held = _Held(stream, resume, partial(_reject, stream, errors.NO_LEADER))
+            self._held.add(held)
+            return held
+        if wants_leader and not self._replica.leader:
+            return _reject(stream, errors.NO_LEADER)
+        if (
+            catch_up is _CatchUp.NOT_TRIED
+            and len(self._catching_up) < _MAX_CATCHING_UP_STREAMS
+            and self._identities.is_token_ahead(method.path, stream)
+        ):
+            return self._hold_until_caught_up(method, stream)
+        refusal = self._identities.refusal(method.path, stream, caught_up=catch_up is _CatchUp.DONE)
+        if refusal is not None:
+            return _reject(stream, refusal)
+        if not wants_leader:
+            return method.open(stream)
+        guarded = _Guarded(stream, method.open(stream))
+        self._guarded.add(guarded)
+        return guarded
 
-        return StreamMethod(method.path, opened)
+    def _hold_until_caught_up(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
+        """Holds a stream until this member has applied the leader's commit index (ReadIndex), which
+        includes everything that the member that issued the stream's token had applied.
+        """
+        held = _Held(
+            stream,
+            partial(self._open, method, _CatchUp.DONE, stream),
+            partial(self._open, method, _CatchUp.ABANDONED, stream),
+        )
+
+        def caught_up(error: Exception | None) -> None:
+            self._catching_up.discard(held)
+            if error is not None:
+                self._loop.call_soon(held.abandon)
+                return
+            if not self._held:
+                self._loop.call_soon(self._release_next)
+            self._held.add(held)
+
+        self._catching_up.add(held)
+        self._reads.wait(caught_up)
+        return held
 
     def _changed(self) -> None:
         leader = self._replica.leader
@@ -200,10 +246,18 @@ class _Guarded:
 
 
 class _Held:
-    """A stream that waits for a leader. What its client sends meanwhile is kept for its service."""
+    """A stream that waits for a leader, or for its token to be applied. What its client sends
+    meanwhile is kept for its service.
+    """
 
-    def __init__(self, stream: ServerStream, open_: Callable[[], StreamHandler]) -> None:
-        self.stream, self._open = stream, open_
+    def __init__(
+        self,
+        stream: ServerStream,
+        on_release: Callable[[], StreamHandler],
+        on_abandon: Callable[[], StreamHandler],
+    ) -> None:
+        """One of the two callbacks is called, once, for the handler that takes the stream over."""
+        self.stream, self._on_release, self._on_abandon = stream, on_release, on_abandon
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
         self._room = _MOST_HELD
@@ -214,10 +268,9 @@ class _Held:
             self._handler.message(data)
             return
         self._room -= 5 + len(data)
+        self._messages.append(data)
         if self._room < 0:
-            self.stream.finish(errors.NO_LEADER)
-        else:
-            self._messages.append(data)
+            self.abandon()
 
     def half_closed(self) -> None:
         self._is_half_closed = True
@@ -233,11 +286,19 @@ class _Held:
             self._handler.writable()
 
     def release(self) -> None:
+        """Ends the wait because it has succeeded."""
+        self._hand_over(self._on_release)
+
+    def abandon(self) -> None:
+        """Ends the wait because it has failed, or because the buffer is full."""
+        self._hand_over(self._on_abandon)
+
+    def _hand_over(self, open_: Callable[[], StreamHandler]) -> None:
         messages, self._messages = self._messages, []
-        if not _is_open(self.stream):
+        if self._handler is not None or not _is_open(self.stream):
             return
         try:
-            self._handler = self._open()
+            self._handler = open_()
             for data in messages:
                 if _is_open(self.stream):
                     self._handler.message(data)
@@ -263,6 +324,11 @@ class _Refused:
 
     def writable(self) -> None:
         pass
+
+
+def _reject(stream: ServerStream, status: Status) -> StreamHandler:
+    stream.finish(status)
+    return _Refused()
 
 
 def _is_open(stream: ServerStream) -> bool:

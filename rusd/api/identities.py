@@ -134,21 +134,40 @@ class Identities:
                 found.append((caller, stream, head, message))
         return found
 
-    def refusal(self, path: str, stream: ServerStream) -> Status | None:
+    def is_token_ahead(self, path: str, stream: ServerStream) -> bool:
+        """Returns whether the stream's token refers to entries that are not applied here yet. One
+        of these entries may enable auth, so this is also checked while auth is off.
+        """
+        if access.need(path) is Need.NOTHING:
+            return False
+        try:
+            identity = self.of(stream.connection, stream.head)
+        except TokenAheadError:
+            return True
+        except AuthError:
+            return False
+        return identity is not None and identity.revision > self.store.revision
+
+    def refusal(self, path: str, stream: ServerStream, *, caught_up: bool) -> Status | None:
         """Why a stream may not be opened; None when it may. Streams with the need OWN, such as a
         watch, are opened even with an invalid token: their service then refuses the requests.
+
+        `caught_up` says that this member has applied all entries that were committed when the
+        stream arrived. A simple token that is still ahead is then invalid.
         """
         need = access.need(path)
         if not self.store.enabled or need is Need.NOTHING:
             return None
         try:
-            identity = self.of(stream.connection, stream.head)
+            identity = (
+                self.of_stream(stream) if caught_up else self.of(stream.connection, stream.head)
+            )
             access.check(self.rights, need, identity)
-        except TokenAheadError as ahead:
+        except TokenAheadError:
             if need is Need.INNER:
                 return None  # the calls that the service makes wait for the token
-            # The token is soon known here, and clients open the stream again after this error.
-            return errors.TIMEOUT_WAIT_APPLIED_INDEX if self._may_come(ahead.index) else None
+            # The token may become valid here, and clients open the stream again after this error.
+            return errors.TIMEOUT_WAIT_APPLIED_INDEX
         except AuthError as error:
             if need is Need.OWN:
                 return None

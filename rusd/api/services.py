@@ -94,7 +94,7 @@ class Services:
         self.passwords = Passwords(_bcrypt_cost(config, log))
         self._locks, self._elections, self._health = Lock(), Election(), Health()
         self.checks = Checks(applier, replica, reads, member.damage)
-        self._gate = Gate(replica, member.membership, identities, config.election_timeout)
+        self._gate = Gate(replica, reads, member.membership, identities, config.election_timeout)
         replica.on_divergence.append(self._diverged)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),

@@ -37,7 +37,9 @@ class Gated:
     def __init__(self, member: Running) -> None:
         self.opened: list[Handler] = []
         self.identities = Identities(member.applier, member.replica)
-        self.gate = Gate(member.replica, member.membership, self.identities, ELECTION_TIMEOUT)
+        self.gate = Gate(
+            member.replica, member.reads, member.membership, self.identities, ELECTION_TIMEOUT
+        )
         streams = self.gate.guard([StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT)])
         self.streams = {each.path: cast(StreamMethod, each) for each in streams}
         paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)

@@ -164,7 +164,6 @@ async def test_a_call_waits_for_a_token_that_another_member_has_just_given(tmp_p
         other = scene.start(PUT, b"", {b"token": f"unheard.{index}".encode()})
         await asyncio.sleep(0)
         assert not waiting[0].answers
-        assert scene.open(SNAPSHOT, token)[0].ended == [errors.TIMEOUT_WAIT_APPLIED_INDEX]
         scene.tokens.add(Login("both", digest("letters"), b""), index)
         while scene.member.replica.applied_index < index:
             await scene.users.ask("root", Kind.PUT, PutRequest(key=b"k"))
