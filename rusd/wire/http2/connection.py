@@ -126,6 +126,8 @@ class Connection:
         """The buffer has frames that another turn is to parse."""
         self._paused = False
         """The transport reads nothing."""
+        self._half_closed = False
+        """The transport's sending side has ended: a write would raise."""
         self._peer = ""
         """The remote address, for logs."""
         self._turn = turn
@@ -476,7 +478,8 @@ class Connection:
     def flush(self) -> None:
         """Write the frames that this turn produced."""
         outgoing, calls = self._outgoing, self.calls
-        transport = calls.transport
+        # Streams are closed in slices, so their services may still send after the half-close.
+        transport = None if self._half_closed else calls.transport
         outgoing.flush(transport)
         if (
             transport is not None
@@ -592,6 +595,7 @@ class Connection:
     def _disconnect(self) -> None:
         """Send the bytes already written, then end the connection."""
         transport = self.calls.transport
-        if transport is not None and end_sending(transport):
+        if transport is not None and not self._half_closed and end_sending(transport):
+            self._half_closed = True
             self._resume_reading()
             self._turn.after(LINGER, transport.abort)

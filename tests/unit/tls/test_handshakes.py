@@ -520,3 +520,24 @@ async def test_a_server_that_is_refused_leaves_nothing_to_the_garbage_collector(
                         )
                 await asyncio.sleep(0)
             assert not found
+
+
+async def test_corrupt_record_after_half_close_only_closes_the_connection(
+    site: Site, lines: Lines
+) -> None:
+    async with listening(site.peers(), lines) as listener:
+        client = HalfOpen()
+        served = await listener.connected(client)
+        served.transport.write_eof()
+        client.transport._raw.write(b"\x17\x03\x03\x00\x20" + bytes(32))
+        async with asyncio.timeout(SECONDS):
+            await served.lost.wait()
+        client.transport.abort()
+    assert isinstance(served.error, ConnectionResetError), served.error
+
+
+class HalfOpen(Echo):
+    """Keeps the connection open when the other end has finished sending."""
+
+    def eof_received(self) -> bool:
+        return True

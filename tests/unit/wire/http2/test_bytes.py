@@ -12,7 +12,7 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 
 from ..peer import RawClient, Serving, prefixed
-from .memory import FIELDS, USUAL, Memory, answers
+from .memory import FIELDS, USUAL, Memory, Pipe, answers
 
 HELLO = frames.settings({}) + frames.frame(4, 1, 0)
 
@@ -144,3 +144,37 @@ def test_any_header_block_is_decoded_or_refused(junk: bytes) -> None:
         return written
 
     assert b"internal error" not in asyncio.run(feed())
+
+
+class HalfClosingPipe(Pipe):
+    """Supports `write_eof`, and raises on later writes as asyncio's transports do."""
+
+    has_eof = False
+
+    def can_write_eof(self) -> bool:
+        return True
+
+    def write_eof(self) -> None:
+        self.has_eof = True
+
+    def write(self, data: bytes | bytearray | memoryview) -> None:
+        if self.has_eof:
+            raise RuntimeError("Cannot call write() after write_eof()")
+        super().write(data)
+
+
+async def test_connection_writes_nothing_after_half_close() -> None:
+    memory = Memory()
+    memory.calls.transport = pipe = HalfClosingPipe()
+    count = 4 * memory.calls.CLOSED_SLICE
+    await memory.feed(*(memory.headers(2 * each + 1, "Silent") for each in range(count)))
+    assert len(memory.service.streams) == count
+
+    memory.connection.data_received(frames.window_update(0, 0))  # a connection error
+    memory.connection.flush()
+    assert pipe.has_eof
+    still_open = [stream for stream in memory.service.streams if not stream.closed]
+    assert still_open, "streams are closed in slices"
+    still_open[-1].send(b"event")
+    memory.connection.flush()
+    assert b"event" not in pipe.written
