@@ -7,7 +7,7 @@ import click
 from rusd.cli.ctl.client import address
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.flags import TEXT, Kind, flag
+from rusd.cli.ctl.flags import TEXT, Kind, flag, switch
 from rusd.cli.ctl.reasons import Unreachable, page
 from rusd.cli.ctl.session import Session
 
@@ -17,14 +17,25 @@ from rusd.cli.ctl.session import Session
     "",
     flag("endpoint", TEXT, "http://127.0.0.1:2379", "The member's client URL."),
     flag("timeout", Kind("seconds", float), 5.0, "Seconds to wait for an answer."),
+    switch("allow-learner", "Count a learner as healthy, although it rejects writes."),
 )
-def healthcheck(session: Session, words: tuple[str, ...], endpoint: str, timeout: float) -> None:  # noqa: ARG001
-    """Exit with 0 if the member serves, else with 1."""
+def healthcheck(
+    session: Session,
+    words: tuple[str, ...],  # noqa: ARG001
+    endpoint: str,
+    timeout: float,
+    allow_learner: bool,
+) -> None:
+    """Exit with 0 if the member serves reads and writes, else with 1."""
     settings = session.settings._replace(command_timeout=timeout)
-    try:
-        status, body = page(*address(endpoint, settings), settings, "/health")
-    except Unreachable as error:
-        raise Exit(f"{endpoint} is unhealthy: {error}") from None
+
+    def get(path: str) -> tuple[int, bytes]:
+        try:
+            return page(*address(endpoint, settings), settings, path)
+        except Unreachable as error:
+            raise Exit(f"{endpoint} is unhealthy: {error}") from None
+
+    status, body = get("/health")
     try:
         healthy = status == 200 and json.loads(body)["health"] == "true"
     except (ValueError, KeyError, TypeError):
@@ -32,4 +43,10 @@ def healthcheck(session: Session, words: tuple[str, ...], endpoint: str, timeout
     if not healthy:
         text = body.decode(errors="replace").strip()
         raise Exit(f"{endpoint} is unhealthy: status {status}, {text}")
+    # As in etcd, /health is true on a learner. Servers without this check respond with 404.
+    if not allow_learner and get("/readyz/non_learner")[0] == 503:
+        raise Exit(
+            f"{endpoint} is unhealthy: the member is a learner, and rejects writes and "
+            "linearizable reads until it is promoted (--allow-learner accepts that)"
+        )
     click.echo(f"{endpoint} is healthy")

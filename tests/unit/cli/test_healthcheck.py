@@ -2,7 +2,7 @@
 
 import threading
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import closing, contextmanager
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from ssl import SSLContext
@@ -10,6 +10,7 @@ from ssl import SSLContext
 import pytest
 
 from tests.certificates import Certificates
+from tests.conftest import StartMember
 from tests.members import Member, free_ports, rusd_command
 from tests.unit.cli.test_server import here
 
@@ -116,3 +117,17 @@ def test_a_member_with_tls_is_asked_with_certificates(tmp_path: Path) -> None:
         assert missing in said
     finally:
         member.close()
+
+
+def test_healthcheck_fails_for_a_learner_unless_allowed(
+    start_member: StartMember, tmp_path: Path
+) -> None:
+    voter = start_member(rusd_command())
+    flags = (f"--join={voter.client_url}",)
+    with closing(Member(rusd_command(), tmp_path / "learner", flags, name="learner")) as learner:
+        learner.start()  # the second member stays a learner until a third one joins
+        code, output = check("--endpoint", learner.client_url)
+        assert code == 1
+        assert "is a learner" in output
+        assert check("--endpoint", learner.client_url, "--allow-learner")[0] == 0
+        assert check("--endpoint", voter.client_url)[0] == 0
