@@ -5,7 +5,9 @@ that changes data is sent only once: if the connection is lost after that, the c
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
+from weakref import WeakSet
 
 from rusd.cli.ctl.methods import AUTHENTICATE, Method, Request, Response
 from rusd.cli.ctl.reasons import Unreachable, check_files, connect, unreachable
@@ -22,6 +24,8 @@ TIMED_OUT: Final = "context deadline exceeded"
 _AGAIN_SECONDS: Final = 0.05
 _AUTH_OFF: Final = "etcdserver: authentication is not enabled"
 _STALE: Final = ("etcdserver: invalid auth token", "etcdserver: revision of auth store is old")
+_REQUIRE_LEADER: Final = ("hasleader", "true")
+"""A member that is cut off from its cluster ends such a stream, instead of leaving it silent."""
 
 
 class Failure(Exception):  # noqa: N818
@@ -66,14 +70,12 @@ def address(text: str, settings: Settings) -> tuple[str, bool]:
 
 
 class _Endpoint:
-    """A member's address, and the connections to it."""
+    """A member's address, and an idle connection to it."""
 
     def __init__(self, text: str) -> None:
         self.text = text
         self.idle: Connection | None = None
         """The last unary call's, for the next one."""
-        self.channel: Any = None
-        """gRPC's channel, for streams."""
         self.reason = ""
         """Why the last attempt to connect has failed."""
 
@@ -92,6 +94,10 @@ class Client:
         check_files(settings)
         self._lock = threading.Lock()
         self.endpoints = [_Endpoint(each) for each in endpoints or settings.endpoints]
+        self._thread = threading.local()
+        """`endpoint` is the one that the thread has called last."""
+        self._channels: WeakSet[Any] = WeakSet()
+        """gRPC channels. Each stream has its own, so that one failing over cancels no other."""
         self._credentials: tuple[str, str] | None = None
         self._said = False
         """Whether the user knows that no member can be reached."""
@@ -103,6 +109,10 @@ class Client:
     def close(self) -> None:
         for endpoint in self.endpoints:
             _close(endpoint)
+        with self._lock:
+            channels = list(self._channels)
+        for channel in channels:
+            channel.close()
 
     def only(self, endpoint: str) -> "Client":
         """Return a client of one member, with the same login; the caller closes it."""
@@ -114,15 +124,24 @@ class Client:
     def log_in(self, user: str, password: str) -> None:
         """Get a token; if auth is disabled, continue without one. Raises Failure."""
         self._credentials = user, password
-        self.metadata = []
         request = AuthenticateRequest(name=user, password=password)
         try:
             answer = self.call(AUTHENTICATE, request)
         except Failure as error:
             if error.text != _AUTH_OFF:
                 raise
+            self.metadata = []
             return
         self.metadata = [("token", answer.token)]
+
+    def renew_token(self, reason: str) -> bool:
+        """Log in again if `reason`, the text of an error or of a watch cancellation, says that the
+        token is no longer valid. Return whether the request can be retried. Raises Failure.
+        """
+        if self._credentials is None or not reason.endswith(_STALE):
+            return False
+        self.log_in(*self._credentials)
+        return True
 
     def call(
         self,
@@ -143,9 +162,8 @@ class Client:
                 return method.response.FromString(self._ask(method.path, message, remaining))
             except Failure as error:
                 found = error
-            if found.text in _STALE and self._credentials and not renewed:
+            if not renewed and method is not AUTHENTICATE and self.renew_token(found.text):
                 renewed = True
-                self.log_in(*self._credentials)
             elif found.lost and (method.repeatable or found.unsent):
                 self.leave()
             elif found.text == TIMED_OUT:
@@ -162,7 +180,7 @@ class Client:
             raise failure(Code.RESOURCE_EXHAUSTED, text)
         deadline = time.monotonic() + seconds
         with self._lock:
-            endpoint = self.endpoints[0]
+            endpoint = self._thread.endpoint = self.endpoints[0]
             connection, endpoint.idle = endpoint.idle, None
         if connection is not None and not connection.is_open():
             connection.close()
@@ -176,8 +194,10 @@ class Client:
                 raise Failure(endpoint.reason, Code.UNAVAILABLE, unsent=True) from None
         endpoint.reason = ""
         left = max(deadline - time.monotonic(), 0.0)
+        # Some etcd releases reject a login that carries an expired token.
+        metadata = [] if path == AUTHENTICATE.path else self.metadata
         try:
-            return connection.call(path, message, left, self.metadata, settings.max_recv_bytes)
+            return connection.call(path, message, left, metadata, settings.max_recv_bytes)
         except CallError as error:
             raise failure(*error.status, unsent=error.unsent) from None
         finally:
@@ -198,10 +218,10 @@ class Client:
         return unreachable(*address(endpoint.text, self.settings), self.settings)
 
     def open(self, method: Method[Request, Response]) -> "Stream[Request, Response]":
-        """Open a bidirectional stream, without a time limit."""
+        """Open a bidirectional stream, without a time limit. Raises Failure."""
         from rusd.cli.ctl.streams import Stream
 
-        return Stream(self._channel(), method, self.metadata)
+        return Stream(self._channel(), method, [*self.metadata, _REQUIRE_LEADER])
 
     def listen(
         self,
@@ -220,9 +240,10 @@ class Client:
         while True:
             left = None if seconds is None else max(began + seconds - time.monotonic(), 0.0)
             try:
-                for answer in listen(self._channel(), method, request, self.metadata, left):
-                    heard = True
-                    yield answer
+                with closing(self._channel()) as channel:
+                    for response in listen(channel, method, request, self.metadata, left):
+                        heard = True
+                        yield response
                 return
             except Failure as error:
                 if heard or not error.lost:
@@ -232,21 +253,27 @@ class Client:
                 self.leave()
 
     def _channel(self) -> Any:
-        """Return gRPC's channel to the member that is called at present."""
+        """Return a new gRPC channel to the current member; the caller closes it. Raises Failure."""
         from rusd.cli.ctl.streams import dial
 
         with self._lock:
-            endpoint = self.endpoints[0]
+            endpoint = self._thread.endpoint = self.endpoints[0]
             endpoint.reason = ""
-            if endpoint.channel is None:
-                endpoint.channel = dial(endpoint.text, self.settings)
-            return endpoint.channel
+        try:
+            channel = dial(endpoint.text, self.settings)
+        except OSError as error:  # with --insecure-skip-tls-verify, `dial` connects at once
+            raise Failure(f"{endpoint.text}: {error}", Code.UNAVAILABLE, unsent=True) from None
+        with self._lock:
+            self._channels.add(channel)
+        return channel
 
     def leave(self) -> None:
-        """Wait a moment, and call the next member from now on."""
+        """Wait a moment, and fail over from the member that this thread has called last."""
+        lost: _Endpoint = self._thread.endpoint
         with self._lock:
-            lost = self.endpoints.pop(0)
-            self.endpoints.append(lost)
+            # Threads that lose the same member must advance by one endpoint in total.
+            if self.endpoints[0] is lost:
+                self.endpoints.append(self.endpoints.pop(0))
             _close(lost)
         if not self._said:
             lost.reason = lost.reason or self._reason(lost)
@@ -257,7 +284,6 @@ class Client:
 
 
 def _close(endpoint: _Endpoint) -> None:
-    for each in (endpoint.idle, endpoint.channel):
-        if each is not None:
-            each.close()
-    endpoint.idle = endpoint.channel = None
+    if endpoint.idle is not None:
+        endpoint.idle.close()
+    endpoint.idle = None

@@ -3,6 +3,7 @@
 import threading
 import time
 from collections.abc import Iterator
+from contextlib import closing
 from functools import partial
 from typing import Final
 
@@ -133,22 +134,24 @@ def renewals(
     ttl = session.settings.command_timeout
     heard = time.monotonic()
     request = rpc.LeaseKeepAliveRequest(ID=number)
+    renewed = False
     while True:
-        stream = client.open(KEEP_ALIVE)
-        stream.send(request)
         try:
-            for answer in stream:
-                ttl, heard = answer.TTL, time.monotonic()
-                yield answer
-                if stop.wait(max(ttl / 3, _LEAST_WAIT_SECONDS)):
-                    return
+            with closing(client.open(KEEP_ALIVE)) as stream:
                 stream.send(request)
+                for response in stream:
+                    ttl, heard, renewed = response.TTL, time.monotonic(), False
+                    yield response
+                    if stop.wait(max(ttl / 3, _LEAST_WAIT_SECONDS)):
+                        return
+                    stream.send(request)
         except Failure as error:
-            if not error.lost or time.monotonic() - heard > ttl:
+            if not renewed and client.renew_token(error.text):
+                renewed = True
+            elif error.lost and time.monotonic() - heard <= ttl:
+                client.leave()
+            else:
                 raise
-            client.leave()
-        finally:
-            stream.close()
 
 
 lease = group(

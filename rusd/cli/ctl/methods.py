@@ -1,6 +1,4 @@
-"""The methods of etcd's API that `rusd ctl` calls, with their message types. Those for locks and
-elections are in `locks.py`.
-"""
+"""The methods of etcd's API that `rusd ctl` calls, with their message types."""
 
 from typing import Final, Generic, NamedTuple, TypeVar
 
@@ -19,7 +17,7 @@ class Method(NamedTuple, Generic[Request, Response]):
     request: type[Request]
     response: type[Response]
     repeatable: bool = False
-    """The method changes nothing, so the call may be repeated at another member."""
+    """Repeating the call does no harm, so it may be retried at another member."""
 
 
 class Service:

@@ -28,6 +28,8 @@ def dial(text: str, settings: Settings, kind: Any = grpc) -> Any:
         ("grpc.max_receive_message_length", settings.max_recv_bytes or -1),
         ("grpc.max_send_message_length", settings.max_request_bytes or -1),
         ("grpc.enable_http_proxy", 0),
+        # Otherwise a new channel inherits the reconnect backoff of others to the same member.
+        ("grpc.use_local_subchannel_pool", 1),
         ("grpc.keepalive_time_ms", max(int(settings.keepalive_time * 1000), 10_000)),
         ("grpc.keepalive_timeout_ms", max(int(settings.keepalive_timeout * 1000), 1)),
         # gRPC's name for the time that one attempt to connect may take.
@@ -98,6 +100,8 @@ class Stream(Generic[Request, Response]):
     """A bidirectional stream: `send` sends a request, and iteration gives the answers."""
 
     def __init__(self, channel: Any, method: Method[Request, Response], metadata: Metadata) -> None:
+        """The stream owns `channel`."""
+        self._channel = channel
         self._requests: queue.SimpleQueue[Request | None] = queue.SimpleQueue()
         self._call = channel.stream_stream(
             method.path,
@@ -110,7 +114,7 @@ class Stream(Generic[Request, Response]):
 
     def close(self) -> None:
         self._requests.put(None)
-        self._call.cancel()
+        self._channel.close()
 
     def __iter__(self) -> Iterator[Response]:
         """Iterate over the answers; raises Failure when the stream breaks."""

@@ -6,6 +6,7 @@ import sys
 import threading
 import time
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 from typing import TYPE_CHECKING, Any, Final
 
 import click
@@ -32,37 +33,56 @@ _BAD_NUMBER: Final = "bad number of arguments"
 class Watcher:
     """A watch. If its member is lost, it continues at the next one, without losing events."""
 
-    def __init__(self, client: Client, create: rpc.WatchCreateRequest) -> None:
-        """Nothing is sent before the iteration starts."""
+    def __init__(
+        self, client: Client, create: rpc.WatchCreateRequest, timeout_s: float | None = None
+    ) -> None:
+        """Nothing is sent before the iteration starts. `timeout_s` limits the attempts to create
+        the watch, by default to the command's timeout. Resuming has no time limit.
+        """
         self._client = client
         self._create = create
+        self._timeout_s = client.settings.command_timeout if timeout_s is None else timeout_s
         self._stream: Stream[rpc.WatchRequest, rpc.WatchResponse] | None = None
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
-        """Iterate over the answers; one that cancels the watch is the last. Raises Failure."""
-        deadline = time.monotonic() + self._client.settings.command_timeout
-        heard = False
+        """Iterate over the responses; one that cancels the watch is the last. Raises Failure."""
+        deadline = time.monotonic() + self._timeout_s
+        heard = renewed = False
         while True:
-            stream = self._client.open(WATCH)
-            stream.send(rpc.WatchRequest(create_request=self._create))
-            self._stream = stream
             try:
-                for answer in stream:
-                    heard = True
-                    if answer.events:
-                        self._create.start_revision = answer.events[-1].kv.mod_revision + 1
-                    if not answer.created or answer.canceled:
-                        yield answer
-                    if answer.canceled:
-                        return
+                with closing(self._client.open(WATCH)) as stream:
+                    stream.send(rpc.WatchRequest(create_request=self._create))
+                    self._stream = stream
+                    for response in stream:
+                        heard = True
+                        if not response.canceled:
+                            renewed = False
+                            self._advance(response)
+                            if not response.created:
+                                yield response
+                        elif not renewed and self._client.renew_token(response.cancel_reason):
+                            renewed = True
+                            break
+                        else:
+                            yield response
+                            return
             except Failure as error:
                 if not error.lost:
                     raise
                 if not heard and time.monotonic() > deadline:
                     raise self._client.late() from None
                 self._client.leave()
-            finally:
-                stream.close()
+
+    def _advance(self, response: rpc.WatchResponse) -> None:
+        """Set the revision to resume from: the first one that the responses have not covered."""
+        create, following = self._create, response.header.revision + 1
+        if response.events:
+            create.start_revision = response.events[-1].kv.mod_revision + 1
+        elif response.created:
+            # 0 means "from now on", which would skip what happens before the watch is resumed.
+            create.start_revision = create.start_revision or following
+        else:  # a progress notification
+            create.start_revision = max(create.start_revision, following)
 
     def ask_progress(self) -> None:
         """Ask for a progress notification; it comes as one of the answers."""

@@ -1,0 +1,130 @@
+"""The long-running commands of `rusd ctl` survive the failure of their member."""
+
+import signal
+from collections.abc import Callable
+from contextlib import ExitStack, closing
+from http.client import HTTPConnection
+from pathlib import Path
+
+import pytest
+
+from rusd.pb import rpc_pb2 as rpc
+from tests.cluster.calls import ask, ask_until
+from tests.compat.test_ctl_running import SECONDS, Running, ctl_of, started
+from tests.conftest import StartMember
+from tests.members import Member, running_cluster, rusd_command, wait_for
+
+
+def _watchers(member: Member) -> int:
+    with closing(HTTPConnection(member.endpoint, timeout=SECONDS)) as connection:
+        connection.request("GET", "/metrics")
+        lines = connection.getresponse().read().decode().splitlines()
+    name = "etcd_debugging_mvcc_watcher_total "
+    return next(int(float(line.removeprefix(name))) for line in lines if line.startswith(name))
+
+
+def test_watch_without_events_resumes_at_its_creation_revision(start_member: StartMember) -> None:
+    member = start_member(rusd_command())
+    with started(member, "watch", "key") as watch:
+        wait_for(lambda: _watchers(member) == 1, SECONDS, "the watcher")
+        watch.process.send_signal(signal.SIGSTOP)
+        member.kill()
+        member.start()
+        ctl_of(member, "put", "key", "while disconnected")
+        watch.process.send_signal(signal.SIGCONT)
+        wait_for(lambda: _watchers(member) == 1, SECONDS, "the resumed watcher")
+        ctl_of(member, "put", "key", "later")
+        assert watch.read(6) == ["PUT", "key", "while disconnected", "PUT", "key", "later"]
+
+
+def test_watch_and_keep_alive_log_in_again_when_their_token_is_invalid(
+    start_member: StartMember,
+) -> None:
+    member = start_member(rusd_command(), "--bcrypt-cost=4")
+    lease = ask(member, rpc.LeaseGrantRequest(TTL=6), rpc.LeaseGrantResponse).ID
+    for words in ("user add root:password", "user grant-role root root", "auth enable"):
+        assert ctl_of(member, *words.split()).exit_code == 0
+    user = "--user=root:password"
+    with (
+        started(member, user, "watch", "key", "--rev=1") as watch,
+        started(member, user, "lease", "keep-alive", f"{lease:x}") as keep_alive,
+    ):
+        ctl_of(member, user, "put", "key", "before")
+        assert watch.read(3) == ["PUT", "key", "before"]
+        keep_alive.read()
+        # Setting a password invalidates the user's tokens; a restart ends their streams.
+        ctl_of(member, user, "user", "passwd", "root", "--interactive=false", stdin="password\n")
+        member.kill()
+        member.start()
+        ctl_of(member, user, "put", "key", "after")
+        assert watch.read(3) == ["PUT", "key", "after"]
+        ctl_of(member, user, "lease", "revoke", f"{lease:x}")
+        while "expired or revoked" not in keep_alive.read()[0]:
+            pass
+
+
+@pytest.mark.parametrize("stop", [Member.kill, Member.stop], ids=["killed", "stopped"])
+def test_lock_and_elect_keep_their_position_when_their_member_fails(
+    tmp_path: Path, stop: Callable[[Member], object]
+) -> None:
+    with running_cluster(rusd_command(), tmp_path) as cluster, ExitStack() as commands:
+        lost, survivor, _ = cluster.members
+
+        def contenders() -> list[bytes]:
+            request = rpc.RangeRequest(key=b"q/", range_end=b"q0", sort_target="CREATE")
+            return [
+                each.key for each in ask_until(cluster, request, rpc.RangeResponse, SECONDS).kvs
+            ]
+
+        def start(*words: str) -> Running:
+            endpoints = f"--endpoints={lost.endpoint},{survivor.endpoint}"
+            return commands.enter_context(started(lost, endpoints, *words))
+
+        holder = start("elect", "q", "first")
+        observer = start("elect", "--listen", "q")
+        assert observer.read(2) == holder.read(2)
+        lock = start("lock", "--ttl=60", "q")
+        wait_for(lambda: len(contenders()) == 2, SECONDS, "the lock's key")
+        candidate = start("elect", "q", "second")
+        wait_for(lambda: len(contenders()) == 3, SECONDS, "the candidate's key")
+        keys = contenders()
+        wait_for(lambda: _watchers(lost) >= 3, SECONDS, "the commands to wait at one member")
+
+        stop(lost)
+        assert contenders() == keys
+        assert holder.end(signal.SIGTERM) == 0
+        assert lock.read() == [keys[1].decode()]
+        assert observer.read(2) == [keys[1].decode(), ""]
+        assert lock.end(signal.SIGTERM) == 0
+        assert candidate.read(2) == observer.read(2) == [keys[2].decode(), "second"]
+
+
+def test_waiting_lock_exits_when_its_lease_is_revoked(start_member: StartMember) -> None:
+    member = start_member(rusd_command())
+    ctl_of(member, "put", "q/holder", "")
+    with started(member, "lock", "q", "--", "echo", "acquired") as lock:
+        wait_for(lambda: _watchers(member) > 0, SECONDS, "the waiting lock")
+        # It then sees that it has become the owner before it sees that its key is gone.
+        lock.process.send_signal(signal.SIGSTOP)
+        ctl_of(member, "del", "q/holder")
+        (lease,) = ask(member, rpc.LeaseLeasesRequest(), rpc.LeaseLeasesResponse).leases
+        ask(member, rpc.LeaseRevokeRequest(ID=lease.ID), rpc.LeaseRevokeResponse)
+        lock.process.send_signal(signal.SIGCONT)
+        assert lock.process.communicate(timeout=SECONDS)[0] == ""
+        assert lock.process.returncode == 1
+
+
+def test_watch_leaves_a_member_that_has_no_leader(
+    tmp_path: Path, start_member: StartMember
+) -> None:
+    other = start_member(rusd_command())
+    flags = "--election-timeout=250", "--heartbeat-interval=25"
+    with running_cluster(rusd_command(), tmp_path / "cluster", 2, flags) as cluster:
+        isolated, peer = cluster.members
+        endpoints = f"--endpoints={isolated.endpoint},{other.endpoint}"
+        with started(isolated, endpoints, "watch", "key") as watch:
+            wait_for(lambda: _watchers(isolated) == 1, SECONDS, "the watcher")
+            peer.kill()
+            wait_for(lambda: _watchers(other) == 1, SECONDS, "the failover")
+            ctl_of(other, "put", "key", "value")
+            assert watch.read(3) == ["PUT", "key", "value"]
