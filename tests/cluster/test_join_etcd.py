@@ -12,10 +12,10 @@ from tests.cluster.calls import ask
 from tests.members import Member, rusd_command
 
 
-def _assert_join_fails(url: str, folder: Path, certificates: Certificates | None) -> None:
-    joining = Member(rusd_command(), folder, (f"--join={url}",), certificates=certificates)
+def _assert_join_fails(url: str, directory: Path, certificates: Certificates | None) -> None:
+    joining = Member(rusd_command(), directory, (f"--join={url}",), certificates=certificates)
     result = subprocess.run(
-        joining.arguments(), capture_output=True, text=True, timeout=30, check=False, cwd=folder
+        joining.arguments(), capture_output=True, text=True, timeout=30, check=False, cwd=directory
     )
     assert result.returncode == 1, result.stderr
     assert "rusd cannot join an etcd cluster" in result.stderr
