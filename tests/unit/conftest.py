@@ -13,6 +13,8 @@ import pytest
 import uvloop
 from hypothesis import Phase, settings
 
+from rusd.storage import wal
+
 if TYPE_CHECKING:
     from tests.unit.domain import Zone
     from tests.unit.trio import Stage, Trio
@@ -27,7 +29,9 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "short"))
 def _short_logs() -> Iterator[None]:
     """Many tests make a log, in memory or to be copied, and none needs 64 MiB for it."""
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr("rusd.storage.wal.SEGMENT_BYTES", 1 << 20)
+        # Not `setattr`, for which tests/compiled.py would skip every test. Compiled code reads
+        # this variable from the module's dictionary too.
+        patch.setitem(vars(wal), "SEGMENT_BYTES", 1 << 20)
         yield
 
 
