@@ -17,9 +17,12 @@ async def test_a_time_out_tells_what_etcd_tells(tmp_path: Path) -> None:
         trio.lose(MessageKind.PROPOSE, 1, 3)
         asked.put(caller, 1, b"connected")
         assert await caller.answer(1) == errors.TIMEOUT
+        limits = asked.pipeline.limits
+        asked.pipeline.limits = limits._replace(request_timeout=SECONDS)  # outlasts the election
         asked.put(caller, 2, b"the next leader")
         await until(lambda: asked.pipeline._pending, "it is sent to the leader")
         await trio.elect(3)
+        asked.pipeline.limits = limits
         assert await caller.answer(2) == errors.TIMEOUT_DUE_TO_LEADER_FAIL
         await trio[3].peers.stop()
         await until(lambda: not asked.connections.is_reachable(3), "the leader is lost")

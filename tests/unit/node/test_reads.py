@@ -6,7 +6,7 @@ from typing import Any
 
 from rusd.node.errors import FailedReadError, StoppedError, TimedOutReadError
 from rusd.node.pipeline import PipelineLimits
-from tests.unit.running import Recorder
+from tests.unit.running import SECONDS, Recorder
 from tests.unit.trio import Trio, revision, three
 
 
@@ -36,6 +36,7 @@ async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
         await trio.elect(2)
         trio[3].hold_up()
         caller = Recorder()
+        trio[2].pipeline.limits = PipelineLimits(request_timeout=SECONDS)  # the put must succeed
         trio[2].put(caller, 1, b"k")
         revision(await caller.answer(1))
         assert isinstance(await trio[3].read(), TimedOutReadError)
