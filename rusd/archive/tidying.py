@@ -79,7 +79,8 @@ def tidy(
     for timeline in line_of(everything, name):
         if timeline.name != name and timeline in ends:
             continue
-        is_over = bool(keep) and timeline.written_at < since
+        # The cluster's own timeline never expires as a whole: it holds the only current backup.
+        is_over = bool(keep) and timeline.name != name and timeline.written_at < since
         old = timeline.parts if is_over else outdated(timeline, since)
         if old:
             store.delete([part.name for part in old])

@@ -113,6 +113,14 @@ def test_an_old_archive_is_small(tmp_path: Path) -> None:
     assert [base.after for base in found(store).bases] == [300, 400]
 
 
+def test_retention_keeps_the_last_base_of_a_cluster_that_was_down_too_long(tmp_path: Path) -> None:
+    """The cluster has written nothing within the retention period when it starts again."""
+    store, base = opened(f"file://{tmp_path}"), part(BASES, 10, 10, 0)
+    store.put(base.name, b"a base")
+    tidy(store, CODEC, DAY, START + 4 * DAY, lambda *_: None, "t")
+    assert [each.name for each in store.listed()] == [base.name]
+
+
 def test_a_wrong_clock_loses_no_change() -> None:
     parts = [
         part(BASES, 10, 10, 0),
