@@ -112,6 +112,10 @@ class Member:
 
     # Actions and views for tests.
 
+    @property
+    def is_learner(self) -> bool:
+        return self.node.id in self.node.conf_state.learners
+
     def tick(self, times: int = 1) -> None:
         for _ in range(times):
             self.node.tick()

@@ -129,3 +129,158 @@ def test_of_two_candidates_who_share_the_votes_one_soon_leads() -> None:
     for _ in range(3):
         net.tick()
     assert net[2].is_leader != net[3].is_leader
+
+
+def test_sole_voter_is_elected_while_learners_are_down() -> None:
+    net = Network((1,), learners=(2,))
+    net.isolate(2)
+    net.elect(1).propose(b"a")
+    assert net[1].values == [b"a"]
+
+
+def test_thesis_9_6_pre_vote_requires_up_to_date_log() -> None:
+    net = Network.with_logs({1: [1], 2: [1, 1], 3: [1, 1]})
+    net[1].tick(2 * ELECTION)
+    net.settle()
+    assert net[1].is_follower
+    assert {member.node.term for member in net.members.values()} == {1}
+
+
+def test_isolated_member_raises_term_without_pre_vote() -> None:
+    """So the test above can fail."""
+    net = Network(pre_vote=False)
+    net.elect(1)
+    net.isolate(3)
+    net.tick(5 * ELECTION)
+    net.heal()
+    net.tick(5 * ELECTION)
+    assert net[1].node.term > 2
+
+
+def test_pre_votes_for_an_earlier_candidacy_do_not_count() -> None:
+    net = Network()
+    net[1].tick(2 * ELECTION)
+    term = net[1].node.term
+    net[1].get(MessageKind.PRE_VOTE_REPLY, 2, term=term)
+    assert net[1].node.role is Role.PRE_CANDIDATE
+    net[1].get(MessageKind.PRE_VOTE_REPLY, 2, term=term + 1)
+    assert net[1].is_candidate
+
+
+def test_granted_pre_vote_does_not_raise_term() -> None:
+    net = Network()
+    net[1].get(MessageKind.PRE_VOTE_REPLY, 2, term=9)
+    assert net[1].node.term < 9
+
+
+def test_pre_candidate_votes_for_another_candidate() -> None:
+    net = Network()
+    net[1].tick(2 * ELECTION)
+    net[2].tick(2 * ELECTION)
+    net.settle()
+    assert sum(member.is_leader for member in net.members.values()) == 1
+
+
+def test_granted_vote_counts_despite_other_replies_from_voter() -> None:
+    """A refusal may be the answer to a request of an earlier term."""
+    net = Network(range(1, 6))
+    net[1].node.campaign()
+    net[1].run()
+    net[1].get(MessageKind.VOTE_REPLY, 2, reject=True)
+    net[1].get(MessageKind.VOTE_REPLY, 2)
+    net[1].get(MessageKind.VOTE_REPLY, 2, reject=True)
+    net[1].get(MessageKind.VOTE_REPLY, 3)
+    assert net[1].is_leader
+
+
+def test_thesis_6_2_learners_do_not_count_towards_quorum() -> None:
+    net = Network(learners=(4, 5, 6))
+    net.elect(1)
+    net.isolate(2, 3)
+    net.tick(2 * ELECTION)
+    assert net[1].is_follower
+
+
+@pytest.mark.parametrize("kind", [MessageKind.APPEND, MessageKind.HEARTBEAT, MessageKind.SNAPSHOT])
+def test_stale_leader_learns_newer_term(kind: MessageKind) -> None:
+    """Else a member with a higher term could neither join, for the leader's term is stale to it,
+    nor be elected, for the others hear of the leader.
+    """
+    net = Network()
+    net.elect(1)
+    net[3].get(MessageKind.VOTE_REPLY, 2, term=9, reject=True)
+    net.in_flight.clear()
+    net[3].get(kind, 1, term=2)
+    net.settle()
+    assert net[1].node.term >= 9
+
+
+def test_stale_pre_candidate_learns_newer_term() -> None:
+    net = Network.with_logs({1: [1, 1, 1], 2: [1], 3: [1]})
+    for member in (2, 3):
+        net[member].get(MessageKind.HEARTBEAT_REPLY, 1, term=5)
+    net[1].tick(2 * ELECTION)
+    net.settle()
+    assert net[1].node.term >= 5
+    net[1].tick(2 * ELECTION)
+    net.settle()
+    assert net[1].is_leader
+
+
+def test_candidate_with_stale_log_does_not_block_election() -> None:
+    net = Network.with_logs({1: [1], 2: [1, 1]})
+    for _ in range(3):
+        net[1].node.campaign()
+        net.settle()
+    assert net[1].is_follower
+    net.tick(2 * ELECTION)
+    assert net[2].is_leader
+
+
+def test_member_with_higher_term_rejoins_under_check_quorum() -> None:
+    net = Network(pre_vote=False)
+    net.elect(1)
+    net.isolate(3)
+    net.tick(10 * ELECTION)
+    assert net[3].node.term > 5
+    net.heal()
+    net.tick(4 * ELECTION)
+    leaders = [member for member in net.members.values() if member.is_leader]
+    assert len(leaders) == 1
+    leaders[0].propose(b"a")
+    net.settle()
+    assert net[3].values == [b"a"]
+
+
+def test_learner_votes_but_does_not_campaign() -> None:
+    net = Network(learners=(4,))
+    net[4].tick(5 * ELECTION)
+    net[4].node.campaign()
+    net[4].run()
+    assert net[4].is_follower
+    assert net.in_flight == []
+    (reply,) = net[4].get(MessageKind.VOTE, 1, term=2, index=1, log_term=1)
+    assert not reply.reject
+
+
+def test_member_without_configuration_does_not_campaign() -> None:
+    net = Network()
+    net.add(4)
+    net[4].tick(5 * ELECTION)
+    assert net[4].is_follower
+    assert net.in_flight == []
+
+
+def test_member_with_unapplied_conf_change_does_not_campaign() -> None:
+    net = Network()
+    net[2].applies = False
+    net.elect(1).change()
+    net.settle()
+    net[2].node.campaign()
+    assert net[2].is_follower
+    net[2].tick(3 * ELECTION)
+    assert net[2].is_follower
+    assert net[2].node.leader == NOBODY
+    net[2].apply()
+    net[2].node.campaign()
+    assert net[2].is_candidate

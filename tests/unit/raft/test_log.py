@@ -1,9 +1,18 @@
 """rusd/raft/log.py refuses a disk that does not fit together, and what a node must never ask."""
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from rusd.raft.log import Log, LogError
-from rusd.raft.message import HardState, Persisted, Snapshot
+from rusd.raft.message import (
+    MAX_MESSAGE_ENTRIES,
+    Entry,
+    EntryKind,
+    HardState,
+    Persisted,
+    Snapshot,
+)
 from tests.unit.raft.network import entries_of
 
 FIRST = Snapshot(1, 1)
@@ -29,3 +38,259 @@ def test_what_is_not_there_cannot_be_committed_applied_or_compacted() -> None:
     for ask in (log.commit_to, log.applied_to, log.compact):
         with pytest.raises(LogError):
             ask(4)
+
+
+def entries(first: int, *terms: int, kind: int = EntryKind.NORMAL) -> tuple[Entry, ...]:
+    return tuple(Entry(term, index, b"x", kind) for index, term in enumerate(terms, first))
+
+
+def log_of(*terms: int, base: int = 1, commit: int = 0) -> Log:
+    """A log of these terms after a snapshot of index `base`, term 1, all on disk."""
+    return Log(Persisted(Snapshot(base, 1), HardState(9, 0, commit), entries(base + 1, *terms)))
+
+
+def terms(log: Log) -> list[int]:
+    return [log.term(index) for index in range(log.first_index, log.last_index + 1)]
+
+
+def test_log_begins_after_its_snapshot() -> None:
+    log = log_of(1, 2, base=7)
+    assert (log.first_index, log.last_index, log.last_term) == (8, 9, 2)
+    assert [log.term(index) for index in (6, 7, 8, 9, 10)] == [0, 1, 1, 2, 0]
+    assert (log.commit, log.applied, log.persisted) == (7, 7, 9)
+
+
+def test_log_keeps_applied_entries_for_lagging_followers() -> None:
+    log = Log(Persisted(Snapshot(4, 2), HardState(2, 0, 4), entries(2, 1, 1, 2, 2)))
+    assert (log.first_index, log.last_index) == (3, 5)
+    assert (log.commit, log.applied) == (4, 4)
+
+
+@pytest.mark.parametrize(
+    "persisted",
+    [
+        Persisted(Snapshot(1, 1), entries=entries(3, 1)),
+        Persisted(Snapshot(1, 1), entries=(*entries(2, 1), *entries(4, 1))),
+        Persisted(Snapshot(1, 1), HardState(1, 0, 5), entries(2, 1)),
+        Persisted(Snapshot(5, 1), entries=entries(2, 1)),
+    ],
+    ids=["gap at the start", "gap", "ends before the commit index", "ends before the snapshot"],
+)
+def test_log_rejects_inconsistent_persisted_state(persisted: Persisted) -> None:
+    with pytest.raises(LogError):
+        Log(persisted)
+
+
+def test_merge_keeps_matching_entries_and_appends_new_ones() -> None:
+    log = log_of(1, 2, 2)
+    assert log.merge(entries(3, 2, 2, 3))
+    assert terms(log) == [1, 2, 2, 3]
+    assert log.persisted == 4
+
+
+def test_merge_of_an_old_message_deletes_nothing() -> None:
+    log = log_of(1, 2, 2)
+    assert log.merge(entries(2, 1))
+    assert terms(log) == [1, 2, 2]
+
+
+def test_merge_deletes_from_the_first_conflict_on() -> None:
+    log = log_of(1, 2, 2)
+    assert log.merge(entries(3, 3))
+    assert terms(log) == [1, 3]
+    assert log.persisted == 2
+
+
+def test_merge_never_alters_committed_entries() -> None:
+    log = log_of(1, 2, 2, commit=3)
+    assert not log.merge(entries(3, 3, 3))
+    assert terms(log) == [1, 2, 2]
+
+
+LOGS = st.lists(st.integers(0, 2), max_size=8).map(
+    lambda steps: [1 + sum(steps[: i + 1]) for i in range(len(steps))]
+)
+
+
+@given(LOGS, LOGS, st.integers(0, 8))
+def test_conflict_hint_never_skips_common_prefix(
+    ours: list[int], theirs: list[int], shared: int
+) -> None:
+    """With the same term at an index, all before is the same (figure 3): so make it so."""
+    shared = min(shared, len(ours), len(theirs))
+    theirs = ours[:shared] + [term + 20 for term in theirs[shared:]]
+    follower, leader = log_of(*ours), log_of(*theirs)
+    hint, term = follower.conflict_hint(leader.last_index, leader.last_term)
+    answer, _ = leader.conflict_hint(hint, term)
+    assert 1 + shared <= hint
+    assert 1 + shared <= answer <= hint
+
+
+def test_conflict_hint_skips_terms_that_cannot_be_shared() -> None:
+    follower = log_of(1, 4, 4, 5, 5, 5)
+    assert follower.conflict_hint(6, 4) == (4, 4)
+    assert follower.conflict_hint(6, 3) == (2, 1)
+    assert follower.conflict_hint(99, 9) == (7, 5)
+
+
+def test_slice_respects_byte_limit_but_returns_one_entry() -> None:
+    log = log_of(1, 1, 1, 1)
+    assert [entry.index for entry in log.slice(2, 0)] == [2]
+    assert [entry.index for entry in log.slice(2, 3)] == [2, 3, 4]
+    assert [entry.index for entry in log.slice(4, 100)] == [4, 5]
+    assert log.slice(6, 100) == ()
+
+
+def test_slice_respects_entry_limit() -> None:
+    log = log_of(*[1] * (MAX_MESSAGE_ENTRIES + 5))
+    indexes = [entry.index for entry in log.slice(3, 1 << 30)]
+    assert indexes == list(range(3, 3 + MAX_MESSAGE_ENTRIES))
+    assert len(log.slice(8, 1 << 30)) == MAX_MESSAGE_ENTRIES - 1
+
+
+def test_entries_are_returned_once_and_persisted_when_written() -> None:
+    log = log_of()
+    log.append(entries(2, 1, 1))
+    assert len(log.hand_out(1)) == 2
+    assert log.hand_out(2) == ()
+    log.append(entries(4, 1))
+    assert [entry.index for entry in log.hand_out(3)] == [4]
+    assert log.persisted == 1
+    assert log.written(1)
+    assert log.persisted == 3
+    assert log.written(3)
+    assert log.persisted == 4
+
+
+def test_later_write_acknowledges_earlier_writes() -> None:
+    log = log_of()
+    for number in (1, 2, 3):
+        log.append(entries(1 + number, 1))
+        log.hand_out(number)
+    log.written(2)
+    assert log.persisted == 3
+
+
+def test_write_before_truncation_does_not_persist_replaced_entries() -> None:
+    log = log_of(1)
+    log.append(entries(3, 1, 1))
+    log.hand_out(1)
+    log.merge(entries(3, 2, 2))
+    log.hand_out(2)
+    log.written(1)
+    assert log.persisted == 2
+    log.written(2)
+    assert log.persisted == 4
+
+
+def test_stale_write_is_ignored_even_if_terms_match() -> None:
+    """Entries of term 2 are replaced by some of term 3, and these by the ones of term 2 again:
+    a write of the first does not say that the last are on disk, as the second may be over them.
+    """
+    log = log_of(1)
+    log.append(entries(3, 2, 2))
+    log.hand_out(1)
+    log.merge(entries(3, 3))
+    log.hand_out(2)
+    log.merge(entries(3, 2, 2))
+    log.hand_out(3)
+    log.written(1)
+    assert log.persisted == 2
+    log.written(2)
+    assert log.persisted == 2
+    log.written(3)
+    assert log.persisted == 4
+
+
+def test_only_persisted_entries_are_applied() -> None:
+    log = log_of()
+    log.append(entries(2, 1, 1))
+    log.hand_out(1)
+    log.commit_to(3)
+    assert not log.has_committed
+    log.written(1)
+    assert [entry.index for entry in log.hand_out_committed(100)] == [2, 3]
+    assert not log.has_committed
+    assert log.hand_out_committed(100) == ()
+
+
+def test_commit_past_last_index_raises() -> None:
+    with pytest.raises(LogError):
+        log_of(1).commit_to(3)
+
+
+def test_commit_index_never_decreases() -> None:
+    log = log_of(1, 1, commit=3)
+    assert not log.commit_to(2)
+    assert log.commit == 3
+
+
+def test_conf_change_waits_for_durable_commit_index() -> None:
+    log = log_of()
+    log.append((*entries(2, 1), *entries(3, 1, kind=EntryKind.CONF_CHANGE), *entries(4, 1)))
+    log.hand_out(1)
+    log.written(1)
+    log.commit_to(4)
+    assert [entry.index for entry in log.hand_out_committed(100)] == [2]
+    assert not log.has_committed
+    log.durable_commit = 4
+    assert [entry.index for entry in log.hand_out_committed(100)] == [3, 4]
+
+
+def test_compaction_keeps_term_of_last_compacted_entry() -> None:
+    log = log_of(1, 2, 2, commit=4)
+    log.hand_out_committed(100)
+    log.applied_to(3)
+    log.compact(3)
+    assert (log.first_index, log.last_index, terms(log)) == (4, 4, [2])
+    assert log.term(3) == 2
+    assert log.matches(3, 2)
+    assert not log.matches(2, 1)
+    log.compact(2)
+    assert log.first_index == 4
+
+
+def test_compacting_unapplied_entries_raises() -> None:
+    with pytest.raises(LogError):
+        log_of(1, 1, commit=3).compact(2)
+
+
+def test_applying_entries_not_yet_returned_raises() -> None:
+    with pytest.raises(LogError):
+        log_of(1, 1, commit=3).applied_to(2)
+
+
+def test_snapshot_replaces_log() -> None:
+    log = log_of(1, 1, 1)
+    log.append(entries(5, 2))
+    log.hand_out(1)
+    log.restore(Snapshot(20, 3))
+    assert (log.first_index, log.last_index, log.last_term) == (21, 20, 3)
+    assert (log.commit, log.applied) == (20, 20)
+    log.written(1)
+    assert log.is_installing
+    log.merge(entries(21, 3))
+    log.commit_to(21)
+    log.hand_out(2)
+    assert not log.has_committed
+    log.written(2)
+    assert not log.is_installing
+    assert [entry.index for entry in log.hand_out_committed(100)] == [21]
+
+
+def test_up_to_date_is_by_last_term_and_then_by_length() -> None:
+    log = log_of(1, 3)
+    assert log.is_up_to_date(2, 4)
+    assert log.is_up_to_date(3, 3)
+    assert log.is_up_to_date(4, 3)
+    assert not log.is_up_to_date(2, 3)
+    assert not log.is_up_to_date(9, 2)
+
+
+def test_write_from_before_a_snapshot_does_not_count_as_its_installation() -> None:
+    log = log_of(1)
+    log.append(entries(3, 2, 2, 2, 2))
+    log.hand_out(1)
+    log.restore(Snapshot(4, 3))
+    log.written(1)
+    assert log.is_installing

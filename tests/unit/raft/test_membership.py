@@ -4,9 +4,16 @@
 
 import pytest
 
-from rusd.raft.confchange import LEAVE_JOINT, ConfChangeError
-from rusd.raft.message import EntryKind, MessageKind
-from tests.unit.raft.network import ELECTION, Network, add_voter, entries_of, remove
+from rusd.raft.confchange import LEAVE_JOINT, Change, ConfChangeError, Transition
+from rusd.raft.message import ConfState, EntryKind, MessageKind, ProposalDroppedError
+from tests.unit.raft.network import (
+    ELECTION,
+    Network,
+    add_learner,
+    add_voter,
+    entries_of,
+    remove,
+)
 
 
 @pytest.mark.parametrize("data", [b"\x00", LEAVE_JOINT.encode(), b"\x00\x00\x01\x00" + b"\0" * 8])
@@ -73,3 +80,326 @@ def test_transfer_to_a_member_that_is_removed_is_given_up() -> None:
     net[1].propose(b"a")
     net.settle()
     assert net[1].values == [b"a"]
+
+
+def test_thesis_4_1_change_takes_effect_when_it_is_applied_and_not_before() -> None:
+    net = Network()
+    net.add(4)
+    net.elect(1).change(add_voter(4))
+    assert net[1].node.conf_state == ConfState((1, 2, 3))
+    assert not any(message.to == 4 for message in net.in_flight)
+    net.settle()
+    for member in net.members.values():
+        assert member.node.conf_state == ConfState((1, 2, 3, 4))
+
+
+def test_thesis_4_1_one_change_at_a_time() -> None:
+    net = Network()
+    leader = net.elect(1)
+    leader.applies = False
+    leader.change(add_voter(4))
+    net.settle()
+    with pytest.raises(ProposalDroppedError):
+        leader.change(add_voter(5))
+    leader.apply()
+    leader.change(add_voter(5))
+
+
+def test_thesis_4_1_new_leader_rejects_conf_change_until_log_is_applied() -> None:
+    net = Network()
+    net.elect(1)
+    net.loses = lambda message: message.kind == MessageKind.APPEND
+    for member in net.members.values():
+        member.crash()
+    with pytest.raises(ProposalDroppedError):
+        net.elect(2).change(add_voter(4))
+    net.heal()
+    net.tick(2)
+    net[2].change(add_voter(4))
+
+
+def test_change_is_proposed_by_any_member() -> None:
+    net = Network()
+    net.elect(1)
+    net[3].change(add_learner(4))
+    net.settle()
+    assert net[2].node.conf_state == ConfState((1, 2, 3), (4,))
+
+
+def test_thesis_4_2_1_learner_is_brought_up_to_date_and_does_not_count() -> None:
+    net = Network((1, 2))
+    net.add(3)
+    net.elect(1).propose(b"a")
+    net.settle()
+    net[1].change(add_learner(3))
+    net.tick(2)
+    assert net[3].values == [b"a"]
+    assert net[3].is_learner
+    net.isolate(2)
+    net[1].propose(b"b")
+    net.settle()
+    assert net[1].values == [b"a"]
+
+
+def test_thesis_4_2_1_learner_is_promoted() -> None:
+    net = Network((1, 2), learners=(3,))
+    net.elect(1).change(add_voter(3))
+    net.settle()
+    assert not net[3].is_learner
+    net.isolate(2)
+    net[1].propose(b"b")
+    net.settle()
+    assert net[3].values == [b"b"]
+    net[3].node.transfer_leader(3)
+    net.settle()
+    assert net[3].is_leader
+
+
+def test_thesis_4_2_2_leader_that_removes_itself_manages_the_cluster_until_it_is_committed() -> (
+    None
+):
+    net = Network()
+    net.elect(1).change(remove(1))
+    assert net[1].is_leader
+    net.settle()
+    assert net[1].is_follower
+    for member in (2, 3):
+        assert net[member].node.conf_state == ConfState((2, 3))
+    assert sum(net[member].is_leader for member in (2, 3)) == 1
+
+
+def test_thesis_4_2_2_leader_that_removes_itself_does_not_count_itself_after() -> None:
+    net = Network()
+    net.elect(1)
+    net.loses = lambda message: message.sender == 1 and message.commit >= 3
+    net[1].change(remove(1))
+    net.settle()
+    assert net[1].node.conf_state == ConfState((2, 3))
+    assert net[1].is_leader
+    with pytest.raises(ProposalDroppedError):
+        net[1].propose(b"a")
+    # It leads on even without a word of the others: maybe none of them can lead.
+    net[1].tick(3 * ELECTION)
+    assert net[1].is_leader
+
+
+def test_removed_leader_steps_down_once_quorum_knows_of_removal() -> None:
+    """With two members, the other needs the vote of the removed one as long as it does not know;
+    it would not get it for a log that is shorter.
+    """
+    net = Network((1, 2))
+    net.elect(1)
+    net.loses = lambda message: message.sender == 1 and message.commit >= 3
+    net[1].change(remove(1))
+    net[1].propose(b"a")
+    net.settle()
+    assert net[1].node.conf_state == ConfState((2,))
+    assert net[2].node.conf_state == ConfState((1, 2))
+    assert net[1].is_leader
+    net.heal()
+    net.tick(2)
+    assert net[1].is_follower
+    assert net[2].is_leader
+    assert net[2].values == [b"a"]
+
+
+@pytest.mark.parametrize("change", [remove(1), add_learner(1)])
+@pytest.mark.parametrize("pre_vote", [True, False])
+def test_removed_leader_reports_removal_in_vote_reply_after_crash(
+    change: Change, pre_vote: bool
+) -> None:
+    """2 does not know that the change is committed, and 1 has more in its log."""
+    net = Network((1, 2), pre_vote=pre_vote)
+    net.elect(1)
+    net.loses = lambda message: message.sender == 1 and max(message.commit, message.index) >= 3
+    net[1].change(change)
+    net[1].propose(b"a")
+    net.settle()
+    net.heal()
+    net[1].crash()
+    net[1].run()
+    assert [net[member].is_learner for member in (1, 2)] == [change != remove(1), False]
+    assert [len(net[member].node.conf_state.voters) for member in (1, 2)] == [1, 2]
+    assert net[1].node.last_index > net[2].node.last_index
+    net.tick(5 * ELECTION)
+    assert net[2].is_leader
+    assert net[2].node.conf_state.voters == (2,)
+    assert net[2].log[:2] == net[1].log[:2]
+
+
+def test_removed_leader_with_stale_term_reports_committed_removal() -> None:
+    """2 was a candidate of a later term when 1 could not hear it."""
+    net = Network((1, 2))
+    net.elect(1)
+    net.loses = lambda message: message.sender == 1 and max(message.commit, message.index) >= 3
+    net[1].change(remove(1))
+    net[1].propose(b"a")
+    net.settle()
+    net.isolate(1)
+    net[2].get(MessageKind.TIMEOUT_NOW, 1, term=net[1].node.term)
+    net.settle()
+    net.heal()
+    net[1].crash()
+    net[1].run()
+    assert net[2].node.term > net[1].node.term
+    assert net[2].node.conf_state.voters == (1, 2)
+    net.tick(5 * ELECTION)
+    assert net[2].is_leader
+
+
+@pytest.mark.parametrize("pre_vote", [True, False])
+def test_members_learn_of_removal_during_election(
+    pre_vote: bool,
+) -> None:
+    """Of four members, the leader removed itself and is gone, and 3 is down. 1 needs three votes as
+    long as it does not know the removal. 2 knows it, but does not get the vote of 1, whose log is
+    longer.
+    """
+    net = Network((1, 2, 3, 4), pre_vote=pre_vote)
+    net.elect(4)
+    net.loses = lambda message: (
+        message.to == 3
+        or (message.to == 1 and message.commit >= 3)
+        or (message.to == 2 and message.index >= 3)
+    )
+    net[4].change(remove(4))
+    net[4].propose(b"a")
+    net.settle()
+    net[4].tick()
+    net.settle()
+    assert [net[member].node.conf_state.voters for member in (1, 2)] == [(1, 2, 3, 4), (1, 2, 3)]
+    assert [net[member].node.last_index for member in (1, 2)] == [4, 3]
+    net.isolate(1, 2)
+    net.tick(5 * ELECTION)
+    assert net[1].is_leader
+    assert net[2].values == [b"a"]
+
+
+def test_learner_learns_of_promotion_from_vote_request() -> None:
+    """The leader is gone. 2 and 3 need the vote of 4, whose log is longer."""
+    net = Network((1, 2, 3), learners=(4,))
+    net.elect(1)
+    net.loses = lambda message: (
+        message.to == 3
+        or (message.to == 4 and message.commit >= 3)
+        or (message.to == 2 and message.index >= 3)
+    )
+    net[1].change(add_voter(4))
+    net[1].propose(b"a")
+    net.settle()
+    net[1].tick()
+    net.settle()
+    assert [net[member].is_learner for member in (2, 4)] == [False, True]
+    net.isolate(1)
+    net.tick(5 * ELECTION)
+    assert net[4].is_leader
+    assert net[3].values == [b"a"]
+
+
+def test_leader_that_becomes_a_learner_steps_down() -> None:
+    net = Network()
+    net.elect(1).change(add_learner(1))
+    net.settle()
+    assert net[1].is_follower
+    net.tick(3 * ELECTION)
+    assert net[1].node.leader in (2, 3)
+    assert net[1].is_learner
+
+
+def test_removal_survives_crash() -> None:
+    """A member that has applied the removal, and crashes, must not wait for the vote of one that
+    may be gone for good.
+    """
+    net = Network((1, 2))
+    net.elect(1).change(remove(2))
+    net.settle()
+    assert net[1].node.conf_state == ConfState((1,))
+    net[1].crash()
+    net.isolate(2)
+    net.tick(2 * ELECTION)
+    assert net[1].node.conf_state == ConfState((1,))
+    assert net[1].is_leader
+
+
+def test_conf_change_is_applied_after_commit_index_is_durable() -> None:
+    net = Network((1, 2))
+    net.elect(1).change(remove(2))
+    net.deliver(MessageKind.APPEND, to=2)
+    net[1].disk_is_slow = True
+    net.deliver(MessageKind.APPEND_REPLY)
+    assert net[1].node.commit == 3
+    assert net[1].node.conf_state == ConfState((1, 2))
+    net[1].sync()
+    net[1].run()
+    assert net[1].node.conf_state == ConfState((1,))
+
+
+def test_thesis_4_3_joint_configuration_needs_both_majorities_and_is_left_by_itself() -> None:
+    net = Network()
+    for member in (4, 5):
+        net.add(member)
+    net.elect(1)
+    net.loses = lambda message: message.to in (4, 5)
+    net[1].change(add_voter(4), add_voter(5), remove(2), remove(3))
+    net.settle()
+    assert net[1].node.conf_state == ConfState((1, 4, 5), (), (1, 2, 3), (), True)
+    # The majority of the outgoing has it, but not that of the incoming.
+    commit = net[1].node.commit
+    net[1].propose(b"a")
+    net.tick()
+    assert net[1].node.commit == commit
+    net.heal()
+    net.tick(2)
+    assert net[1].node.conf_state == ConfState((1, 4, 5))
+    assert net[5].values == [b"a"]
+    net.isolate(2, 3)
+    net[1].propose(b"b")
+    net.settle()
+    assert net[5].values == [b"a", b"b"]
+
+
+def test_thesis_4_3_explicit_joint_configuration_is_left_when_asked() -> None:
+    net = Network()
+    net.elect(1).change(remove(3), transition=Transition.EXPLICIT)
+    net.tick(3)
+    joint = ConfState((1, 2), (), (1, 2, 3))
+    assert net[1].node.conf_state == joint
+    with pytest.raises(ConfChangeError):
+        net[1].change(add_voter(4))
+    net[1].node.propose_conf_change(LEAVE_JOINT)
+    net.settle()
+    assert net[2].node.conf_state == ConfState((1, 2))
+
+
+def test_thesis_4_3_next_leader_leaves_the_joint_configuration() -> None:
+    net = Network()
+    net.elect(1)
+    leave = LEAVE_JOINT.encode()
+    net.loses = lambda message: any(
+        entry.kind == EntryKind.CONF_CHANGE and entry.data == leave for entry in message.entries
+    )
+    net[1].change(add_voter(4), add_voter(5))
+    net.settle()
+    assert net[2].node.conf_state.outgoing == (1, 2, 3)
+    net.isolate(1)
+    for member in (4, 5):
+        net.add(member)
+    net.tick(5 * ELECTION)
+    assert net[2].node.conf_state == ConfState((1, 2, 3, 4, 5))
+
+
+def test_thesis_4_3_candidate_in_a_joint_configuration_needs_both_majorities() -> None:
+    net = Network()
+    net.elect(1)
+    net[1].change(add_voter(4), add_voter(5), remove(2), remove(3), transition=Transition.EXPLICIT)
+    net.tick(2)
+    net[1].crash()
+    net[1].run()
+    net[1].node.campaign()
+    net[1].run()
+    assert {m.to for m in net.in_flight if m.kind == MessageKind.VOTE} == {2, 3, 4, 5}
+    for voter in (2, 3):
+        net[1].get(MessageKind.VOTE_REPLY, voter)
+    assert net[1].is_candidate
+    net[1].get(MessageKind.VOTE_REPLY, 4)
+    assert net[1].is_leader

@@ -154,3 +154,122 @@ def test_a_member_whose_disk_stands_still_hears_of_each_commit_at_once() -> None
         net[leader].propose(b"%d" % number)
         net.settle()
         assert net[3].node.commit == net[leader].node.last_index
+
+
+def test_thesis_10_2_1_leader_counts_itself_only_after_fsync() -> None:
+    net = Network()
+    net.elect(1).disk_is_slow = True
+    net.isolate(3)
+    net[1].propose(b"a")
+    net.settle()
+    assert net[1].node.progress()[2].match == 3
+    assert net[1].node.commit == 2
+    net[1].sync()
+    assert net[1].node.commit == 3
+
+
+def test_thesis_10_2_1_followers_may_commit_before_leader_fsync() -> None:
+    net = Network()
+    net.elect(1).disk_is_slow = True
+    net[1].propose(b"a")
+    net.settle()
+    assert net[1].node.commit == 3
+    assert net[2].values == [b"a"]
+    # The state machine is never ahead of the log on the same disk.
+    assert net[1].values == []
+    net[1].sync()
+    net[1].run()
+    assert net[1].values == [b"a"]
+
+
+def test_sole_voter_commits_after_fsync() -> None:
+    net = Network((1,))
+    net.elect(1).disk_is_slow = True
+    net[1].propose(b"a")
+    assert net[1].node.commit == 2
+    net[1].sync()
+    assert net[1].node.commit == 3
+
+
+def test_unpersisted_entries_are_replicated_again_after_crash() -> None:
+    net = Network()
+    net.elect(1)
+    net[3].disk_is_slow = True
+    net[1].propose(b"a")
+    net.settle()
+    net[3].disk_is_slow = False
+    net[3].crash()
+    assert net[3].node.last_index == 2
+    net.tick(2)
+    assert net[3].values == [b"a"]
+
+
+def test_lost_message_is_found_by_the_next_heartbeat() -> None:
+    net = Network()
+    net.elect(1)
+    net.loses = lambda message: message.kind == MessageKind.APPEND and message.to == 3
+    net[1].propose(b"a")
+    net.settle()
+    net.heal()
+    assert net[3].node.last_index == 2
+    net.tick()
+    assert net[3].values == [b"a"]
+
+
+def test_duplicates_and_reordering_alter_nothing() -> None:
+    net = Network()
+    net.elect(1)
+    for value in (b"a", b"b", b"c"):
+        net[1].propose(value)
+    net.in_flight = [*net.in_flight, *reversed(net.in_flight)][::-1]
+    net.settle()
+    net.tick(2)
+    assert net[3].values == [b"a", b"b", b"c"]
+    assert net[1].node.progress()[3].match == net[1].node.last_index
+
+
+def test_heartbeat_commits_only_up_to_match_index() -> None:
+    net = Network()
+    net.elect(1)
+    net.isolate(3)
+    net[1].propose(b"a")
+    net.settle()
+    net.heal()
+    net[1].node.tick()
+    net[1].run()
+    commits = {m.to: m.commit for m in net.in_flight if m.kind == MessageKind.HEARTBEAT}
+    assert commits == {2: 3, 3: 2}
+
+
+def test_heartbeat_commits_nothing_on_member_that_lost_entries() -> None:
+    net = Network.with_logs({1: [1, 1], 2: [], 3: []})
+    net[1].get(MessageKind.HEARTBEAT, 2, term=2, commit=9)
+    assert net[1].node.commit == 1
+
+
+def test_follower_and_learner_send_proposals_to_the_leader() -> None:
+    net = Network(learners=(4,))
+    net.elect(1)
+    net[2].propose(b"a", b"b")
+    net[4].propose(b"c")
+    net.settle()
+    assert net[3].values == [b"a", b"b", b"c"]
+
+
+def test_proposal_without_a_leader_is_dropped() -> None:
+    net = Network()
+    with pytest.raises(ProposalDroppedError):
+        net[1].propose(b"a")
+    net[1].node.campaign()
+    with pytest.raises(ProposalDroppedError):
+        net[1].propose(b"a")
+
+
+def test_proposal_from_non_member_is_dropped() -> None:
+    net = Network()
+    net.elect(1)
+    net.add(4)
+    net[4].get(MessageKind.HEARTBEAT, 1, term=2)
+    assert net[4].node.leader == 1
+    with pytest.raises(ProposalDroppedError):
+        net[4].propose(b"a")
