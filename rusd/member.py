@@ -308,7 +308,9 @@ class Member:
                 log,
             )
             self.compactor.on_swept.append(self._reclaiming.swept)
-        self.leases = LeaseExpiry(pipeline, replica, applier, config.election_timeout)
+        self.leases = LeaseExpiry(
+            pipeline, replica, applier, config.election_timeout, environment.now
+        )
         self.renewals = Renewals(replica, reads, peers, lessor, self.leases, timeout)
         self.slow_disk = SlowDisk(replica, self.transfer, config.election_timeout, acts, log)
         self._replacement = Replacement(

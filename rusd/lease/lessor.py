@@ -22,6 +22,10 @@ _ROW: Final = Struct(">qqQ")
 _EXPIRY: Final = Struct(">qQ")
 MAX_TTL: Final = 9_000_000_000
 """Seconds; etcd's bound."""
+MAX_OUTAGE_GRACE_S: Final = 2.0
+"""Longest time after an outage in which holders may still renew leases that ran out during it."""
+MAX_DEFERRAL_S: Final = 10.0
+"""Longest time by which outages, however many and however long, defer the expiry of a lease."""
 
 
 class LeaseError(Exception):
@@ -69,6 +73,12 @@ class Lease:
     keys: set[bytes] = field(default_factory=set)
     attached: int = 0
     """How often a key was added to `keys`."""
+    inherited: int = 0
+    """`remaining` when this member became the leader; 0 if the lease was granted or renewed since.
+    """
+    is_expired: bool = False
+    """Whether `Lessor.expired` has returned it in this term. Its revocation may be in the log, so
+    no outage that is noticed later may make it renewable again."""
 
     @property
     def logged_in_full(self) -> bool:
@@ -80,9 +90,9 @@ class Lessor:
     """All leases. `now` is a monotonic clock in seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
-        self._clock = now
-        self._stood = 0.0
-        """Seconds for which the leases' time stood still."""
+        self._now = now
+        self._outages: list[tuple[float, float]] = []
+        """(start, end of the grace period) of each recent outage; see `defer_expiry`."""
         self._leases: dict[int, Lease] = {}
         self._undo: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
         """For each change since `settle`, a function that takes it back, and its arguments."""
@@ -95,13 +105,6 @@ class Lessor:
         self.renewed = self.revoked = self.expiries = 0
         """Numbers of leases that were renewed, were revoked, and ran out. Leases that ran out are
         revoked too."""
-
-    def _now(self) -> float:
-        return self._clock() - self._stood
-
-    def stand_still(self, seconds: float) -> None:
-        """Gives all leases the last seconds back: nobody could renew them then."""
-        self._stood += seconds
 
     def __contains__(self, lease: int) -> bool:
         return lease in self._leases
@@ -228,12 +231,33 @@ class Lessor:
         """
         found = self.get(lease)
         now = self._now()
-        if found.expires <= now:
+        if found.expires <= now and self._deadline(found) <= now:
             raise NoSuchLeaseError
         # A renewal never makes the expiry earlier: after `extend` it may be more than a TTL away.
         found.expires = max(found.expires, now + found.ttl)
+        found.inherited = 0
         self.renewed += 1
         return found
+
+    def defer_expiry(self, outage_s: float) -> None:
+        """Gives a grace period to leases whose TTL ran out in the last `outage_s` seconds, in which
+        renewals could not be served. It is as long as the outage, up to `MAX_OUTAGE_GRACE_S`.
+
+        Deferrals do not add up: `Lease.expires` stays as it is, so an outage that starts after it
+        does not help the lease.
+        """
+        now = self._now()
+        self._outages = [(start, end) for start, end in self._outages if end > now]
+        self._outages.append((now - outage_s, now + min(outage_s, MAX_OUTAGE_GRACE_S)))
+
+    def _deadline(self, lease: Lease) -> float:
+        """Returns the time at which a lease expires, including its grace period, if any."""
+        deadline = lease.expires
+        if not lease.is_expired:
+            for start, end in self._outages:
+                if start <= lease.expires:
+                    deadline = max(deadline, end)
+        return min(deadline, lease.expires + MAX_DEFERRAL_S)
 
     def left(self, lease: Lease) -> float:
         """Seconds that a lease has left; negative when it has run out."""
@@ -250,9 +274,11 @@ class Lessor:
             live = self._leases.get(lease)
             if live is None or live.queued != due:
                 continue
-            if live.expires > now:
-                self._enqueue(live, live.expires)
+            deadline = self._deadline(live)
+            if deadline > now:
+                self._enqueue(live, deadline)
             else:
+                live.is_expired = True
                 self._enqueue(live, now + _AGAIN)
                 found.append(Expiry(lease, live.granted))
         return found
@@ -269,10 +295,15 @@ class Lessor:
     def worth_a_checkpoint(self, lease: Lease) -> bool:
         """Whether a lease has lost five seconds of the time that the log promises, and half of it
         or five minutes. Renewals in good time stay out of the log.
+
+        An inherited lease is also checkpointed after 1, 2, 4, ... seconds without a renewal.
+        Otherwise frequent failovers or restarts would restart its TTL forever.
         """
         left = self.left(lease)
         lost = lease.remaining - left
         much = lost >= _LEAST_LOSS and (lost >= left or lost >= _LARGE_LOSS)
+        if lease.inherited and lost >= max(1, lease.inherited - lease.remaining):
+            much = True
         return much and left > 0 and not lease.reductions
 
     def extend(self, seconds: float) -> None:
@@ -283,6 +314,7 @@ class Lessor:
         for lease in self._leases.values():
             lease.expires = now + lease.remaining + seconds
             lease.reductions = 0
+            lease.inherited, lease.is_expired = lease.remaining, False
         self._rebuild()
 
     def _add(self, lease: int, ttl: int, remaining: int, granted: int) -> None:

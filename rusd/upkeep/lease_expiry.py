@@ -3,11 +3,15 @@
 A renewal is not a log entry. The log promises a lease its full TTL until a checkpoint reduces the
 time left. A client is never told more than the log promises: when a checkpoint has reduced a lease,
 or is about to, its renewal is answered only after an entry that restores the full TTL.
+
+An outage is a time in which the leader cannot serve renewals: its process is stalled, or its log or
+quorum is blocked. Leases that run out during one get a bounded grace period (decision 0052).
 """
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
+from math import inf
 from typing import Any, Final
 
 from rusd.lease.lessor import Lease
@@ -26,7 +30,7 @@ _SILENCE: Final = 2
 _LOOKED_AT: Final = 500
 """Leases that may have run out, looked at in one tick: revocations of an entry or two."""
 
-_ROUND: Final = 5.0
+_ROUND: Final = 1.0
 """Seconds between the beginnings of two rounds through all leases for checkpoints."""
 
 _SLICE: Final = 2000
@@ -40,25 +44,44 @@ class LeaseExpiry:
     """Looks at the leases at intervals, from `start` to `stop`, while this member leads."""
 
     def __init__(
-        self, pipeline: Pipeline, replica: Replica, applier: Applier, grace: float
+        self,
+        pipeline: Pipeline,
+        replica: Replica,
+        applier: Applier,
+        grace: float,
+        now: Callable[[], float],
     ) -> None:
         """`grace` is in seconds. Each lease lives longer by it when this member takes the lead from
         another: the previous leader may have renewed leases until its election timeout was over.
+
+        `now` is a monotonic clock. The loop's own is cached, and misses a stall of this iteration.
         """
         self._pipeline, self._replica, self._grace = pipeline, replica, grace
         self._membership, self._lessor = applier.membership, applier.lessor
-        self._loop = asyncio.get_running_loop()
+        self._loop, self._now = asyncio.get_running_loop(), now
         self._timer: asyncio.TimerHandle | None = None
-        self._looked_at, self._commit = self._loop.time(), 0
-        """Time, and the commit index, at the last look."""
+        self._due = inf
+        """When the next tick is due. A late tick reveals a stalled process."""
+        self._blocked_since = inf
+        """When the first of the latest consecutive blocked ticks was due; see `_is_blocked`."""
+        self._commit = 0
+        """The commit index at the last tick."""
         self._round: Iterator[int] = iter(())
-        self._round_due = self._loop.time() + _ROUND
+        self._round_due = self._now() + _ROUND
         self._replica.on_lead.append(self._take_over)
         if self._replica.in_charge:
             self._take_over()
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(TICK, self._tick)
+        self._schedule(TICK)
+
+    def notice_stall(self) -> None:
+        """Runs an overdue tick now. After a stall, the event loop may get to the queued renewals
+        before the timer, and they must find the grace period in place.
+        """
+        if self._timer is not None and self._now() - self._due > TICK:
+            self._timer.cancel()
+            self._tick()
 
     def stop(self) -> None:
         """Stops the looks, and checkpoints the time that every lease has left. To be called when
@@ -82,26 +105,32 @@ class LeaseExpiry:
         """
         self._lessor.extend(0 if self._membership.is_alone else self._grace)
 
-    def _tick(self) -> None:
-        lost = self._lost_time()
-        if not self._replica.in_charge or lost:
-            self._lessor.stand_still(lost)
-            self._timer = self._loop.call_later(TICK, self._tick)
-            return
-        for expiry in self._lessor.expired(_LOOKED_AT):
-            self._pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
-        self._go_round()
-        delay = _BUSY_TICK if self._lessor.behind() else TICK
+    def _schedule(self, delay: float) -> None:
+        self._due = self._now() + delay
         self._timer = self._loop.call_later(delay, self._tick)
 
-    def _lost_time(self) -> float:
-        """Seconds since the last look in which this member could not have confirmed a renewal: its
-        process or its disk stood still, it had no answer from a quorum, or nothing was committed.
+    def _tick(self) -> None:
+        is_blocked = self._is_blocked()
+        if self._replica.in_charge:
+            outage_s = self._now() - min(self._due, self._blocked_since)
+            if outage_s > TICK:
+                self._lessor.defer_expiry(outage_s)
+            # Also during an outage: on a starved machine every tick is late.
+            for expiry in self._lessor.expired(_LOOKED_AT):
+                self._pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
+            if not is_blocked:
+                self._go_round()
+        self._blocked_since = min(self._due, self._blocked_since) if is_blocked else inf
+        is_behind = self._replica.in_charge and self._lessor.behind()
+        self._schedule(_BUSY_TICK if is_behind else TICK)
+
+    def _is_blocked(self) -> bool:
+        """Returns whether nothing was committed since the last tick, although entries are pending
+        or the quorum is silent. Renewals need the quorum, and some need a log entry.
         """
-        raw, now, commit = self._replica.raw, self._loop.time(), self._commit
-        passed, self._looked_at, self._commit = now - self._looked_at, now, raw.commit
-        is_stuck = raw.last_index > raw.commit == commit or raw.silence > _SILENCE
-        return passed if is_stuck or passed > 2 * TICK else 0.0
+        raw, previous = self._replica.raw, self._commit
+        self._commit = raw.commit
+        return raw.commit == previous and (raw.last_index > previous or raw.silence > _SILENCE)
 
     def _go_round(self) -> None:
         """Checkpoints leases of the next slice that have lost much time."""
@@ -109,7 +138,7 @@ class LeaseExpiry:
         slice_ = [lessor.get(lease) for lease in islice(self._round, _SLICE) if lease in lessor]
         if slice_:
             self._checkpoint(lease for lease in slice_ if lessor.worth_a_checkpoint(lease))
-        elif self._round_due <= (now := self._loop.time()):
+        elif self._round_due <= (now := self._now()):
             self._round, self._round_due = iter(lessor.ids()), now + _ROUND
 
     def _checkpoint(self, leases: Iterable[Lease]) -> None:

@@ -142,6 +142,7 @@ class Renewals:
         renewed: dict[int, int] = {}
         while left := [lease for lease in leases if lease not in renewed]:
             await self._confirm()
+            self._leases.notice_stall()
             restored = []
             for lease in left:
                 try:

@@ -134,6 +134,13 @@ class Running(Member):
     def put(self, caller: Recorder, tag: int, key: bytes = b"k", value: bytes = b"v") -> bool:
         return self.submit(Kind.PUT, PutRequest(key=key, value=value), caller, tag)
 
+    async def renew(self, lease: int) -> int | Exception:
+        """Renews a lease. Returns its TTL in seconds, 0 if it has expired, or the error."""
+        done: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
+        self.renewals.renew(lease, done.set_result)
+        async with asyncio.timeout(SECONDS):
+            return await done
+
     async def ask(self, request: Any, caller: Recorder | None = None) -> Any:
         """Calls the unary method that takes such a request. Returns the response, or the status of
         the failure.

@@ -1,8 +1,20 @@
 """rusd/lease/lessor.py against a plain model, on a clock that the test sets."""
 
-import pytest
+from dataclasses import dataclass, field
 
-from rusd.lease.lessor import Expiry, Lessor
+import pytest
+from hypothesis import settings
+from hypothesis import strategies as st
+from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
+
+from rusd.lease.lessor import (
+    MAX_DEFERRAL_S,
+    MAX_OUTAGE_GRACE_S,
+    Expiry,
+    LeaseExistsError,
+    Lessor,
+    NoSuchLeaseError,
+)
 from tests.unit.running import Clock
 
 
@@ -85,4 +97,249 @@ def test_leases_that_were_revoked_leave_nothing() -> None:
     for lease in range(1, 1001):
         lessor.grant(lease, 600, lease)
         lessor.revoke(lease)
+    assert len(lessor._queue) < 200
+
+
+def _with_lease(ttl: int) -> tuple[Clock, Lessor]:
+    clock = Clock()
+    lessor = Lessor(clock)
+    lessor.grant(1, ttl, 1)
+    return clock, lessor
+
+
+@pytest.mark.parametrize(("outage_s", "grace_s"), [(1.5, 1.5), (8.0, MAX_OUTAGE_GRACE_S)])
+def test_lease_that_runs_out_in_outage_gets_grace_period(outage_s: float, grace_s: float) -> None:
+    clock, lessor = _with_lease(3)
+    lessor.grant(2, 3, 2)
+    clock.now += 2 + outage_s
+    lessor.defer_expiry(outage_s)
+    clock.now += grace_s - 0.25
+    assert lessor.expired(10) == []
+    lessor.renew(2)
+    clock.now += 0.25
+    assert lessor.expired(10) == [Expiry(1, 1)]
+
+
+def test_repeated_outages_do_not_add_up() -> None:
+    clock, lessor = _with_lease(3)
+    granted_at = clock.now
+    while not lessor.expired(10):
+        clock.now += 0.5
+        lessor.defer_expiry(0.4)
+        assert clock.now - granted_at <= 3.5
+
+
+def test_short_outage_does_not_cut_earlier_grace_period_short() -> None:
+    clock, lessor = _with_lease(3)
+    clock.now += 8
+    lessor.defer_expiry(8)
+    clock.now += 0.5
+    lessor.defer_expiry(0.25)
+    clock.now += 1
+    assert lessor.renew(1).ttl == 3
+
+
+def test_endless_outage_defers_expiry_only_up_to_the_bound() -> None:
+    clock, lessor = _with_lease(3)
+    granted_at = clock.now
+    for _ in range(100):
+        clock.now += 0.5
+        lessor.defer_expiry(clock.now - granted_at)
+        if lessor.expired(10):
+            break
+    assert clock.now - granted_at == 3 + MAX_DEFERRAL_S
+
+
+def test_outage_does_not_revive_lease_whose_revocation_was_proposed() -> None:
+    clock, lessor = _with_lease(3)
+    clock.now += 3
+    assert lessor.expired(10) == [Expiry(1, 1)]
+    lessor.defer_expiry(1)
+    with pytest.raises(NoSuchLeaseError):
+        lessor.renew(1)
+
+
+def test_inherited_lease_is_checkpointed_at_doubling_intervals_until_renewed() -> None:
+    clock, lessor = _with_lease(1000)
+    lease, checkpointed_at = lessor.get(1), []
+    lessor.extend(0)
+    for second in range(1, 21):
+        clock.now += 1
+        if lessor.worth_a_checkpoint(lease):
+            lessor.checkpoint(1, lessor.reduction(lease))
+            checkpointed_at.append(second)
+    assert checkpointed_at == [1, 2, 4, 8, 16]
+    lessor.renew(1)
+    lessor.checkpoint(1, 0)
+    clock.now += 20
+    assert not lessor.worth_a_checkpoint(lease)
+
+
+RETRY_S = 1.0
+IDS = st.sampled_from([1, 2**63 - 1, -(2**63)])
+KEYS = st.sampled_from([b"a", b"b", b"c"])
+
+
+@dataclass
+class ModelLease:
+    """A lease in the model."""
+
+    ttl: int
+    remaining: int
+    granted: int
+    expires: float
+    retry_at: float = 0.0
+    keys: set[bytes] = field(default_factory=set)
+
+
+class LessorModel(RuleBasedStateMachine):
+    """Random grants, revocations, renewals, checkpoints, waits and restarts."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.clock = Clock()
+        self.lessor = Lessor(self.clock)
+        self.model: dict[int, ModelLease] = {}
+        self.position = 0
+
+    @rule(lease=IDS, ttl=st.integers(1, 12))
+    def grant(self, lease: int, ttl: int) -> None:
+        self.position += 1
+        if lease in self.model:
+            with pytest.raises(LeaseExistsError):
+                self.lessor.grant(lease, ttl, self.position)
+        else:
+            self.lessor.grant(lease, ttl, self.position)
+            self.model[lease] = ModelLease(ttl, ttl, self.position, self.clock.now + ttl)
+
+    @rule(lease=IDS)
+    def revoke(self, lease: int) -> None:
+        if lease in self.model:
+            assert self.lessor.get(lease).keys == self.model.pop(lease).keys
+            self.lessor.revoke(lease)
+        else:
+            with pytest.raises(NoSuchLeaseError):
+                self.lessor.revoke(lease)
+
+    @rule(lease=IDS, older=st.booleans())
+    def expire(self, lease: int, older: bool) -> None:
+        known = self.model.get(lease)
+        expiry = Expiry(lease, known.granted - older if known else 1)
+        assert Expiry.decode(expiry.encode()) == expiry
+        if known and not older:
+            assert self.lessor.due(expiry).keys == self.model.pop(lease).keys
+            self.lessor.revoke(lease)
+        else:
+            with pytest.raises(NoSuchLeaseError):
+                self.lessor.due(expiry)
+
+    @rule(lease=IDS)
+    def renew(self, lease: int) -> None:
+        known = self.model.get(lease)
+        if known is None or known.expires <= self.clock.now:
+            with pytest.raises(NoSuchLeaseError):
+                self.lessor.renew(lease)
+        else:
+            assert self.lessor.renew(lease).ttl == known.ttl
+            known.expires = max(known.expires, self.clock.now + known.ttl)
+
+    @rule(lease=IDS, remaining=st.integers(0, 12))
+    def checkpoint(self, lease: int, remaining: int) -> None:
+        self.lessor.checkpoint(lease, remaining)
+        if lease in self.model:
+            self.model[lease].remaining = remaining or self.model[lease].ttl
+
+    @rule(lease=IDS, key=KEYS, attached=st.booleans())
+    def attach(self, lease: int, key: bytes, attached: bool) -> None:
+        if not attached:
+            self.lessor.detach(lease, key)
+            if lease in self.model:
+                self.model[lease].keys.discard(key)
+        elif lease in self.model:
+            self.lessor.attach(lease, key)
+            self.model[lease].keys.add(key)
+
+    @rule(seconds=st.sampled_from([0.1, 0.5, 1.0, 3.0, 20.0]))
+    def wait(self, seconds: float) -> None:
+        self.clock.now += seconds
+
+    @rule(limit=st.integers(1, 10))
+    def collect_expired(self, limit: int) -> None:
+        """Exactly the expired leases are returned, and none twice within a second."""
+        expired = []
+        while self.lessor.behind():
+            expired += self.lessor.expired(limit)
+        due = [
+            Expiry(lease, known.granted)
+            for lease, known in self.model.items()
+            if known.expires <= self.clock.now and known.retry_at <= self.clock.now
+        ]
+        assert sorted(expired) == sorted(due)
+        for expiry in due:
+            self.model[expiry.lease].retry_at = self.clock.now + RETRY_S
+
+    @rule(more=st.sampled_from([0.0, 1.5]))
+    def restart(self, more: float) -> None:
+        """Keeps the granted leases and the promises in the log; TTLs restart."""
+        rows = []
+        for lease in self.model:
+            row = self.lessor.row(lease)
+            assert row is not None
+            rows.append((Lessor.row_name(lease), row))
+        self.clock.now += 100.0
+        self.lessor = Lessor(self.clock)
+        self.lessor.load(rows)
+        self.clock.now += 5.0  # the log is replayed meanwhile
+        self.lessor.extend(more)
+        for lease, known in self.model.items():
+            known.expires = self.clock.now + known.remaining + more
+            known.retry_at = 0.0
+            for key in known.keys:
+                self.lessor.attach(lease, key)
+
+    @rule(ended=st.sets(IDS), regranted=st.sets(IDS), ttl=st.integers(1, 12))
+    def take(self, ended: set[int], regranted: set[int], ttl: int) -> None:
+        """A snapshot: some leases have ended, some are others of the same id; those that stay have
+        no less time than they had.
+        """
+        taken = Lessor(lambda: 0.0)
+        for lease in ended & self.model.keys():
+            del self.model[lease]
+        for lease in regranted:
+            self.position += 1
+            self.model[lease] = ModelLease(ttl, ttl, self.position, 0.0)
+        for lease, known in self.model.items():
+            taken.grant(lease, known.ttl, known.granted)
+            taken.checkpoint(lease, known.remaining)
+            for key in known.keys:
+                taken.attach(lease, key)
+            known.expires = max(known.expires, self.clock.now + known.remaining)
+            known.retry_at = 0.0
+        self.lessor.take(taken)
+
+    @invariant()
+    def agrees(self) -> None:
+        assert sorted(self.lessor.ids()) == sorted(self.model)
+        assert len(self.lessor) == len(self.model)
+        for lease in self.lessor:
+            known = self.model[lease.id]
+            assert lease.id in self.lessor
+            assert (lease.ttl, lease.remaining, lease.granted, lease.keys) == (
+                known.ttl,
+                known.remaining,
+                known.granted,
+                known.keys,
+            )
+            assert self.lessor.left(lease) == pytest.approx(known.expires - self.clock.now)
+
+
+LessorModel.TestCase.settings = settings(stateful_step_count=60)
+TestLessorModel = LessorModel.TestCase
+
+
+def test_revoked_leases_do_not_accumulate_in_expiry_queue() -> None:
+    lessor = Lessor(Clock())
+    for position in range(10_000):
+        lessor.grant(7, 1_000_000, position)
+        lessor.revoke(7)
     assert len(lessor._queue) < 200

@@ -1,12 +1,14 @@
 """rusd/upkeep/lease_expiry.py: revocations and checkpoints through a real log."""
 
 import asyncio
+import time
 from pathlib import Path
 
 from rusd.api import errors
-from rusd.lease.lessor import Lease
+from rusd.lease.lessor import MAX_DEFERRAL_S, Lease
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import Kind
+from rusd.upkeep.lease_expiry import TICK
 from tests.unit.running import Recorder, Running, running, until
 from tests.unit.trio import Disk
 
@@ -84,3 +86,90 @@ async def test_stop_of_an_overloaded_pipeline_marks_nothing(tmp_path: Path) -> N
         await member.pipeline.stop()
         member.leases.stop()
         assert lease.logged_in_full
+
+
+def stall(member: Running, seconds: float) -> None:
+    """Blocks the event loop as a stopped process does, and advances the lease clock by as much."""
+    time.sleep(seconds)
+    member.clock.now += seconds
+
+
+async def test_lease_expires_while_leader_stalls_repeatedly(tmp_path: Path) -> None:
+    """Every tick is late, yet the member serves requests between the stalls."""
+    async with running(tmp_path) as member:
+        await granted(member, 1, 2, b"lock")
+        member.clock.now += 1.9
+        for _ in range(10):
+            stall(member, 3 * TICK)
+            await member.propose(Kind.PUT, PutRequest(key=b"served"))
+            if 1 not in member.lessor:
+                break
+        assert member.keyspace.get(b"lock") is None
+
+
+async def test_renewal_queued_during_stall_is_served(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await granted(member, 1, 2)
+        member.clock.now += 2 - 2 * TICK
+        stall(member, 3 * TICK)
+        assert await member.renew(1) == 2
+
+
+async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        member.replica.inline_sync_bytes = -1  # the loop must not wait for the disk
+        disk = Disk(member.wal)
+        await granted(member, 1, 2)
+        await granted(member, 2, 2)
+        member.clock.now += 2 - TICK / 2
+        disk.stop()
+        try:
+            member.put(Recorder(), 1)
+            await until(disk.waiting.is_set, "the log is blocked")
+            noticed = len(member.lessor._outages)
+            await until(lambda: len(member.lessor._outages) > noticed + 2, "the outage goes on")
+            member.clock.now += TICK * 3 / 4
+            assert await member.renew(1) == 2
+            member.clock.now += MAX_DEFERRAL_S
+            assert await member.renew(2) == 0
+        finally:
+            disk.go_on()
+        await until(lambda: 2 not in member.lessor, "the lease expires")
+
+
+async def test_expiry_deletes_only_that_leases_keys_in_one_revision(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        await granted(member, 1, 10, b"a", b"b", b"c")
+        await granted(member, 2, 20, b"d")
+        revision = member.keyspace.revision
+        member.clock.now += 19.9
+        await until(lambda: 1 not in member.lessor, "the lease expires")
+        assert list(member.keyspace.live(b"", None)) == [b"d"]
+        assert member.keyspace.revision == revision + 1
+
+
+async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        for lease in range(1, 3001):
+            member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=10))
+        await member.pipeline.idle()
+        assert len(member.lessor) == 3000
+        member.clock.now += 10 + MAX_DEFERRAL_S
+        await until(lambda: not len(member.lessor), "all leases expire")
+
+
+async def test_abandoned_lease_expires_despite_frequent_crashes(tmp_path: Path) -> None:
+    """No process lives for a whole TTL, or long enough for an ordinary checkpoint."""
+    async with running(tmp_path / "first") as member:
+        await granted(member, 1, 5)
+        directory = member.crash_copy(tmp_path / "5")
+    for remaining in (3, 1):
+        async with running(directory) as member:
+            lease = member.lessor.get(1)
+            assert member.lessor.left(lease) == remaining + 2
+            member.clock.now += 2
+            await until(lambda: lease.remaining == remaining, "the checkpoint")  # noqa: B023
+            directory = member.crash_copy(tmp_path / str(remaining))
+    async with running(directory) as member:
+        member.clock.now += 4
+        await until(lambda: 1 not in member.lessor, "the lease expires")
