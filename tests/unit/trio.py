@@ -22,7 +22,7 @@ from rusd.environment import Environment
 from rusd.levels import LEVEL
 from rusd.node.bootstrap import Identity
 from rusd.node.pipeline import PipelineLimits
-from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutResponse
+from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
 from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.transport import Peers
@@ -135,6 +135,15 @@ class Member(Running):
         """Whether a key is applied on this member."""
         return self.keyspace.get(key) is not None
 
+    def version(self, key: bytes) -> int:
+        """How often a key was put, according to this member."""
+        item = self.keyspace.get(key)
+        return 0 if item is None else RangeResponse.FromString(item).kvs[0].version
+
+    async def write(self, key: bytes) -> None:
+        """Puts a key, and waits for the acknowledgement."""
+        revision(await self.propose(Kind.PUT, PutRequest(key=key)))
+
     def tick(self, count: int = 1) -> None:
         for _ in range(count):
             self.replica.raw.tick()
@@ -158,6 +167,8 @@ class Trio:
         }
         self._cut: set[tuple[int, int]] = set()
         self._lost: frozenset[tuple[int, int]] = frozenset()
+        self.dropped: list[Message] = []
+        """The messages that were lost or cut off since the last `heal`."""
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self.members.values())
@@ -169,13 +180,24 @@ class Trio:
         return (sender, to) in self._cut
 
     def passes(self, message: Message) -> bool:
-        return (message.kind, message.to) not in self._lost and not self.is_cut(
-            message.sender, message.to
-        )
+        if (message.kind, message.to) in self._lost or self.is_cut(message.sender, message.to):
+            self.dropped.append(message)
+            return False
+        return True
 
-    def lose(self, kind: int, *receivers: int) -> None:
-        """Messages of a kind to some members are lost, and no others that were lost until now."""
-        self._lost = frozenset((kind, receiver) for receiver in receivers)
+    async def intercepted(self, kind: int, count: int = 1) -> Message:
+        """Waits until `count` messages of a kind were dropped, and returns the first."""
+
+        def found() -> list[Message]:
+            return [message for message in self.dropped if message.kind == kind]
+
+        await until(lambda: len(found()) >= count, "the messages are dropped")
+        return found()[0]
+
+    def lose(self, kind: int, *receivers: int, also: int | None = None) -> None:
+        """Drops messages of a kind, or two, to some members. Replaces the previous rule."""
+        kinds = (kind,) if also is None else (kind, also)
+        self._lost = frozenset((each, receiver) for each in kinds for receiver in receivers)
 
     def cut_off(self, member: int) -> None:
         """Nothing passes between it and the others any more."""
@@ -184,6 +206,7 @@ class Trio:
 
     def heal(self) -> None:
         self._cut.clear()
+        self.dropped.clear()
         self.lose(0)
 
     async def start(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
@@ -271,6 +294,13 @@ class Trio:
             return len({(m.replica.applied_index, m.replica.raw.commit) for m in self}) == 1
 
         await until(is_level, "all have applied the same")
+
+    async def catch_up_by_snapshot(self, id_: int) -> None:
+        """Compacts the log of leader 1, and waits until a lagging member has got a snapshot."""
+        leader = self[1]
+        leader.raw.compact(leader.raw.applied)
+        leader.replica.unreachable(id_)
+        await self.level()
 
     async def reset(self) -> None:
         """Heals everything, and has member 1 lead."""

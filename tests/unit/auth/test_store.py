@@ -194,3 +194,25 @@ def test_what_is_stored_is_the_store(changes: list[tuple[object, ...]]) -> None:
         vars(engine).clear()
     assert content(loaded) == content(store)
     assert content(again) == content(store)
+
+
+def test_reload_from_snapshot_drops_cached_permissions() -> None:
+    lagging, current = AuthStore(), AuthStore()
+    with fresh_directory() as directory:
+        engine = Engine(directory)
+        for store in (lagging, current):
+            write(engine, store.add_user("root", b"hash", PASSWORD))
+            write(engine, store.add_role("root"))
+            write(engine, store.grant_role("root", "root"))
+            write(engine, store.add_user("alice", b"hash", PASSWORD))
+            write(engine, store.add_role("letters"))
+            write(engine, store.grant_role("alice", "letters"))
+            write(engine, store.grant_permission("letters", permission(b"b")))
+            write(engine, store.enable())
+        lagging.check(lagging.identity("alice"), READ, b"b", b"")
+        write(engine, current.revoke_permission("letters", b"b", b""))
+        lagging.reload(engine.tables.state)
+        engine.close()
+        vars(engine).clear()
+    with pytest.raises(errors.PermissionDeniedError):
+        lagging.check(lagging.identity("alice"), READ, b"b", b"")

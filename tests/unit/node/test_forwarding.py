@@ -1,14 +1,16 @@
 """A member that does not lead sends requests to the leader, and answers them."""
 
 import asyncio
+from pathlib import Path
 
 import pytest
 
 from rusd.api import errors
 from rusd.node import pipeline
+from rusd.node.pipeline import PipelineLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder, until
-from tests.unit.trio import Trio, revision
+from tests.unit.trio import Trio, revision, three
 
 
 async def test_batches_that_were_lost_hold_up_nobody_and_have_a_bound(
@@ -41,3 +43,76 @@ async def test_a_member_that_stops_without_a_leader_answers_at_once(trio: Trio) 
     assert await caller.answer(1) == errors.STOPPED
     await trio[1].pipeline.idle()
     trio[1].pipeline._ended = None
+
+
+async def test_write_contained_in_snapshot_is_not_proposed_again(tmp_path: Path) -> None:
+    """The follower never sees the entry, so a new term must not make it count as lost."""
+    async with three(tmp_path) as trio:
+        trio.lose(MessageKind.APPEND, 3)
+        trio[3].put(Recorder(), 1, b"once")
+        await until(lambda: trio[1].has(b"once"), "the write is committed")
+        trio.heal()
+        await trio.catch_up_by_snapshot(3)
+        await trio.elect(2)
+        await trio.level()
+        await trio[3].write(b"queued behind any repetition")
+        assert trio[3].version(b"once") == 1
+
+
+@pytest.mark.parametrize("proposer", [1, 2], ids=["leader", "follower"])
+async def test_write_lost_with_leader_is_applied_once_after_failover(
+    trio: Trio, proposer: int
+) -> None:
+    caller, key = Recorder(), b"lost at %d" % proposer
+    trio.cut_off(1)
+    trio[proposer].put(caller, 1, key)
+    await trio.intercepted(MessageKind.APPEND if proposer == 1 else MessageKind.PROPOSE)
+    await trio.elect(3)
+    trio.heal()
+    await trio.elect(3)
+    revision(await caller.answer(1))
+    await trio.level()
+    assert [member.version(key) for member in trio] == [1, 1, 1]
+
+
+async def test_write_without_leader_resumes_after_election(trio: Trio) -> None:
+    caller = Recorder()
+    await trio.depose(1)
+    trio[1].put(caller, 1, b"no leader")
+    await trio.elect(2)
+    assert not caller.answers
+    trio.heal()
+    await trio.elect(2)
+    revision(await caller.answer(1))
+
+
+async def test_write_during_leader_transfer_resumes_afterwards(trio: Trio) -> None:
+    caller = Recorder()
+    trio.lose(MessageKind.TIMEOUT_NOW, 2)
+    transfer = asyncio.ensure_future(trio[1].transfer.to(2))
+    timeout_now = await trio.intercepted(MessageKind.TIMEOUT_NOW)
+    trio[1].put(caller, 1, b"transfer")
+    trio[1].pipeline.flush()
+    assert trio[1].pipeline.waiting[0] == 1
+    trio[2].replica.receive([timeout_now])
+    await transfer
+    await trio.level()
+    revision(await caller.answer(1))
+
+
+async def test_timed_out_writes_are_applied_at_most_once(tmp_path: Path) -> None:
+    async with three(tmp_path, PipelineLimits(request_timeout=0.3)) as trio:
+        caller = Recorder()
+        trio.lose(MessageKind.APPEND, 2)
+        trio[2].put(caller, 1, b"committed")
+        await until(lambda: trio[3].has(b"committed"), "the write is committed")
+        trio.cut_off(1)
+        trio[1].put(caller, 2, b"no quorum")
+        for tag in (1, 2):
+            assert not isinstance(await caller.answer(tag), bytes)
+        trio.lose(0)
+        await trio.elect(3)
+        trio.heal()
+        await trio.level()
+        assert [member.version(b"committed") for member in trio] == [1, 1, 1]
+        assert not any(member.has(b"no quorum") for member in trio)

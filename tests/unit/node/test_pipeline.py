@@ -10,17 +10,20 @@ import pytest
 
 from rusd.api import errors
 from rusd.mvcc import deletion, long_txn, ranges, txn
+from rusd.mvcc.txn import Plan
 from rusd.node import pipeline
 from rusd.node.pipeline import PipelineLimits
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
+    LeaseGrantRequest,
     LeaseRevokeRequest,
     Member,
     PutRequest,
     RangeRequest,
     RequestOp,
     TxnRequest,
+    TxnResponse,
 )
 from rusd.statemachine import apply
 from rusd.statemachine.entry import Kind, decode
@@ -28,7 +31,7 @@ from rusd.statemachine.membership import Action, LastVoterError, MemberChange
 from rusd.wire.grpc import Status
 from tests.unit.collecting import uncollected
 from tests.unit.running import MEMBER_ID, SECONDS, Recorder, Running, running, until
-from tests.unit.trio import Disk
+from tests.unit.trio import Disk, revision
 
 
 @asynccontextmanager
@@ -209,3 +212,63 @@ async def test_an_answer_that_is_too_large_undoes_its_transaction(
         assert b"t2" in member.keyspace.content.index
         assert b"t3" not in member.keyspace.content.index
         assert not member.applier.defects
+
+
+async def test_rejected_request_does_not_fail_its_batch(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        caller = Recorder()
+        member.submit(Kind.PUT, PutRequest(key=b"x", ignore_value=True), caller, 1)
+        member.submit(Kind.PUT, PutRequest(key=b"x", lease=99), caller, 2)
+        for tag in (3, 4):
+            member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=60), caller, tag)
+        member.put(caller, 5)
+        await member.pipeline.idle()
+        assert revision(caller.answers[5]) == 2
+        assert {tag: each for tag, each in caller.answers.items() if isinstance(each, Status)} == {
+            1: errors.KEY_NOT_FOUND,
+            2: errors.LEASE_NOT_FOUND,
+            4: errors.LEASE_EXIST,
+        }
+
+
+async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) -> None:
+    """It reads the tables, which are otherwise written only at the end of the batch."""
+    async with running(tmp_path) as member:
+        caller = Recorder()
+        member.put(caller, 1, value=b"old")
+        member.put(caller, 2, value=b"new")
+        reads = [RequestOp(request_range=RangeRequest(key=b"k", revision=at)) for at in (2, 3, 0)]
+        put = RequestOp(request_put=PutRequest(key=b"k", value=b"newest"))
+        request = TxnRequest(success=[put, *reads])
+        member.pipeline.propose(Kind.TXN, request.SerializeToString(), Plan(request), caller, 3)
+        answer = await caller.answer(3)
+        assert isinstance(answer, bytes)
+        responses = TxnResponse.FromString(answer).responses[1:]
+        values = [each.response_range.kvs[0].value for each in responses]
+        assert values == [b"old", b"new", b"newest"]
+
+
+async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -> None:
+    """A historical read writes the tables mid-batch; a crash may leave exactly that on disk."""
+    async with running(tmp_path / "member") as member:
+        keyspace, write = member.keyspace, member.keyspace.write
+        flushed_mid_batch = []
+
+        def write_and_flush() -> None:
+            write()
+            if keyspace.log_extent.requests:
+                member.engine.flush()
+                flushed_mid_batch.append(True)
+
+        vars(keyspace)["write"] = write_and_flush
+        read = RequestOp(request_range=RangeRequest(key=b"k", revision=2))
+        request = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"other")), read])
+        member.put(Recorder(), 1)
+        member.pipeline.propose(Kind.TXN, request.SerializeToString(), Plan(request), None, 0)
+        member.put(Recorder(), 2)
+        await member.pipeline.idle()
+        del vars(keyspace)["write"]
+        assert flushed_mid_batch
+        async with running(member.crash_copy(tmp_path / "copy")) as restarted:
+            assert restarted.keyspace.revision == keyspace.revision == 4
+            assert restarted.keyspace.get(b"k") == keyspace.get(b"k")

@@ -4,9 +4,14 @@ import asyncio
 from pathlib import Path
 from typing import Any
 
+import pytest
+
 from rusd.node.errors import FailedReadError, StoppedError, TimedOutReadError
 from rusd.node.pipeline import PipelineLimits
-from tests.unit.running import SECONDS, Recorder
+from rusd.node.replica import Replica
+from rusd.raft.message import Message, MessageKind
+from rusd.snapshots.staging import Staged
+from tests.unit.running import SECONDS, Recorder, until
 from tests.unit.trio import Trio, revision, three
 
 
@@ -49,3 +54,98 @@ async def test_a_member_that_stops_tells_who_waits(trio: Trio) -> None:
     await asyncio.sleep(0)
     trio[1].reads.give_up()
     assert isinstance(await read, StoppedError)
+
+
+async def test_read_waits_until_snapshot_is_installed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The Raft core counts a snapshot as applied before the keyspace has it."""
+    receive_snapshot, held = Replica.receive_snapshot, list[Message]()
+
+    def deliver_reply_with_snapshot(replica: Replica, message: Message, staged: Staged) -> None:
+        replica.receive(held)
+        receive_snapshot(replica, message, staged)
+
+    monkeypatch.setattr(Replica, "receive_snapshot", deliver_reply_with_snapshot)
+    async with three(tmp_path) as trio:
+        follower, saw_write = trio[3], list[bool]()
+        trio.lose(MessageKind.APPEND, 3)
+        await trio[1].write(b"acknowledged")
+        trio.lose(MessageKind.APPEND, 3, also=MessageKind.READ_INDEX_REPLY)
+        follower.reads.wait(
+            lambda error: saw_write.append(error is None and follower.has(b"acknowledged"))
+        )
+        held.append(await trio.intercepted(MessageKind.READ_INDEX_REPLY))
+        trio.lose(MessageKind.READ_INDEX_REPLY, 3)
+        await trio.catch_up_by_snapshot(3)
+        await until(lambda: saw_write, "the read completes")
+        assert saw_write == [True]
+
+
+async def test_follower_read_waits_until_acknowledged_write_is_applied(trio: Trio) -> None:
+    trio.lose(MessageKind.APPEND, 2)
+    await trio[1].write(b"lagging")
+    read = asyncio.ensure_future(trio[2].read())
+    await until(lambda: trio[2].reads._unapplied or read.done(), "the read is confirmed")
+    await trio[1].write(b"one round trip later")
+    assert not read.done()
+    trio.heal()
+    trio[1].replica.unreachable(2)
+    await trio.level()
+    assert await read is None
+
+
+async def test_partitioned_leader_serves_no_stale_read(trio: Trio) -> None:
+    trio.cut_off(1)
+    await trio.elect(2)
+    await trio[2].write(b"elsewhere")
+    assert trio[1].replica.is_leader, "as far as it knows"
+    read = asyncio.ensure_future(trio[1].read())
+    for _ in range(3):
+        trio[1].tick()
+        await trio[2].write(b"elsewhere")
+    assert not read.done()
+    trio.heal()
+    await trio.level()
+    assert await read is None
+    assert trio[1].has(b"elsewhere")
+
+
+async def test_read_is_not_confirmed_by_round_that_started_before_it(trio: Trio) -> None:
+    """That round's index may precede a write that was acknowledged in the meantime."""
+    trio.lose(MessageKind.READ_INDEX_REPLY, 2)
+    first = asyncio.ensure_future(trio[2].read())
+    reply = await trio.intercepted(MessageKind.READ_INDEX_REPLY)
+    await trio[1].write(b"meanwhile")
+    second: list[Exception | None] = []
+    trio[2].reads.wait(second.append)
+    trio[2].replica.receive([reply])
+    assert await first is None
+    trio[2].replica.receive([reply])  # a duplicate
+    await trio[1].write(b"one round trip later")
+    assert not second
+    trio.heal()
+    await until(lambda: second == [None], "the lost round is repeated")
+
+
+async def test_read_is_confirmed_by_late_reply_to_repeated_round(trio: Trio) -> None:
+    """Otherwise a network that is slower than the retry interval would never confirm a read."""
+    trio.lose(MessageKind.READ_INDEX_REPLY, 2)
+    read = asyncio.ensure_future(trio[2].read())
+    trio[2].replica.receive([await trio.intercepted(MessageKind.READ_INDEX_REPLY, count=2)])
+    assert await read is None
+
+
+async def test_concurrent_reads_share_one_round(trio: Trio) -> None:
+    before = trio[2].reads._context
+    assert await asyncio.gather(*(trio[2].read() for _ in range(50))) == [None] * 50
+    assert trio[2].reads._context == before + 1
+
+
+async def test_read_without_leader_resumes_after_election(trio: Trio) -> None:
+    await trio.depose(1)
+    read = asyncio.ensure_future(trio[1].read())
+    await until(lambda: trio[1].reads.waiting, "the read waits")
+    trio.heal()
+    await trio.elect(2)
+    assert await read is None

@@ -286,3 +286,22 @@ def test_a_member_keeps_the_last_entries_for_others_also_when_it_starts(
     monkeypatch.setattr(recovery, "KEPT_BYTES", 2 * len(entries[0].data))
     with directory.recovered() as (_, persisted):
         assert (persisted.snapshot.index, [*persisted.entries]) == (7, entries[4:])
+
+
+@pytest.mark.parametrize("is_partly_applied", [False, True])
+def test_recovery_counts_applied_entries_as_committed(
+    directory: Directory, is_partly_applied: bool
+) -> None:
+    """The commit index in the WAL may lag behind the state machine."""
+    with directory.recovered(FOUNDER):
+        pass
+    directory.append([put(2), put(3), put(4)], HardState(2, 0, 1))
+    with directory.recovered() as (applier, persisted):
+        apply(applier, persisted.entries[:1])
+        if is_partly_applied:
+            applier.at(3, 1)
+            applier.keyspace.write()
+    with directory.recovered() as (_, persisted):
+        assert persisted.snapshot.index == 2
+        assert persisted.hard_state.commit == (3 if is_partly_applied else 2)
+        assert persisted.entries[-2:] == (put(3), put(4))

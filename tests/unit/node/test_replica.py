@@ -1,4 +1,4 @@
-"""A member whose Raft core fails stops, and does nothing more for it."""
+"""The replica orders disk, network and state machine, and stops if its Raft core fails."""
 
 import asyncio
 from pathlib import Path
@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
+from rusd.raft.message import Message, MessageKind, Snapshot
 from tests.unit.running import Recorder, until
-from tests.unit.trio import three
+from tests.unit.trio import ELECTION, Trio, revision, three
 
 
 @pytest.mark.parametrize("method", ["step", "tick", "advance", "ready"])
@@ -38,3 +39,78 @@ async def test_a_core_that_fails_stops_the_member(
         assert [str(error) for error in broken.failures] == ["a defect"]
         assert raw.term == term
         broken.failures.clear()
+
+
+async def test_write_is_acknowledged_only_after_quorum_fsync(trio: Trio) -> None:
+    caller = Recorder()
+    trio[2].disk.stop()
+    trio[3].disk.stop()
+    trio[1].put(caller, 1, b"quorum")
+    for follower in (trio[2], trio[3]):
+        await until(follower.disk.waiting.is_set, "the follower writes")
+    await until(lambda: not trio[1].replica.busy, "the leader has fsynced")
+    # This round trip follows any premature acknowledgement on the same connections.
+    assert await trio[1].read() is None
+    assert not caller.answers
+    assert not trio[1].has(b"quorum")
+    trio[3].disk.go_on()
+    revision(await caller.answer(1))
+
+
+async def test_repeated_append_is_acknowledged_only_after_fsync(trio: Trio) -> None:
+    """The duplicate has nothing to write, but its entries are not on disk yet."""
+    trio.lose(MessageKind.APPEND, 2)
+    trio[1].put(Recorder(), 1, b"repeated")
+    await until(lambda: any(each.entries for each in trio.dropped), "the append is dropped")
+    append = next(each for each in trio.dropped if each.entries)
+    trio.cut_off(2)
+    trio[2].disk.stop()
+
+    def acknowledgements() -> list[Message]:
+        return [each for each in trio.dropped if each.sender == 2 and each.index > append.index]
+
+    for _ in range(2):
+        trio[2].replica.receive([append])
+        await until(trio[2].disk.waiting.is_set, "the follower writes")
+    assert not acknowledgements()
+    trio[2].disk.go_on()
+    await until(acknowledgements, "the append is acknowledged")
+
+
+async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        voter = trio[3]
+        trio.cut_off(3)
+        voter.tick(ELECTION)
+        voter.disk.stop()
+        term, index = voter.last_entry
+        request = Message(MessageKind.VOTE, 3, 2, voter.raw.term + 1, index=index, log_term=term)
+        voter.replica.receive([request])
+        await until(voter.disk.waiting.is_set, "the vote is written")
+        assert not any(each.kind == MessageKind.VOTE_REPLY for each in trio.dropped)
+        voter.disk.go_on()
+        assert not (await trio.intercepted(MessageKind.VOTE_REPLY)).reject
+
+
+async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> None:
+    trio.cut_off(1)
+    trio.lose(MessageKind.APPEND, 3)
+    election = asyncio.ensure_future(trio.elect(2))
+    await until(lambda: trio[2].replica.is_leader, "2 is elected")
+    read = asyncio.ensure_future(trio[2].read())
+    await until(lambda: trio[2].reads.waiting and not trio[2].replica.busy, "2 has fsynced")
+    assert not trio[2].replica.in_charge
+    assert not read.done()
+    trio.lose(0)
+    trio[2].replica.unreachable(3)
+    trio[2].tick()
+    await election
+    assert await read is None
+
+
+async def test_snapshot_message_without_content_is_ignored(trio: Trio) -> None:
+    raw = trio[2].raw
+    ahead = Snapshot(raw.commit + 100, raw.term, raw.conf_state)
+    trio[2].replica.receive([Message(MessageKind.SNAPSHOT, 2, 1, raw.term, snapshot=ahead)])
+    assert trio[2].failures == []
+    assert raw.commit < ahead.index

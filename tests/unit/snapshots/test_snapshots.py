@@ -363,3 +363,24 @@ async def test_the_applier_does_as_the_alarms_of_the_snapshot_say(tmp_path: Path
         assert receiver.applier.handlers[Kind.PUT] is not handler
         receiver.fill(1, first=3)
         assert len(receiver.applier.keyspace.content) == 4
+
+
+async def test_snapshot_install_keeps_remaining_time_of_known_lease(tmp_path: Path) -> None:
+    async with pair(tmp_path) as (sender, receiver):
+        sender.grant(7, 100)
+        await installed(sender, receiver)
+        lessor = receiver.applier.lessor
+        lessor.extend(50)
+        receiver.clock.now += 20
+        sender.grant(8, 10)
+        await installed(sender, receiver)
+        assert [lessor.left(lessor.get(lease)) for lease in (7, 8)] == [130, 10]
+        await until(lambda: len(receiver.folders()) == 2, "the old keyspaces are deleted")
+
+
+async def test_discarded_snapshot_leaves_no_files(tmp_path: Path) -> None:
+    async with pair(tmp_path) as (sender, receiver):
+        sender.fill(50)
+        (await transferred(sender, receiver)).discard()
+        await until(lambda: receiver.folders() == {"keyspace"}, "its files are deleted")
+        assert receiver.position == 0

@@ -127,7 +127,7 @@ async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -
             member.put(Recorder(), 1)
             await until(disk.waiting.is_set, "the log is blocked")
             noticed = len(member.lessor._outages)
-            await until(lambda: len(member.lessor._outages) > noticed + 2, "the outage goes on")
+            await until(lambda: len(member.lessor._outages) > noticed + 2, "the outage continues")
             member.clock.now += TICK * 3 / 4
             assert await member.renew(1) == 2
             member.clock.now += MAX_DEFERRAL_S

@@ -8,6 +8,7 @@ from pathlib import Path
 import pytest
 
 from rusd.node.recovery import FIRST
+from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal
 from rusd.upkeep import truncation
 from rusd.upkeep.truncation import Truncation
@@ -128,3 +129,13 @@ async def test_what_is_in_memory_for_followers_stays_on_disk_too(tmp_path: Path)
         for _ in range(3):
             await segments_go(log, trio[1].wal)
             assert trio[1].wal.first_index <= log.raw.first_index
+
+
+async def test_slightly_lagging_follower_catches_up_without_snapshot(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        log = Truncated(trio[1])
+        await log.put(50)
+        await trio.level()
+        trio.lose(MessageKind.APPEND, 3)
+        await log.put((KEPT - 1) * MARK)
+        assert 2 < log.raw.first_index <= trio[3].raw.last_index + 1
