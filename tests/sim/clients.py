@@ -35,6 +35,10 @@ KEYS: Final = tuple(b"key/%d" % number for number in range(10))
 _PREFIX, _END = b"key/", b"key0"
 LEASED: Final = b"lease/"
 """Before the keys that have a lease."""
+_MAX_OVERDUE_WRITES: Final = 5
+"""Writes, each begun a second or more after the previous one was acknowledged, that one leader may
+acknowledge while it keeps a lease whose TTL has run out. Two prove that the outage is over, two
+span the grace period, and one allows for a revocation that has to be proposed again."""
 
 
 class Writer:
@@ -42,8 +46,8 @@ class Writer:
     answered, or has taken longer than the writer's patience. Late answers are judged too.
     """
 
-    def __init__(self, cluster: Cluster, name: str) -> None:
-        self._cluster, self.name = cluster, name
+    def __init__(self, cluster: Cluster, name: str, is_read_only: bool = False) -> None:
+        self._cluster, self.name, self._is_read_only = cluster, name, is_read_only
         self._count = 0
         self._seen: dict[bytes, int] = {}
         """The mod revision that it last read of each key."""
@@ -61,7 +65,9 @@ class Writer:
         value = f"{self.name}.{self._count}".encode()
         key, which = draw.choice(KEYS), draw.random()
         request: Any
-        if which < 0.35:
+        if self._is_read_only:
+            request = RangeRequest(key=key)
+        elif which < 0.35:
             request = PutRequest(key=key, value=value)
         elif which < 0.6:
             request = RangeRequest(key=key, serializable=draw.random() < 0.2)
@@ -105,6 +111,8 @@ class Writer:
             cluster.waits.append(cluster.world.now - began)
             if isinstance(answer, bytes):
                 self._take(request, method.response.FromString(answer), began)
+                if isinstance(request, PutRequest):
+                    cluster.check_overdue_leases(member, began)
             else:
                 cluster.trace(self.name, "is told", answer)
                 cluster.count("errors")
@@ -273,6 +281,11 @@ class Holder:
         self.lapses = 0.0
         """When it runs out, if its next renewal comes too late."""
         self.state = "new"
+        self._unanswered = 1
+        """Grants and renewals of this lease without a response: they may take effect any time."""
+        self._confirmed_at = inf
+        """When the last grant or renewal was answered."""
+        self._overdue_writes: list[float] = []
         member = cluster.some_member()
         if member is None:
             cluster.world.after(0.5, self.go_on)
@@ -288,6 +301,7 @@ class Holder:
             require(ttl >= self._ttl, self.name, "got a shorter lease:", ttl)
             self._ttl = ttl
             self.promised = began + ttl
+            self._unanswered, self._confirmed_at = 0, cluster.world.now
             self._put()
 
         cluster.trace(self.name, "asks", member, "for a lease of", self._ttl)
@@ -328,6 +342,7 @@ class Holder:
         if member is None or not member.serving:
             return
         receiver, self._asked = _Receiver(self, self._life), world.now
+        self._unanswered += 1
 
         def begin() -> None:
             stream = member.stream("/etcdserverpb.Lease/LeaseKeepAlive", receiver)
@@ -339,6 +354,10 @@ class Holder:
     def take(self, life: int, data: bytes) -> None:
         """A renewal is answered."""
         response = LeaseKeepAliveResponse.FromString(data)
+        if self._lease == response.ID:
+            self._unanswered -= 1
+            if response.TTL > 0:
+                self._confirmed_at = self._cluster.world.now
         if life == self._life and response.TTL > 0:
             self.promised = max(self.promised, self._asked + response.TTL)
             self._judge()
@@ -356,6 +375,24 @@ class Holder:
         if self.state == "left":
             self._cluster.world.after(1, self.go_on)
         self.state = "ended"
+
+    def check_overdue(self, inherited_at: float, began: float) -> None:
+        """Checks the bound on late expiry (docs/promises.md) when the leader acknowledges a write.
+
+        `inherited_at` is when that leader restarted all TTLs, and `began` when the write was sent.
+        """
+        if self.state not in ("kept", "left") or self._unanswered:
+            return
+        cluster = self._cluster
+        ttl = self._ttl * (1 + 2 * cluster.schedule.drift)
+        runs_out = max(self._confirmed_at, inherited_at) + ttl
+        writes = self._overdue_writes = [each for each in self._overdue_writes if each > runs_out]
+        if began > (writes[-1] + 1 if writes else runs_out):
+            writes.append(cluster.world.now)
+        require(
+            len(writes) <= _MAX_OVERDUE_WRITES,
+            self.name, "still has a lease that ran out at", runs_out, "despite writes at", writes,
+        )  # fmt: skip
 
     def _judge(self) -> None:
         tolerance = self._ttl * self._cluster.schedule.drift * 2 + 0.01

@@ -43,7 +43,7 @@ from tests.sim.archive import URL, judge
 from tests.sim.clients import KEYS, LEASED, Holder, Watcher, Writer
 from tests.sim.guests import Guest
 from tests.sim.history import History
-from tests.sim.machines import World
+from tests.sim.machines import Machine, World
 from tests.sim.members import START, SimulatedLog, SimulatedMember, one_clock
 from tests.sim.network import Network
 from tests.sim.operator import Operator
@@ -55,6 +55,7 @@ HEALED: Final = 30.0
 """Seconds after the last fault in which every member serves again."""
 _BEGINNING: Final = 90
 """Seconds for a cluster to start, and to turn auth on. Each message that is lost costs seven."""
+_ELECTION_TIMEOUT_S: Final = 1.0
 _UNDIALED: Final = 4
 """In one run of so many, the first member cannot be dialed."""
 _OVER_QUOTA: Final = 20_000
@@ -123,6 +124,8 @@ class Schedule:
     """Between two faults, on average."""
     faults: tuple[str, ...]
     """Each as often as it is named."""
+    readers: int = 0
+    """Clients that make only linearizable reads, at the writers' pace."""
 
 
 def draw_schedule(draw: Random) -> Schedule:
@@ -221,6 +224,9 @@ class Cluster:
         """The member that was upgraded last, unless it went back."""
         self.holders: dict[bytes, Holder] = {}
         """By the keys of their leases."""
+        self._starved: set[Machine] = set()
+        self._led_since: dict[str, float] = {}
+        """When each member last became the leader."""
 
     # What is seen of it.
 
@@ -389,6 +395,19 @@ class Cluster:
         member.pipeline.after_entry.insert(0, partial(self.observe, simulated))
         self.observe(simulated)
 
+        def note_leadership() -> None:
+            self._led_since[simulated.name] = self.world.now
+
+        note_leadership()  # the only voter is the leader already
+        member.replica.on_lead.append(note_leadership)
+
+    def check_overdue_leases(self, simulated: SimulatedMember, began: float) -> None:
+        """Checks for overdue leases after a member has acknowledged a write sent at `began`."""
+        if simulated.member is not None and simulated.member.replica.in_charge:
+            inherited_at = self._led_since[simulated.name] + _ELECTION_TIMEOUT_S
+            for holder in dict.fromkeys(self.holders.values()):
+                holder.check_overdue(inherited_at, began)
+
     def observe(self, simulated: SimulatedMember) -> None:
         member, history = simulated.member, self.history
         assert member is not None
@@ -409,6 +428,9 @@ class Cluster:
             self.network.undialed.add(self.url("m1"))
         for number in range(schedule.writers):
             world.after(world.draw.random(), Writer(self, f"writer{number}").go_on)
+        for number in range(schedule.readers):
+            reader = Writer(self, f"reader{number}", is_read_only=True)
+            world.after(world.draw.random(), reader.go_on)
         for number in range(schedule.guests):
             world.after(world.draw.random(), Guest(self, f"guest{number}").go_on)
         self._watchers = [
@@ -509,6 +531,11 @@ class Cluster:
         self._deafen(member, deaf)
         self.world.after(deaf + draw.uniform(0.05, 2), self._depose)
 
+    def _lag(self, member: SimulatedMember, _seconds: float) -> None:
+        """One follower at a time hears nothing for just long enough to need a snapshot."""
+        if not (self.network.cut or _leads(member)):
+            self._deafen(member, self.world.draw.uniform(1.5, 2.5))
+
     def _depose(self) -> None:
         for member in list(self.members.values()):
             if _leads(member) and not self.resting:
@@ -525,6 +552,19 @@ class Cluster:
 
     def _pause(self, member: SimulatedMember, seconds: float) -> None:
         member.machine.paused_until = self.world.now + seconds
+
+    def _starve(self, member: SimulatedMember, _seconds: float) -> None:
+        """The process runs for a tenth of a second at a time, until it ends or all faults heal."""
+        machine, stall_s = member.machine, self.world.draw.uniform(0.3, 0.8)
+
+        def stall() -> None:
+            if not self.resting and machine.alive:
+                machine.paused_until = self.world.now + stall_s
+                self.world.after(stall_s + 0.1, stall)
+
+        if machine not in self._starved:
+            self._starved.add(machine)
+            stall()
 
     def _disk_stands_still(self, member: SimulatedMember, seconds: float) -> None:
         # An event loop that has begun to wait for its disk cannot be told that all has healed.

@@ -25,181 +25,124 @@ from rusd.upkeep.renewals import Renewals
 from rusd.upkeep.truncation import Truncation
 from tests.sim.cluster import Cluster
 from tests.sim.runs import Mutation, Simulation
-
-_LAGGING: Final = {
-    "faults": ("deafen", "cut off"),
-    "members": 3,
-    "seconds": 40.0,
-    "writers": 6,
-    "pause": 0.1,
-    "patience": 0.2,
-    "holders": 0,
-    "watchers": 0,
-    "guests": 0,
-    "quota": 0,
-    "has_archive": False,
-    "is_small": True,
-    "snapshot_count": 20,
-    "delay": 0.001,
-    "sync": 0.002,
-    "gap": 3.0,
-}
-"""Members often need a snapshot, while clients read from them."""
-
-
-_UPGRADED: Final = {
-    "faults": ("other release",),
-    "is_old": True,
-    "members": 3,
-    "seconds": 40.0,
-    "gap": 2.0,
-    "writers": 1,
-    "pause": 0.5,
-    "holders": 0,
-    "watchers": 0,
-    "guests": 0,
-    "quota": 0,
-    "has_archive": False,
-}
-"""Members are upgraded, go back, and are upgraded again."""
-
+from tests.sim.scenarios import SCENARIOS
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "promise-before-the-sync": Mutation(
         Replica._do,
         "is_inline = (",
         "self._network.send(ready.promises); is_inline = (",
-        {"faults": ("kill while writing",), "members": 3, "sync": 0.02, "gap": 2.0},
+        "power-loss-during-fsync",
     ),
     "read-before-the-snapshot-is-in-place": Mutation(
         Reads._let_go,
         "self._replica.applied_index",
         "self._replica.raw.applied",
-        {**_LAGGING, "snapshot_delay": 0.3, "turn": 0.05, "writers": 12},
+        "reads-during-snapshot-install",
     ),
     "propose-batches-of-the-present-term-again": Mutation(
-        Pipeline._take_back, "batch.term < self._applied_term", "batch.term <= self._applied_term"
+        Pipeline._take_back,
+        "batch.term < self._applied_term",
+        "batch.term <= self._applied_term",
+        "crashes-under-load",
     ),
     "propose-again-what-a-snapshot-may-hold": Mutation(
         Pipeline.interrupt,
         "self._pending[number] = batch._replace(term=_UNCERTAIN)",
         "pass",
-        {**_LAGGING, "faults": ("deafen and depose",), "pause": 0.05},
+        "failover-after-snapshot",
     ),
     "keep-expiries-of-an-earlier-leader": Mutation(
-        Pipeline._leader_changed,
-        "not _leaders_alone(request)",
-        "True",
-        {
-            "faults": ("stall and depose",),
-            "members": 3,
-            "seconds": 40.0,
-            "writers": 6,
-            "pause": 0.05,
-            "watchers": 0,
-            "guests": 0,
-            "quota": 0,
-            "has_archive": False,
-            "holders": 20,
-            "ttls": (5,),
-            "turn": 0.0,
-            "gap": 3.0,
-        },
+        Pipeline._leader_changed, "not _leaders_alone(request)", "True", "failover-as-leases-expire"
     ),
     "apply-behind-a-long-entry": Mutation(
-        Replica._apply_committed, " or self._long is not None", ""
+        Replica._apply_committed, " or self._long is not None", "", "crashes-under-load"
     ),
     "say-done-before-the-sync": Mutation(
-        LogWriter._run, "done.append(item[1])", "self._loop.call_soon_threadsafe(item[1])"
+        LogWriter._run,
+        "done.append(item[1])",
+        "self._loop.call_soon_threadsafe(item[1])",
+        "power-loss-during-fsync",
     ),
-    "drop-the-log-before-the-flush": Mutation(Truncation.check, "self._flush)", "lambda: None)"),
+    "drop-the-log-before-the-flush": Mutation(
+        Truncation.check, "self._flush)", "lambda: None)", "crashes-under-load"
+    ),
     "renew-before-the-log-promises-it": Mutation(
         Renewals._serve_renew,
         "if found.logged_in_full:",
         "if True:",
-        {
-            "faults": ("kill", "move leader"),
-            "holders": 12,
-            "ttls": (12, 20),
-            "seconds": 80.0,
-            "writers": 1,
-            "watchers": 0,
-            "gap": 8.0,
-        },
+        "failover-after-lease-checkpoints",
     ),
     "lead-without-giving-leases-time": Mutation(
-        LeaseExpiry._take_over, "self._lessor.extend(", "abs("
+        LeaseExpiry._take_over, "self._lessor.extend(", "abs(", "failover-after-lease-checkpoints"
     ),
     "let-leases-run-out-early-after-a-renewal": Mutation(
-        Lessor.renew, "max(found.expires, now + found.ttl)", "found.expires"
+        Lessor.renew,
+        "max(found.expires, now + found.ttl)",
+        "found.expires",
+        "failover-after-lease-checkpoints",
     ),
     "live-watchers-miss-what-came-meanwhile": Mutation(
-        Watchers.add, "watcher.next > self._taken", "watcher.next >= self._taken"
+        Watchers.add,
+        "watcher.next > self._taken",
+        "watcher.next >= self._taken",
+        "watches-resumed-when-idle",
     ),
     "lagging-watchers-get-a-batch-twice": Mutation(
-        Watchers._step, "watcher.next = batch.last + 1", "watcher.next = batch.first"
+        Watchers._step,
+        "watcher.next = batch.last + 1",
+        "watcher.next = batch.first",
+        "crashes-under-load",
     ),
     "watchers-miss-what-a-snapshot-brought": Mutation(
         Watchers.catch_up,
         "seen < self._keyspace.revision",
         "False",
-        {**_LAGGING, "watchers": 6},
+        "watches-and-leases-across-snapshots",
     ),
     "keep-the-leases-of-before-a-snapshot": Mutation(
         SnapshotReceiver._swap,
         "self._applier.take(prepared.keyspace, prepared.lessor)",
         "self._applier.take(prepared.keyspace, self._applier.lessor)",
+        "watches-and-leases-across-snapshots",
     ),
     "finalize-an-upgrade-that-can-be-undone": Mutation(
         Finalization._prepare,
         "partial(raise_format, self._data, number)",
         "lambda: None",
-        _UPGRADED,
+        "upgrade-and-rollback",
     ),
     "take-newer-tables-under-an-older-format": Mutation(
         Staging._check_level,
         "raise_format(self.folder.parent.parent, level)",
         "pass",
-        {**_UPGRADED, "faults": ("other release", "other release", "replace")},
+        "member-replaced-during-upgrade",
     ),
     "measure-leases-by-the-time-of-day": Mutation(
-        Member.open,
-        "Lessor(environment.lease_clock)",
-        "Lessor(environment.time)",
-        {"faults": ("clock jumps",), "holders": 6},
+        Member.open, "Lessor(environment.lease_clock)", "Lessor(environment.time)", "clock-jumps"
     ),
     "raise-no-alarm-when-the-quota-is-used-up": Mutation(
         Quota._raise_alarm,
         "self._pipeline.raise_alarm(NOSPACE, self._replica.id)",
         "pass",
-        {
-            "faults": ("kill",),
-            "quota": 10_000,
-            "seconds": 40.0,
-            "writers": 6,
-            "pause": 0.1,
-            "gap": 8.0,
-        },
+        "quota-exceeded",
     ),
     "refuse-writes-when-the-disk-has-room-again": Mutation(
-        DiskSpace._changed,
-        "self._pipeline.accept()",
-        "pass",
-        {"faults": ("disk is full",), "is_small": True},
+        DiskSpace._changed, "self._pipeline.accept()", "pass", "full-disk"
     ),
     "serve-from-old-data": Mutation(
-        Core._on_heartbeat,
-        "self._diverge(message, commit, is_loss=True)",
-        "pass",
-        {"faults": ("old disk",), "members": 3, "gap": 2.0},
+        Core._on_heartbeat, "self._diverge(message, commit, is_loss=True)", "pass", "outdated-disk"
     ),
     "rights-from-before-the-snapshot": Mutation(
-        AuthStore.reload,
-        "self._changed()",
-        "pass",
-        {**_LAGGING, "guests": 6},
+        AuthStore.reload, "self._changed()", "pass", "permissions-across-snapshots"
+    ),
+    "defer-lease-expiry-without-bound": Mutation(
+        Lessor.defer_expiry,
+        "now = self._now()",
+        "now = self._now()\n    for lease in self: lease.expires += outage_s + 0.2",
+        "starved-leader",
     ),
 }
 
 
-SIMULATION: Final = Simulation("tests.sim", Cluster, MUTATIONS)
+SIMULATION: Final = Simulation("tests.sim", Cluster, MUTATIONS, SCENARIOS)

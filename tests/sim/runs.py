@@ -31,8 +31,8 @@ class Mutation(NamedTuple):
     function: Callable[..., Any]
     before: str
     after: str
-    schedule: Mapping[str, Any] | None = None
-    """Parts of the runs' schedules with which it shows soon."""
+    scenario: str | None = None
+    """The scenario that exposes it; None if random schedules do."""
 
 
 class Simulation(NamedTuple):
@@ -44,16 +44,22 @@ class Simulation(NamedTuple):
     """Makes a run from a seed, a function for the lines of its trace, and parts of a schedule."""
     mutations: Mapping[str, Mutation]
     """Faults that it must notice: a test of the test."""
+    scenarios: Mapping[str, Mapping[str, Any]]
+    """By name, parts of a schedule that are fixed rather than drawn from the seed."""
+
+    def schedule(self, scenario: str | None) -> Mapping[str, Any]:
+        """Returns the fixed parts of a scenario's schedule; none without a scenario."""
+        return {} if scenario is None else self.scenarios[scenario]
 
     @contextmanager
-    def mutated(self, name: str | None) -> Iterator[Mapping[str, Any]]:
-        """Rusd with one fault; as it is when there is no name. Gives the mutation's schedule."""
+    def mutated(self, name: str | None) -> Iterator[None]:
+        """Rusd with one fault; as it is when there is no name."""
         if name is None:
-            yield {}
+            yield
             return
         if is_compiled():
             raise TypeError("a compiled function is read-only")
-        function, before, after, schedule = self.mutations[name]
+        function, before, after, _ = self.mutations[name]
         source = textwrap.dedent(inspect.getsource(function))
         assert source.count(before) == 1, f"{function.__qualname__} has not once: {before}"
         changed: dict[str, Any] = dict(_plain(function).__globals__)
@@ -61,7 +67,7 @@ class Simulation(NamedTuple):
         original: Any = _plain(function)
         code, original.__code__ = original.__code__, _plain(changed[function.__name__]).__code__
         try:
-            yield schedule or {}
+            yield
         finally:
             original.__code__ = code
 
@@ -69,6 +75,32 @@ class Simulation(NamedTuple):
 def _plain(function: Any) -> Any:
     """The function itself, also of a class method."""
     return getattr(function, "__func__", function)
+
+
+def find_violation(
+    simulation: Simulation, scenario: str | None, seed: int, mutation: str | None = None
+) -> str | None:
+    """Runs one seed, and returns the invariant violation, if any. Other exceptions propagate."""
+    with simulation.mutated(mutation), _ignore_killed_coroutines():
+        try:
+            simulation.cluster(seed, **simulation.schedule(scenario)).run()
+        except ViolationError as error:
+            return str(error)
+    return None
+
+
+@contextmanager
+def _ignore_killed_coroutines() -> Iterator[None]:
+    """Collects the coroutines that killed processes leave behind, without warnings about them."""
+    hook, sys.unraisablehook = sys.unraisablehook, _say_unraisable
+    with warnings.catch_warnings():
+        warnings.filterwarnings("ignore", "coroutine .* was never awaited")
+        try:
+            yield
+        finally:
+            ViolationError.first = None  # its traceback refers to the cluster
+            gc.collect()
+            sys.unraisablehook = hook
 
 
 @dataclass(frozen=True, slots=True)
@@ -94,7 +126,8 @@ class Report:
     """Processor seconds, and the seed that took them."""
     counts: Counter[str] = field(default_factory=Counter)
     failures: dict[int, str] = field(default_factory=dict)
-    module: str = ""
+    command: str = ""
+    """Replays a seed, given `--seed`."""
 
     def add(self, part: "Report") -> None:
         self.seeds += part.seeds
@@ -113,7 +146,7 @@ class Report:
         ]
         for seed, text in sorted(self.failures.items()):
             lines.append(f"FAILED seed {seed}: {text}")
-            lines.append(f"  replay it: python -m {self.module} --seed {seed} --trace")
+            lines.append(f"  replay it: {self.command} --seed {seed} --trace")
         return "\n".join(lines)
 
 
@@ -129,19 +162,22 @@ def run_seeds(
     processes: int,
     mutation: str | None = None,
     most_failures: int = 1,
+    scenario: str | None = None,
 ) -> Report:
     """Runs `count` seeds from `first`, or for so many seconds, or until so many have failed."""
     started = time.monotonic()
-    report = Report(module=simulation.module)
+    report = Report(command=f"python -m {simulation.module}")
+    if scenario is not None:
+        report.command += f" --scenario {scenario}"
     end = None if count is None else first + count
 
-    def pieces() -> Iterator[tuple[Simulation, int, int, str | None]]:
+    def pieces() -> Iterator[tuple[Simulation, int, int, str | None, str | None]]:
         seed = first
         while len(report.failures) < most_failures and (end is None or seed < end):
             if seconds is not None and time.monotonic() - started > seconds:
                 return
             stop = seed + _AT_ONCE if end is None else min(seed + _AT_ONCE, end)
-            yield simulation, seed, stop, mutation
+            yield simulation, seed, stop, mutation, scenario
             seed = stop
 
     def add(part: Report) -> None:
@@ -164,15 +200,17 @@ def run_seeds(
     return report
 
 
-def _run_piece(simulation: Simulation, first: int, stop: int, mutation: str | None) -> Report:
+def _run_piece(
+    simulation: Simulation, first: int, stop: int, mutation: str | None, scenario: str | None
+) -> Report:
     report = Report()
     # A killed process leaves coroutines to the garbage collector.
     warnings.filterwarnings("ignore", "coroutine .* was never awaited")
     sys.unraisablehook = _say_unraisable
-    with simulation.mutated(mutation) as given:
+    with simulation.mutated(mutation):
         for seed in range(first, stop):
             started = time.process_time()
-            cluster = simulation.cluster(seed, **given)
+            cluster = simulation.cluster(seed, **simulation.schedule(scenario))
             try:
                 cluster.run()
             except Exception as error:
@@ -199,6 +237,11 @@ def main(simulation: Simulation) -> int:
     parser.add_argument("--minutes", type=float, help="run fresh seeds for so long")
     parser.add_argument("--processes", type=int, default=2)
     parser.add_argument("--mutation", choices=sorted(simulation.mutations), help="break rusd so")
+    parser.add_argument(
+        "--scenario",
+        choices=sorted(simulation.scenarios),
+        help="use this fault schedule (default: that of the mutation, or a random one)",
+    )
     parser.add_argument("--failures", type=int, default=1, help="stop after so many")
     parser.add_argument("--trace", action="store_true", help="with --seed: print all that happens")
     parser.add_argument(
@@ -209,8 +252,11 @@ def main(simulation: Simulation) -> int:
     options = parser.parse_args()
     if options.compiled and not is_compiled():
         _become_compiled(simulation)
+    mutation, scenario = options.mutation, options.scenario
+    if scenario is None and mutation is not None:
+        scenario = simulation.mutations[mutation].scenario
     if options.seed is not None:
-        return _run_one(simulation, options.seed, options.trace, options.mutation)
+        return _run_one(simulation, options.seed, options.trace, mutation, scenario)
     first, count = int(time.time()) * 1_000_000, None
     if options.seeds:
         low, high = map(int, options.seeds.split(".."))
@@ -220,7 +266,7 @@ def main(simulation: Simulation) -> int:
     seconds = None if options.minutes is None else options.minutes * 60
     print(f"seeds from {first}", flush=True)
     report = run_seeds(
-        simulation, first, count, seconds, options.processes, options.mutation, options.failures
+        simulation, first, count, seconds, options.processes, mutation, options.failures, scenario
     )
     print(report)
     return 1 if report.failures else 0
@@ -236,9 +282,12 @@ def _become_compiled(simulation: Simulation) -> None:
     os.execve(sys.executable, command, environment)
 
 
-def _run_one(simulation: Simulation, seed: int, trace: bool, mutation: str | None) -> int:
+def _run_one(
+    simulation: Simulation, seed: int, trace: bool, mutation: str | None, scenario: str | None
+) -> int:
     tail: deque[str] = deque(maxlen=60)
-    with simulation.mutated(mutation) as given:
+    given = simulation.schedule(scenario)
+    with simulation.mutated(mutation):
         cluster = simulation.cluster(seed, print if trace else tail.append, **given)
         try:
             result: Result = cluster.run()

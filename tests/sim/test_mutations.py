@@ -1,45 +1,49 @@
-"""The simulations notice faults in rusd, each within a minute of processor time."""
+"""The simulations detect each mutation by an invariant violation, in a run that passes without it.
 
-import gc
-import time
+Any other exception fails the test: it shows a broken mutation or simulator, not a working check.
+"""
+
+from functools import cache
 
 import pytest
 
 from rusd import is_compiled
 from tests.sim import mutations
 from tests.sim.core import mutations as core_mutations
-from tests.sim.runs import Simulation
+from tests.sim.runs import find_violation
+from tests.sim.scenarios import SEEDS
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="compiled functions cannot be changed")
 
-_SECONDS = 60
+_MAX_CORE_SEEDS = 3000
 
 
-def _first_failure(simulation: Simulation, mutation: str) -> int | None:
-    seed, began = 0, time.process_time()
-    with simulation.mutated(mutation) as given:
-        while time.process_time() - began < _SECONDS:
-            cluster = simulation.cluster(seed, **given)
-            try:
-                cluster.run()
-            except Exception:
-                return seed
-            seed += 1
-            del cluster
-            gc.collect()
-    return None
+@cache
+def _control_run(scenario: str, seed: int) -> str | None:
+    return find_violation(mutations.SIMULATION, scenario, seed)
 
 
 @pytest.mark.timeout(400)
-@pytest.mark.parametrize(
-    ("simulation", "mutation"),
-    [
-        pytest.param(simulation, mutation, id=mutation)
-        for simulation in (mutations.SIMULATION, core_mutations.SIMULATION)
-        for mutation in simulation.mutations
-    ],
-)
-def test_a_fault_is_noticed(simulation: Simulation, mutation: str) -> None:
-    seed = _first_failure(simulation, mutation)
-    assert seed is not None, f"{mutation}: not noticed"
-    print(f"{mutation}: noticed in seed {seed}")
+@pytest.mark.parametrize("mutation", mutations.MUTATIONS)
+def test_pinned_seeds_detect_member_mutation(mutation: str) -> None:
+    """Uses exactly the scenario and seeds that `test_scenarios.py` runs in `make test`."""
+    scenario = mutations.MUTATIONS[mutation].scenario
+    assert scenario is not None
+    for seed in SEEDS[scenario]:
+        if violation := find_violation(mutations.SIMULATION, scenario, seed, mutation):
+            assert _control_run(scenario, seed) is None
+            print(f"{mutation}: seed {seed}: {violation[:200]}")
+            return
+    pytest.fail(f"not detected; find new seeds: python -m tests.sim.search {scenario}")
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("mutation", core_mutations.MUTATIONS)
+def test_core_simulation_detects_mutation(mutation: str) -> None:
+    simulation, scenario = core_mutations.SIMULATION, core_mutations.MUTATIONS[mutation].scenario
+    for seed in range(_MAX_CORE_SEEDS):
+        if violation := find_violation(simulation, scenario, seed, mutation):
+            assert find_violation(simulation, scenario, seed) is None
+            print(f"{mutation}: seed {seed}: {violation[:200]}")
+            return
+    pytest.fail(f"not detected in {_MAX_CORE_SEEDS} seeds")

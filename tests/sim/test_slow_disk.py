@@ -32,7 +32,7 @@ def test_a_disk_that_stands_still_is_not_noticed(seed: int) -> None:
         pause=0.05,
         holders=6,
         watchers=2,
-        gap=3.0,
+        gap=2.0,
         delay=0.0005,
         late=0.0,
         lost=0.0,

@@ -72,15 +72,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         ReadQueue.confirmed,
         "self._waiting[0].number <= agreed",
         "True",
-        {
-            "faults": ("split",),
-            "members": 5,
-            "check_quorum": False,
-            "clients": 5,
-            "client_pause": 100,
-            "delay": 200,
-            "fault_gap": 10 * TICK,
-        },
+        "reads-during-partition",
     ),
     "read-before-a-commit-in-the-term": Mutation(
         Leader.read, "self.log.term(self.log.commit) != self.term", "False"
@@ -132,7 +124,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Leader._end_transfer,
         "self.transferee = NOBODY",
         "return",
-        {"faults": ("transfer", "isolate"), "members": 3, "fault_gap": 5 * TICK},
+        "interrupted-transfers",
     ),
     "lead-after-removal": Mutation(Leader.reconfigured, "if not core.is_voter", "if False"),
     "stand-while-a-change-is-not-applied": Mutation(
@@ -143,4 +135,21 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
 }
 
-SIMULATION: Final = Simulation("tests.sim.core", Cluster, MUTATIONS)
+SCENARIOS: Final[dict[str, dict[str, object]]] = {
+    "reads-during-partition": {
+        "faults": ("split",),
+        "members": 5,
+        "check_quorum": False,
+        "clients": 5,
+        "client_pause": 100,
+        "delay": 200,
+        "fault_gap": 10 * TICK,
+    },
+    "interrupted-transfers": {
+        "faults": ("transfer", "isolate"),
+        "members": 3,
+        "fault_gap": 5 * TICK,
+    },
+}
+
+SIMULATION: Final = Simulation("tests.sim.core", Cluster, MUTATIONS, SCENARIOS)
