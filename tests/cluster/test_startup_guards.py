@@ -71,17 +71,6 @@ def test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing(
             assert_has_data(member)
 
 
-def test_quarantined_member_does_not_count_as_an_empty_one_for_a_bootstrap(tmp_path: Path) -> None:
-    with cluster_with_data(tmp_path) as cluster:
-        cluster.close()
-        wiped, *corrupt = cluster.members
-        shutil.rmtree(wiped.data_dir)
-        for member in corrupt:
-            corrupt_wal(member)
-        launch_and_settle(*cluster.members)
-        assert_not_bootstrapped(*cluster.members)
-
-
 def test_force_new_cluster_left_in_the_flags_does_not_remove_members_again(tmp_path: Path) -> None:
     with cluster_with_data(tmp_path, size=1) as cluster:
         (first,) = cluster.members

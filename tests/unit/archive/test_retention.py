@@ -52,6 +52,10 @@ class Archive:
     def time(self) -> float:
         return time.time() - 30 * DAY_S + self._elapsed_s
 
+    def reset_clock(self) -> None:
+        """Undoes every `advance`. No member may be running."""
+        self._elapsed_s = 0.0
+
     def member(self, name: str, *flags: str) -> AbstractAsyncContextManager[Running]:
         """Runs a single-member cluster with the data directory `name`."""
         environment = replace(
@@ -133,6 +137,7 @@ async def test_retention_keeps_everything_that_the_recovery_window_needs(archive
         await archive.caught_up(member)
         await archive.advance(2 * DAY_S)
         oldest = await archive.put(member, b"oldest")
+        await archive.put(member, b"in the third base backup")
         await archive.advance(DAY_S)
         await archive.put(member, b"newest")
         await archive.advance(2 * DAY_S)
@@ -168,10 +173,28 @@ async def test_retention_leaves_the_backups_of_another_cluster_alone(archive: Ar
     async with archive.member("other") as other:
         await archive.put(other, b"other")
         timeline = other.applier.timeline
+    data = archive.restore()
+    assert data is not None
+    async with archive.member(data.name) as other:
+        await archive.put(other, b"other, restored")
+        successor = other.applier.timeline
     async with archive.member("data", "--archive-keep=1d") as member:
         await archive.put(member, b"own")
         await archive.advance(5 * DAY_S)
     assert await archive.restored_value(f"--timeline={timeline}") == b"other"
+    assert await archive.restored_value(f"--timeline={successor}") == b"other, restored"
+
+
+async def test_change_that_arrives_after_its_hour_was_merged_is_kept(archive: Archive) -> None:
+    async with archive.member("data") as member:
+        for _ in range(2):
+            await archive.put(member, b"merged")
+        await archive.advance(2 * HOUR_S)
+    archive.reset_clock()
+    async with archive.member("data") as member:
+        await archive.put(member, b"late")
+        await archive.advance(2 * HOUR_S)
+    assert await archive.restored_value() == b"late"
 
 
 @pytest.mark.parametrize(

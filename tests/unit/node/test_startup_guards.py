@@ -53,6 +53,16 @@ def test_members_with_corrupt_data_do_not_bootstrap_an_empty_cluster(tmp_path: P
         assert_not_bootstrapped(alone)
 
 
+def test_corrupt_member_and_an_empty_one_do_not_bootstrap(tmp_path: Path) -> None:
+    with cluster_with_data(tmp_path, size=2) as cluster:
+        cluster.close()
+        wiped, corrupt = cluster.members
+        shutil.rmtree(wiped.data_dir)
+        corrupt_wal(corrupt)
+        launch_and_settle(wiped, corrupt)
+        assert_not_bootstrapped(wiped, corrupt)
+
+
 def test_member_without_its_wal_keeps_its_data_unless_the_others_have_a_quorum(
     tmp_path: Path,
 ) -> None:

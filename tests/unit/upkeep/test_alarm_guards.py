@@ -56,6 +56,8 @@ async def test_alarms_raised_by_an_operator_are_not_cleared(tmp_path: Path, memb
 async def test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases(
     tmp_path: Path, rule: tuple[str, ...]
 ) -> None:
+    async with running(tmp_path) as member:
+        await overwritten(member, 2)  # history from before the rule's first sample
     async with running(tmp_path, QUOTA, *rule) as member:
         assert await overwritten(member, 100) == NO_SPACE
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}

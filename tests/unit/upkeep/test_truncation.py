@@ -4,6 +4,8 @@ import asyncio
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+from threading import Event
+from unittest.mock import patch
 
 import pytest
 
@@ -12,7 +14,7 @@ from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal
 from rusd.upkeep import truncation
 from rusd.upkeep.truncation import Truncation
-from tests.unit.running import SECONDS, Recorder, Running, running
+from tests.unit.running import SECONDS, Recorder, Running, running, until
 from tests.unit.trio import revision, three
 
 MARK, KEPT, KEPT_AT_MOST = 5, 4, 20
@@ -121,6 +123,28 @@ async def test_a_member_alone_keeps_next_to_nothing_but_all_that_is_not_flushed(
         assert (wal.first_index, member.failures) == (FIRST.index + 1, [])
         log.flush_error = None
         await segments_go(log, wal)
+
+
+async def test_truncation_keeps_the_entries_applied_during_a_flush(tmp_path: Path) -> None:
+    async with running(tmp_path / "data") as member:
+        log, wal = Truncated(member, entries=20), member.wal
+        flush, flushed, may_return = member.engine.flush, Event(), Event()
+
+        def slow_flush() -> None:
+            flush()
+            flushed.set()
+            may_return.wait(SECONDS)
+
+        with patch.object(member.engine, "flush", slow_flush):
+            await log.put(20, 500)
+            await until(flushed.is_set, "the keyspace is flushed")
+            await log.put(40, 500)
+            before = wal.first_index
+            may_return.set()
+            await until(lambda: wal.first_index > before, "the log is truncated")
+        crashed = member.crash_copy(tmp_path / "crashed")
+    async with running(crashed) as member:
+        assert member.keyspace.revision == 61
 
 
 async def test_what_is_in_memory_for_followers_stays_on_disk_too(tmp_path: Path) -> None:
