@@ -200,6 +200,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	$(BIN)/python -m tests.cluster.week --minutes $(MINUTES) --seed $(SEED)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest -m soak
 	$(BIN)/pytest $(BROKEN)
+	$(BIN)/python -m tests.mutation
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest tests/cluster/test_kill.py --kills $(KILLS)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest tests/compat/test_busy_client.py --busy 300
 	PATH="$$(tests/fetch-etcd):$$PATH" PYTHONPATH=$(MACOS) $(BIN)/pytest tests/cluster/test_kill.py

@@ -1,0 +1,1 @@
+"""Mutation testing of the safety checks: `python -m tests.mutation`, a part of `make soak`."""
