@@ -47,6 +47,8 @@ class Environment:
     """The clock by which leases end: tests move it by hand."""
     time: Callable[[], float] = clocks.time
     """Seconds since 1970."""
+    thread_time: Callable[[], float] = clocks.thread_time
+    """CPU time that the calling thread has used."""
     sleep: Callable[[float], None] = clocks.sleep
     """Pauses a thread, never the event loop."""
     ticks: bool = True

@@ -23,7 +23,8 @@ LATE: Final = frozenset({"obstore", "prometheus_client", "pyrage", "yaml", "zsta
 """Packages that a member imports after its start. They are held, and so is the rest of all that are
 loaded by then: they too import some of their modules late."""
 SHARED: Final = """
-    bcrypt google._upb google.protobuf google.protobuf.internal google.protobuf.pyext rocksdict
+    bcrypt google._upb google.protobuf google.protobuf.internal google.protobuf.pyext
+    google_crc32c rocksdict
     rusd.auth.errors rusd.auth.hashing rusd.auth.permissions rusd.auth.store rusd.backup.schema
     rusd.descriptors rusd.histogram rusd.installation rusd.lease.lessor
     rusd.log.logger rusd.log.outputs
@@ -31,7 +32,8 @@ SHARED: Final = """
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2
     rusd.raft.confchange rusd.raft.message
     rusd.statemachine.alarms rusd.statemachine.identity rusd.statemachine.membership
-    rusd.storage.engine rusd.storage.folders rusd.system rusd.wire.address rusd.wire.listener
+    rusd.storage.engine rusd.storage.folders rusd.storage.manifest
+    rusd.system rusd.wire.address rusd.wire.listener
 """
 """Modules that a member has loaded, and that its processes import again; of packages that are not
 rusd's, all modules."""

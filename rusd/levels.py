@@ -32,6 +32,7 @@ SINCE: Final[Mapping[str, int]] = {
     "call PREPARE": _HARMLESS,  # an older member answers that it knows no such method
     "call REJOIN": _HARMLESS,  # as above
     "call TOKEN": _HARMLESS,
+    "snapshot refusal CORRUPT": _HARMLESS,  # an older member logs it with the reason
     "frame LEND": 2,  # sent to a member whose hello tells this level
     "purpose LENT": 2,  # for a member that has sent that frame
     "field rusdpeer.Hello.level": _HARMLESS,

@@ -62,6 +62,7 @@ from rusd.upkeep.reclaiming import Reclaiming
 from rusd.upkeep.renewals import Renewals
 from rusd.upkeep.replacement import Replacement
 from rusd.upkeep.revision_times import RevisionTimes
+from rusd.upkeep.scrub import Scrubber
 from rusd.upkeep.slow_disk import SlowDisk
 from rusd.upkeep.truncation import Truncation
 from rusd.wire.grpc import Status
@@ -215,6 +216,14 @@ class Member:
         self.damage = Damage(log, environment.now)
         keyspace.on_damage = self.damage.report
         self.threads = environment.executor(2, "background")
+        self.scrubber = Scrubber(
+            engine,
+            lambda: keyspace.log_extent.position,
+            self.damage,
+            config.scrub_interval,
+            log,
+            environment,
+        )
 
         # Its part in the cluster.
         data = Path(config.data_dir)
@@ -280,7 +289,7 @@ class Member:
             of_connections(config, peers, membership),
         ]
         """Each tells what will hurt this member."""
-        self.defragmentation = Defragmentation(engine, self.threads, log)
+        self.defragmentation = Defragmentation(engine, self.damage, self.threads, log)
         policy = _policy(config, self._loop.time())
         self._auto_compaction = (
             None if policy is None else AutoCompaction(policy, pipeline, replica, keyspace, log)
@@ -414,6 +423,7 @@ class Member:
         self.times.start()
         self.finalization.start()
         self.slow_disk.start()
+        self.scrubber.start()
         self._replacement.start()
         if self._auto_compaction is not None:
             self._auto_compaction.start()
@@ -472,6 +482,7 @@ class Member:
         self.comparison.stop()
         self._disk_space.stop()
         self.slow_disk.stop()
+        self.scrubber.stop()
         self._replacement.stop()
         if self._reclaiming is not None:
             self._reclaiming.stop()
@@ -491,6 +502,7 @@ class Member:
 
     async def close(self, failed: bool) -> None:
         """Closes log and database. A failed member does not flush what it could not log."""
+        await self.scrubber.close()
         if not failed:
             await self._loop.run_in_executor(self.threads, self.engine.flush)
         self.defragmentation.stop()
@@ -535,11 +547,12 @@ class Member:
             self.applier,
             self.engine,
             partial(peers.open, purpose=Purpose.SNAPSHOT),
-            replica.wants_snapshot,
+            lambda message: not self.damage.found and replica.wants_snapshot(message),
             replica.snapshot_ended,
             self._log,
             environment=self._environment,
         )
+        sender.on_corrupt.append(self.scrubber.request)
         return peers, sender
 
     def _lose(self, member: int) -> None:

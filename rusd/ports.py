@@ -21,7 +21,7 @@ from rusd.log.bridge import standard_logger
 from rusd.member import GRPC_OVERHEAD, Member
 from rusd.metrics.archive import archive_families
 from rusd.metrics.calls import CallMetrics, check_families
-from rusd.metrics.disk import disk_families, space_family
+from rusd.metrics.disk import corruption_families, disk_families, space_family
 from rusd.metrics.exposition import Exposition
 from rusd.metrics.family import Family
 from rusd.metrics.keyspace import keyspace_families
@@ -128,6 +128,7 @@ class Ports:
             *disk_families(
                 member.wal, member.engine, member.applier, member.defragmentation, services.backup
             ),
+            *corruption_families(member.damage, member.scrubber),
             *archive_families(member.archiver),
             *peer_families(member.peers, member.membership.local_id),
             *snapshot_families(

@@ -236,6 +236,13 @@ groups:
         annotations:
           summary: '{{ $labels.instance }}: the disk is too slow for what is written'
 
+      - alert: DataCorruption
+        expr: rusd_checksum_failures_total > 0
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} found corrupt data on its disk'
+
       - alert: DatabaseErrors
         expr: rusd_rocksdb_background_errors > 0
         labels:

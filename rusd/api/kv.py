@@ -276,7 +276,7 @@ class KV:
         for connection, stream, message, request in parsed(calls, CompactionRequest.FromString):
             caller: Caller = connection
             if request.physical:
-                caller = _AfterSweep(connection, self._compactor.when_swept)
+                caller = _AfterSweep(connection, self._compactor)
             self._pipeline.propose(Kind.COMPACT, message, request, caller, stream)
 
 
@@ -422,12 +422,14 @@ def _filters(request: RangeRequest) -> bool:
 class _AfterSweep:
     """Passes on the answer to a physical compaction when its work is done."""
 
-    def __init__(self, caller: Caller, when_swept: Callable[[Callable[[], None]], None]) -> None:
-        self._caller, self._when_swept = caller, when_swept
+    def __init__(self, caller: Caller, compactor: Compactor) -> None:
+        self._caller, self._compactor = caller, compactor
         self.identity = identity_of(caller)
 
     def reply(self, tag: int, message: bytes, /) -> None:
-        self._when_swept(lambda: self._caller.reply(tag, message))
+        self._compactor.when_swept(
+            lambda: self._caller.reply(tag, message), lambda _: self.fail(tag, errors.CORRUPT)
+        )
 
     def fail(self, tag: int, status: Status, /) -> None:
         self._caller.fail(tag, status)

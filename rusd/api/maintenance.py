@@ -13,6 +13,7 @@ from rusd.api.slices import run_sliced
 from rusd.histogram import Histogram, exponential
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.tables import DamagedTableError
 from rusd.node.errors import TransferError
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline
@@ -132,7 +133,7 @@ class Maintenance:
         for connection, stream, _, _ in parsed(calls, rpc.HashRequest.FromString):
             hashing = hash_history(self._keyspace, 0)
             run = self._hash(hashing, connection, stream, _hash_response, self.hashes)
-            self._compactor.when_swept(run)
+            self._compactor.when_swept(run, partial(_fail_corrupt, connection, stream))
 
     def hash_kv(self, calls: list[Call]) -> None:
         """The hash of all keys at a revision, which no compaction changes."""
@@ -187,6 +188,10 @@ def _hash_kv_response(result: HashResult) -> rpc.HashKVResponse:
         compact_revision=result.compacted,
         hash_revision=result.revision,
     )
+
+
+def _fail_corrupt(caller: Caller, tag: int, _: DamagedTableError) -> None:
+    caller.fail(tag, errors.CORRUPT)
 
 
 def _answer_defragment(caller: Caller, tag: int, future: "asyncio.Future[None]") -> None:

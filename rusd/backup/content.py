@@ -21,6 +21,7 @@ from rusd.pb.rpc_pb2 import AlarmResponse, Member
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import tables_of
+from rusd.storage.manifest import live_files
 
 
 class ExportError(Exception):
@@ -28,7 +29,11 @@ class ExportError(Exception):
 
 
 def export(checkpoint: Path, target: BinaryIO, begin: Callable[[int], object]) -> None:
-    """Writes a checkpoint to `target`, its size to `begin`. Raises ExportError and OSError."""
+    """Writes a checkpoint to `target`, its size to `begin`.
+
+    Raises DamagedTableError if data that the backup needs is corrupt, ExportError and OSError.
+    """
+    live_files(checkpoint)  # with a corrupt MANIFEST, RocksDB may silently open an older state
     with tables_of(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:

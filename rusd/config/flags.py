@@ -402,6 +402,9 @@ class Config(NamedTuple):
     compact_hash_check_time: float = _tuning(
         SECONDS, "1m", "time between comparisons by the feature gate CompactHashCheck"
     )
+    scrub_interval: float = _tuning(
+        SECONDS, "24h", "longest time between verifications of the database's checksums; 0 for none"
+    )
     watch_progress_notify_interval: float = _tuning(
         SECONDS, "10m", "time between progress notifications to a watcher without events"
     )

@@ -5,11 +5,13 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from rusd.api.backup import BackupService
-from rusd.metrics.family import Family, Reading, gauge, histogram
+from rusd.metrics.family import Family, Reading, counter, gauge, histogram
+from rusd.node.fault_reports import Damage
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from rusd.upkeep.defragmentation import Defragmentation
+from rusd.upkeep.scrub import Scrubber
 
 _PROPERTIES: Final = {
     "rocksdb.estimate-num-keys": ("rusd_rocksdb_keys", "Rows, about."),
@@ -101,6 +103,22 @@ def disk_families(
             for key, (name, text) in _PROPERTIES.items()
         ),
         *(gauge(name, text, _of_all(engine, key)) for key, (name, text) in _OF_ALL.items()),
+    ]
+
+
+def corruption_families(damage: Damage, scrubber: Scrubber) -> list[Family]:
+    """Checksum failures, and the progress of the background scrub."""
+    return [
+        counter(
+            "rusd_checksum_failures_total",
+            "Reads, compactions and scrubs that found corrupt data in the member's database.",
+            lambda: damage.count,
+        ),
+        gauge(
+            "rusd_scrub_last_success_timestamp_seconds",
+            "When a scrub last verified the whole database, in seconds since 1970; 0 if none has.",
+            lambda: scrubber.completed_at,
+        ),
     ]
 
 

@@ -1,5 +1,5 @@
 """Logs faults that requests have met: damaged data on this member's disk, and defects of rusd. Such
-a request fails; the member goes on, unless an entry of the log or a compaction needs the lost data.
+a request fails; the member goes on, unless an entry of the log needs the lost data.
 """
 
 import errno
@@ -72,15 +72,20 @@ class _Logged:
 
 
 class Damage:
-    """The damage on this member's disk that reads have found since the start."""
+    """The damage on this member's disk that reads and scrubs have found since the start."""
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL.now) -> None:
         self._log, self._logged = log, _Logged(now)
         self.found = False
+        self.error = ""
+        """The text of the latest error."""
+        self.count = 0
+        """Number of errors that were reported."""
 
     def report(self, error: DamagedTableError) -> None:
         """Logs the damage, with the file and what to do."""
-        self.found = True
+        self.found, self.error = True, str(error)
+        self.count += 1
         if self._logged.take(str(error)):
             self._log.error("a read failed: damaged data", error=error, advice=ADVICE)
 

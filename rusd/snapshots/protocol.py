@@ -38,6 +38,18 @@ class SnapshotError(Exception):
     """A snapshot could not be made, sent or received."""
 
 
+class CorruptSnapshotError(SnapshotError):
+    """The content of a snapshot fails RocksDB's checksums: the sender's data may be corrupt."""
+
+
+class RefusalCode(IntEnum):
+    """The first byte of a REFUSED frame. No UTF-8 text begins with one of these values, so a frame
+    without a code is unambiguous. 0.1.0 sends no code, and logs one as a replacement character.
+    """
+
+    CORRUPT = 0xFF
+
+
 class SnapshotFrame(IntEnum):
     OFFER = 1
     HAVE = 2
@@ -46,7 +58,7 @@ class SnapshotFrame(IntEnum):
     WORKING = 5
     DONE = 6
     REFUSED = 7
-    """Payload: the reason, as text."""
+    """Payload: an optional `RefusalCode`, then the reason as text."""
 
 
 class FileInfo(NamedTuple):
@@ -131,6 +143,19 @@ def decode_offer(payload: bytes) -> Offer:
     if len(names) < len(files) or not all(map(is_database_file, names)):
         raise PeerProtocolError("an offer of a snapshot with files that no database has")
     return Offer(message, files)
+
+
+def encode_refusal(error: Exception) -> bytes:
+    """Returns the payload of the REFUSED frame for a receiver's error."""
+    code = bytes([RefusalCode.CORRUPT]) if isinstance(error, CorruptSnapshotError) else b""
+    return code + str(error).encode(errors="replace")
+
+
+def decode_refusal(payload: bytes) -> SnapshotError:
+    """Returns the error that a REFUSED frame reports."""
+    reason = payload.removeprefix(bytes([RefusalCode.CORRUPT]))
+    kind = SnapshotError if reason == payload else CorruptSnapshotError
+    return kind(f"refused: {reason.decode(errors='replace')}")
 
 
 def encode_checksums(checksums: Sequence[tuple[int, int]]) -> bytes:

@@ -9,6 +9,7 @@ from typing import Any, Final, TypeVar
 
 from rusd.environment import REAL, Environment
 from rusd.log import Logger
+from rusd.mvcc.tables import DamagedTableError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.snapshots import protocol
@@ -97,7 +98,8 @@ class SnapshotReceiver:
             )
             counted.failed += 1
             if not writer.is_closing():
-                writer.write(protocol.frame(protocol.SnapshotFrame.REFUSED, str(error).encode()))
+                refusal = protocol.encode_refusal(error)
+                writer.write(protocol.frame(protocol.SnapshotFrame.REFUSED, refusal))
         finally:
             counted.under_way -= 1
             if member not in self._applier.membership.members and not counted.under_way:
@@ -192,6 +194,8 @@ class SnapshotReceiver:
             del preparing
             if not self._stopped:
                 self._tasks.start(self._remove(staging.folder))
+            if isinstance(error, DamagedTableError):
+                raise protocol.CorruptSnapshotError(f"it is corrupt: {error}") from error
             raise protocol.SnapshotError(f"it cannot be opened: {error}") from error
         finally:
             staging.thread.shutdown(wait=False)

@@ -19,6 +19,7 @@ from zlib import crc32
 from rusd.environment import REAL, Environment
 from rusd.log import Logger
 from rusd.mvcc.marks import extent_in
+from rusd.mvcc.tables import DamagedTableError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, Snapshot
 from rusd.snapshots import protocol
@@ -29,6 +30,7 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine, prune, state_table
 from rusd.storage.folders import checkpoint_folder
+from rusd.storage.verification import verify_database
 from rusd.tasks import Tasks
 
 T = TypeVar("T")
@@ -77,6 +79,8 @@ class SnapshotSender:
         self.limits = limits or SnapshotLimits()
         self.transfers: defaultdict[int, Transfers] = defaultdict(Transfers)
         """By receiver."""
+        self.on_corrupt: list[Callable[[], None]] = []
+        """Called when a snapshot was found to be corrupt, by its receiver or while it was made."""
         self._loop = asyncio.get_running_loop()
         self._threads = environment.executor(self.limits.sent_at_once + 1, "snapshot-sender")
         self._sleep = environment.sleep
@@ -137,6 +141,9 @@ class SnapshotSender:
                 **{"remote-peer-id": f"{message.to:x}", "error": str(error)},
             )
             counted.failed += 1
+            if isinstance(error, protocol.CorruptSnapshotError):
+                for follow_up in self.on_corrupt:
+                    follow_up()
         finally:
             counted.under_way -= 1
             if done:
@@ -186,9 +193,12 @@ class SnapshotSender:
             with ExitStack() as made:
                 path = made.enter_context(checkpoint_folder(self._engine.path.parent))
                 self._engine.checkpoint(path)
-                with state_table(path) as state:
-                    applied, membership = extent_in(state), Membership.load(state)
-                    prune(path, state)
+                try:
+                    with state_table(path) as state:
+                        applied, membership = extent_in(state), Membership.load(state)
+                        prune(path, state)
+                except Exception as error:  # rocksdict has no error classes
+                    raise _checkpoint_error(path, str(error)) from None
                 files = sorted(
                     protocol.FileInfo(file.name, file.stat().st_size)
                     for file in path.iterdir()
@@ -272,6 +282,15 @@ class SnapshotSender:
                 self._sleep(self._pace.sent(len(data)))
 
 
+def _checkpoint_error(path: Path, reason: str) -> protocol.SnapshotError:
+    """Returns the error for a checkpoint that cannot be read, after testing it for corruption."""
+    try:
+        verify_database(path)
+    except DamagedTableError as error:
+        return protocol.CorruptSnapshotError(str(error))
+    return protocol.SnapshotError(reason)
+
+
 def _answer(channel: Channel, wanted: int) -> memoryview:
     """Waits for the receiver's `wanted` frame. Raises SnapshotError when the receiver refuses."""
     while True:
@@ -279,7 +298,7 @@ def _answer(channel: Channel, wanted: int) -> memoryview:
         if kind == wanted:
             return payload
         if kind == protocol.SnapshotFrame.REFUSED:
-            raise protocol.SnapshotError(f"refused: {bytes(payload).decode(errors='replace')}")
+            raise protocol.decode_refusal(bytes(payload))
         if kind != protocol.SnapshotFrame.WORKING:
             raise PeerProtocolError(f"a frame of kind {kind} in a snapshot")
 

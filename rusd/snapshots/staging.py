@@ -25,6 +25,7 @@ from rusd.statemachine.level import Level
 from rusd.storage.engine import Engine, destroy
 from rusd.storage.folders import KEYSPACE, make_current, sync_directory
 from rusd.storage.format import raise_format
+from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
 _SYNC_BYTES: Final = 4 << 20
@@ -122,13 +123,15 @@ class Staging:
     def prepare(
         self, snapshot: Snapshot, cluster_row: tuple[bytes, bytes], is_small: bool
     ) -> "Prepared":
-        """Opens the received database. `cluster_row` has this member's identity, and replaces the
-        sender's; `is_small` is as in `Engine`.
+        """Verifies and opens the received database. `cluster_row` has this member's identity, and
+        replaces the sender's; `is_small` is as in `Engine`.
 
         Raises SnapshotError when the content has another index or term than the snapshot, or a
-        feature level that this program does not know, and OSError when the database cannot be
-        opened.
+        feature level that this program does not know, DamagedTableError when it is corrupt, and
+        OSError when the database cannot be opened.
         """
+        # The transfer's checksums were computed from the sender's files, corrupt or not.
+        verify_database(self.folder)
         engine = Engine(self.folder.parent, self.folder, is_small=is_small)
         try:
             self._check_level(engine)

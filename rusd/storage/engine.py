@@ -266,10 +266,12 @@ def prune(copy: Path, state: Rdict) -> None:
 
 def _manifest(folder: Path) -> tuple[str, int]:
     """The name of a database's manifest, and its size."""
-    while True:
-        name = (folder / _POINTER).read_text().strip()
+    missing = None
+    while (name := (folder / _POINTER).read_text(errors="replace").strip()) != missing:
         with suppress(FileNotFoundError):  # RocksDB has begun a new one
             return name, (folder / name).stat().st_size
+        missing = name
+    raise OSError(f"{folder / _POINTER} names {name!r}, which does not exist")
 
 
 class SortedFile:

@@ -8,10 +8,15 @@ from rusd.histogram import Histogram, exponential
 from rusd.log import Logger
 from rusd.mvcc.compaction import SLICE, sweep
 from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.tables import DamagedTableError
 
 
 class Compactor:
-    """Sweeps after every compaction, with a pause between slices."""
+    """Sweeps after every compaction, with a pause between slices.
+
+    A sweep that reads corrupt data reports it to `Keyspace.on_damage`. Sweeping is then suspended
+    until `restart`. The member keeps running, because its exit could cost the cluster its quorum.
+    """
 
     def __init__(
         self,
@@ -32,7 +37,9 @@ class Compactor:
         """Seconds for each event."""
         self._loop = asyncio.get_running_loop()
         self._sweep: Iterator[int] | None = None
-        self._waiting: list[Callable[[], None]] = []
+        self._waiting: list[tuple[Callable[[], None], Callable[[DamagedTableError], None]]] = []
+        self._corruption: str | None = None
+        """The text of the error that suspended sweeping."""
         self.on_swept: list[Callable[[], None]] = []
         """Called after each compaction, when nothing is left to sweep."""
         self._began = 0.0
@@ -45,6 +52,8 @@ class Compactor:
 
     def start(self) -> None:
         """Begins to sweep, unless a sweep is under way or nothing is left to sweep."""
+        if self._corruption is not None:
+            return
         if self._sweep is None and self._keyspace.swept < self._keyspace.compacted:
             self._began = self._loop.time()
             self._sweep = sweep(self._keyspace, self._most)
@@ -52,17 +61,23 @@ class Compactor:
 
     def restart(self) -> None:
         """Gives up the present sweep and begins anew: the keyspace's content was exchanged."""
-        self._sweep = None
+        self._sweep = self._corruption = None
         self.start()
         if self._sweep is None:
             self._tell()
 
-    def when_swept(self, call: Callable[[], None]) -> None:
-        """Calls `call` when nothing is left to sweep, which may be at once."""
+    def when_swept(
+        self, call: Callable[[], None], fail: Callable[[DamagedTableError], None]
+    ) -> None:
+        """Calls `call` when nothing is left to sweep, or `fail` when corruption has suspended
+        sweeping. Either may happen at once.
+        """
         if self._keyspace.swept == self._keyspace.compacted:
             call()
+        elif self._corruption is not None:
+            fail(DamagedTableError(self._corruption))
         else:
-            self._waiting.append(call)
+            self._waiting.append((call, fail))
 
     def _step(self, under_way: Iterator[int]) -> None:
         if under_way is not self._sweep:
@@ -70,6 +85,12 @@ class Compactor:
         began = self._environment.now()
         try:
             events = next(under_way, 0)
+        except DamagedTableError as error:
+            self._sweep, self._corruption = None, str(error)
+            self._log.warn("suspended compaction: the data is corrupt", error=str(error))
+            self._keyspace.on_damage(error)
+            self._tell()
+            return
         except Exception as error:
             self._on_failure(error)
             return
@@ -95,5 +116,8 @@ class Compactor:
 
     def _tell(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for call in waiting:
-            call()
+        for call, fail in waiting:
+            if self._corruption is None:
+                call()
+            else:
+                fail(DamagedTableError(self._corruption))

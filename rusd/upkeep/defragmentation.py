@@ -5,14 +5,16 @@ from concurrent.futures import Executor
 
 from rusd.histogram import LONG_SECONDS, Histogram
 from rusd.log import Logger
+from rusd.node.fault_reports import Damage
 from rusd.storage.engine import Engine
 
 
 class Defragmentation:
     """One at a time, whoever wants it."""
 
-    def __init__(self, engine: Engine, background: Executor, log: Logger) -> None:
+    def __init__(self, engine: Engine, damage: Damage, background: Executor, log: Logger) -> None:
         self._engine, self._background, self._log = engine, background, log
+        self._damage = damage
         self._under_way: asyncio.Future[None] | None = None
         self.is_stopped = False
         self.durations = Histogram(LONG_SECONDS)
@@ -29,7 +31,15 @@ class Defragmentation:
             self._engine.interrupt()
 
     def start(self) -> "asyncio.Future[None]":
-        """Returns the one that is under way, or begins one."""
+        """Returns the one that is under way, or begins one.
+
+        On data that is known to be corrupt, the result fails with an OSError at once: after RocksDB
+        has read a corrupt block in a compaction, it rejects all writes.
+        """
+        if self._under_way is None and self._damage.found:
+            rejected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+            rejected.set_exception(OSError(f"cannot defragment corrupt data: {self._damage.error}"))
+            return rejected
         if self._under_way is None:
             self._under_way = self._begin()
         return self._under_way

@@ -177,7 +177,10 @@ class HashComparison:
     async def _hash(self, revision: int) -> HashResult:
         """Hashes in slices, once nothing is left to sweep. Raises KeyspaceError."""
         swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._compactor.when_swept(lambda: None if swept.done() else swept.set_result(None))
+        self._compactor.when_swept(
+            lambda: None if swept.done() else swept.set_result(None),
+            lambda error: None if swept.done() else swept.set_exception(error),
+        )
         await swept
         hashing = hash_history(self._keyspace, revision)
         while True:

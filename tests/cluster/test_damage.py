@@ -198,6 +198,27 @@ def test_a_disk_that_damages_again_is_named_that_day_and_repaired_later(tmp_path
         wait_for(lambda: has_come_back(2), 60, "its way back, years later")
 
 
+def test_single_member_keeps_serving_after_scrub_and_compaction_find_corruption(
+    tmp_path: Path,
+) -> None:
+    with running(rusd_command(), tmp_path, ["--scrub-interval=100ms"]) as member:
+        _put_all(member)
+        file = _damage(member, EVENTS)
+        member.start()
+        wait_for(lambda: str(file) in member.log, 30, "the scrub's report")
+
+        put = ask(member, rpc.PutRequest(key=b"more", value=b"1"), rpc.PutResponse, 30)
+        compaction = rpc.CompactionRequest(revision=put.header.revision, physical=True)
+        with pytest.raises(grpc.RpcError, match="corrupt cluster"):
+            ask(member, compaction, rpc.CompactionResponse, 30)
+        with pytest.raises(grpc.RpcError, match="corrupt cluster"):
+            ask(member, rpc.HashRequest(), rpc.HashResponse, 30)
+        with pytest.raises(grpc.RpcError, match="cannot defragment corrupt data"):
+            ask(member, rpc.DefragmentRequest(), rpc.DefragmentResponse, 30)
+        ask(member, rpc.PutRequest(key=b"more", value=b"2"), rpc.PutResponse, 30)
+        assert 0 < _readable(member).count(False) < KEYS / 2
+
+
 @pytest.mark.parametrize("table", [LATEST, STATE])
 def test_a_member_whose_keys_or_state_are_damaged_does_not_start(
     tmp_path: Path, table: str

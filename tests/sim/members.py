@@ -62,6 +62,7 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
         now=machine.clock,
         lease_clock=machine.clock,
         time=lambda: START + machine.world.now + machine.wall,
+        thread_time=lambda: 0.0,
         sleep=machine.sleep,
         random=machine.world.draw,
         write=machine.disk.write,

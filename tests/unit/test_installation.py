@@ -17,7 +17,7 @@ from tests.unit.test_imports import MODULES, imported
 
 PROCESSES = ("rusd.auth.hashing", "rusd.backup.export")
 """What a member runs in processes of their own."""
-EARLY = {"cryptography", "dns", "google_crc32c", "jwt", "opentelemetry"}
+EARLY = {"cryptography", "dns", "jwt", "opentelemetry"}
 """Packages that a member imports while it reads its flags or converts its data, or never."""
 COMMANDS = (["cli"], ["testing"])
 

@@ -15,7 +15,7 @@ from rusd.mvcc.tables import EVENTS, HISTORY, LATEST
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import FrameKind, Method, Purpose, Reason
 from rusd.raft.message import EntryKind, MessageKind
-from rusd.snapshots.protocol import SnapshotFrame
+from rusd.snapshots.protocol import RefusalCode, SnapshotFrame
 from rusd.statemachine import timeline
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
@@ -32,6 +32,7 @@ NUMBERED: Final = {
     "refusal": Reason,
     "frame": FrameKind,
     "snapshot frame": SnapshotFrame,
+    "snapshot refusal": RefusalCode,
 }
 STORED: Final = (
     rpc_pb2.PutRequest,

@@ -1,0 +1,199 @@
+"""Reads RocksDB's MANIFEST, the log of changes to the set of table files, without RocksDB.
+
+RocksDB mistakes a corrupt record length for an unfinished last write, and silently opens an older
+state. It also cannot list the files of a database that lacks one. See "MANIFEST" and "Write Ahead
+Log File Format" in RocksDB's wiki, and `db/version_edit.cc`.
+"""
+
+import errno
+import struct
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from enum import IntEnum
+from pathlib import Path
+from typing import Final
+
+import google_crc32c
+
+from rusd.mvcc.records import varint_at
+from rusd.mvcc.tables import DamagedTableError
+
+STATE: Final = "default"
+"""RocksDB's name for the column family of the state table."""
+KEY_SUFFIX_BYTES: Final = 8
+"""RocksDB appends the row's type (1) and sequence number (7) to each key."""
+
+_BLOCK_BYTES: Final = 32 << 10
+_HEADER: Final = struct.Struct("<IHB")
+"""Of a fragment of a record: masked CRC-32C of type and data, length of the data, type."""
+_FULL, _LAST = 1, 4
+_CRC_MASK_DELTA: Final = 0xA282EAD8
+_END_OF_FILE_FIELDS: Final = 1
+
+
+class _Tag(IntEnum):
+    COMPARATOR = 1
+    COMPACT_CURSOR = 5
+    DELETED_FILE = 6
+    NEW_FILE = 103
+    FAMILY = 200
+    FAMILY_ADD = 201
+    ATOMIC_GROUP = 300
+
+
+_NUMBER_TAGS: Final = frozenset((2, 3, 4, 9, 10, 203))
+"""Fields with one number that does not matter here, such as the next file number."""
+_IGNORABLE: Final = 1 << 13
+"""Set in the tags of fields with a length prefix that older readers may skip."""
+
+
+@dataclass(frozen=True, slots=True)
+class LiveFile:
+    """A table file that belongs to the database. The bounds are inclusive."""
+
+    number: int
+    table: str
+    level: int
+    size: int
+    first_key: bytes
+    last_key: bytes
+    first_sequence: int
+    last_sequence: int
+
+    @property
+    def name(self) -> str:
+        return f"{self.number:06}.sst"
+
+
+def live_files(database: Path, pace: Callable[[], None] = lambda: None) -> list[LiveFile]:
+    """Returns the table files of a database that is not being written to, the oldest first.
+
+    `pace` is called after each record. Raises DamagedTableError and OSError.
+    """
+    try:
+        name = (database / "CURRENT").read_bytes().decode("ascii", "replace")
+        if not (name.startswith("MANIFEST-") and name.endswith("\n") and name[9:-1].isdigit()):
+            raise DamagedTableError(f"Corruption: {database / 'CURRENT'} names no MANIFEST")
+        path = database / name[:-1]
+        files = _FileSet()
+        for record in _records(path):
+            files.apply(record)
+            pace()
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.EIO):
+            raise
+        raise DamagedTableError(
+            f"Corruption: cannot read the MANIFEST of {database}: {error.strerror}"
+        ) from None
+    if not files.has_records:
+        raise DamagedTableError(f"Corruption: {path} is empty")
+    return [files.live[number] for number in sorted(files.live)]
+
+
+class _FileSet:
+    """The result of the records so far."""
+
+    def __init__(self) -> None:
+        self.live: dict[int, LiveFile] = {}
+        self.has_records = False
+        self._tables = {0: STATE}
+        self._pending: list[tuple[int, LiveFile | None]] = []
+        """Changes of an atomic group, which take effect only with its last record."""
+
+    def apply(self, record: bytes) -> None:
+        fields, family, remaining, name = _Fields(record), 0, 0, None
+        added: list[tuple[int, int, int, bytes, bytes, int, int]] = []
+        while fields.position < len(record):
+            tag = fields.number()
+            if tag == _Tag.NEW_FILE:
+                level, number, size = fields.number(), fields.number(), fields.number()
+                first, last = (fields.string()[:-KEY_SUFFIX_BYTES] for _ in range(2))
+                added.append((number, level, size, first, last, fields.number(), fields.number()))
+                while fields.number() != _END_OF_FILE_FIELDS:
+                    fields.string()
+            elif tag == _Tag.DELETED_FILE:
+                fields.number()  # its level
+                self._pending.append((fields.number(), None))
+            elif tag == _Tag.FAMILY:
+                family = fields.number()
+            elif tag == _Tag.FAMILY_ADD:
+                name = fields.string().decode()
+            elif tag == _Tag.ATOMIC_GROUP:
+                remaining = fields.number()
+            elif tag == _Tag.COMPACT_CURSOR:
+                fields.number()
+                fields.string()
+            elif tag in _NUMBER_TAGS:
+                fields.number()
+            elif tag == _Tag.COMPARATOR or tag & _IGNORABLE:
+                fields.string()
+            else:
+                raise OSError(f"the MANIFEST has a field with the unsupported tag {tag}")
+        if name is not None:
+            self._tables[family] = name
+        # After the deletions: a file that moves to another level is deleted and added.
+        for file in added:
+            self._pending.append((file[0], LiveFile(file[0], self._tables[family], *file[1:])))
+        if not remaining:
+            self._commit()
+
+    def _commit(self) -> None:
+        for number, file in self._pending:
+            if file is None:
+                self.live.pop(number, None)
+            else:
+                self.live[number] = file
+        self._pending.clear()
+        self.has_records = True
+
+
+class _Fields:
+    def __init__(self, record: bytes) -> None:
+        self._record, self.position = record, 0
+
+    def number(self) -> int:
+        number, self.position = varint_at(self._record, self.position, 10)
+        return number
+
+    def string(self) -> bytes:
+        size = self.number()
+        self.position += size
+        return self._record[self.position - size : self.position]
+
+
+def _records(path: Path) -> Iterator[bytes]:
+    """Yields the complete records. A crash or a checkpoint may have cut the last one short."""
+    fragments: list[bytes] = []
+    with path.open("rb") as file:
+        while block := file.read(_BLOCK_BYTES):
+            position = 0
+            while position + _HEADER.size <= len(block):
+                checksum, size, kind = _HEADER.unpack_from(block, position)
+                end = position + _HEADER.size + size
+                checked = block[position + _HEADER.size - 1 : end]
+                if len(block) < end <= _BLOCK_BYTES and not _has_prefix_with(checksum, checked):
+                    return
+                if end > len(block) or _masked(google_crc32c.value(checked)) != checksum:
+                    offset = file.tell() - len(block) + position
+                    raise DamagedTableError(
+                        f"Corruption: record checksum mismatch in {path} offset {offset}"
+                    )
+                fragments.append(checked[1:])
+                if kind in (_FULL, _LAST):
+                    yield b"".join(fragments)
+                    fragments.clear()
+                position = end
+
+
+def _has_prefix_with(checksum: int, data: bytes) -> bool:
+    """Whether a fragment that seems cut short is complete, so that its length is corrupt."""
+    crc = 0
+    for position in range(len(data)):
+        crc = google_crc32c.extend(crc, data[position : position + 1])
+        if _masked(crc) == checksum:
+            return True
+    return False
+
+
+def _masked(crc: int) -> int:
+    return ((crc >> 15 | crc << 17) + _CRC_MASK_DELTA) & 0xFFFFFFFF

@@ -1,0 +1,213 @@
+"""Reads RocksDB's table files (SSTs) without RocksDB, to verify and to salvage them.
+
+rocksdict does not expose `VerifyChecksum`. Its iterators are no substitute: they skip filter blocks
+and blocks under range deletions, which a compaction still reads, and they hold the GIL while they
+pass over deleted rows.
+
+Only the layout that `engine` configures is supported: a block-based table of format version 5 with
+XXH3 checksums, LZ4 compression and a one-level index. See "Rocksdb BlockBasedTable Format" in
+RocksDB's wiki.
+
+    file    data blocks, meta blocks (filter, range deletions, properties), index, metaindex, footer
+    block   contents, compression type (1), checksum of both (4)
+    footer  checksum type (1), handles of metaindex and index padded to 40, version (4), magic (8)
+    handle  offset and size of a block's contents, as varints
+"""
+
+import errno
+import os
+import re
+import struct
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final, NamedTuple
+
+from xxhash import xxh3_64, xxh3_64_intdigest
+
+from rusd.mvcc.records import varint_at
+from rusd.mvcc.tables import DamagedTableError
+
+RANGE_DELETIONS: Final = b"rocksdb.range_del"
+PROPERTIES: Final = b"rocksdb.properties"
+
+_FOOTER: Final = struct.Struct("<B40sIQ")
+_XXH3, _FORMAT_VERSION, _MAGIC = 4, 5, 0x88E241B785F4CFF7
+_TRAILER: Final = struct.Struct("<BI")
+_UNCOMPRESSED, _LZ4 = 0, 4
+_COMPRESSION_TYPE: Final = re.compile(b"[\0\4]")
+_TYPE_MULTIPLIER: Final = 0x6B9083D9
+"""RocksDB mixes the compression type into the checksum with this factor."""
+_READ_BYTES: Final = 1 << 20
+"""Bytes per read. Each read releases the GIL, and a busy event loop is slow to give it back."""
+
+
+class Handle(NamedTuple):
+    """The position of a block's contents in its file."""
+
+    offset: int
+    size: int
+
+
+class TableFile:
+    """An open table file. All methods raise DamagedTableError for corrupt contents, or OSError."""
+
+    def __init__(self, path: Path, descriptor: int) -> None:
+        self.path, self._descriptor = path, descriptor
+        self.size = os.fstat(descriptor).st_size
+        self._buffer, self._buffer_offset = memoryview(b""), 0
+
+    def footer(self) -> tuple[Handle, Handle]:
+        """Returns the handles of the metaindex block and of the index block."""
+        offset = max(0, self.size - _FOOTER.size)
+        checksum_type, handles, version, magic = _FOOTER.unpack(self._read(offset, _FOOTER.size))
+        try:
+            metaindex, position = _handle_at(handles, 0)
+            index, position = _handle_at(handles, position)
+        except IndexError:
+            raise self._corrupt("invalid footer", offset) from None
+        is_padded = not handles[position:].strip(b"\0")
+        if (checksum_type, version, magic) != (_XXH3, _FORMAT_VERSION, _MAGIC) or not is_padded:
+            raise self._corrupt("invalid footer", offset)
+        return metaindex, index
+
+    def meta_blocks(self) -> dict[bytes, Handle]:
+        """Returns the handles of the meta blocks, by name."""
+        metaindex = self.block(self.footer()[0])
+        return {name: _handle_at(value, 0)[0] for name, value in entries(metaindex)}
+
+    def data_blocks(self) -> Iterator[tuple[bytes, Handle]]:
+        """Yields each data block's index key, which is not less than its last key, and handle."""
+        index = self.block(self.footer()[1])
+        position, end = 0, _entries_end(index)
+        while position < end:
+            # Each index entry is a restart point: it shares no prefix with the one before.
+            length, position = varint_at(index, position + 1)
+            key = index[position : position + length]
+            handle, position = _handle_at(index, position + length)
+            yield key, handle
+
+    def find_block(self, offset: int, limit_bytes: int) -> Handle | None:
+        """Finds the block at `offset` without the index, by trying each end against the checksum.
+
+        Returns None if no intact block of up to `limit_bytes` starts there.
+        """
+        size = 0
+        while size < min(limit_bytes, self.size - offset):
+            size = min(max(4 * size, 16 << 10), self.size - offset)
+            data, digest, hashed = self._read(offset, size), xxh3_64(), 0
+            for match in _COMPRESSION_TYPE.finditer(data, 1, max(0, size - _TRAILER.size + 1)):
+                digest.update(data[hashed : match.start()])
+                hashed = match.start()
+                if _matches(digest.intdigest(), data, hashed):
+                    return Handle(offset, hashed)
+        return None
+
+    def verified(self, handle: Handle) -> memoryview:
+        """Returns a block as it is stored, with its trailer, after verifying its checksum."""
+        stored = self._read(handle.offset, handle.size + _TRAILER.size)
+        if not _matches(xxh3_64_intdigest(stored[: handle.size]), stored, handle.size):
+            raise self._corrupt("block checksum mismatch", handle.offset)
+        return stored
+
+    def block(self, handle: Handle) -> bytes:
+        """Returns a block's contents, verified and decompressed."""
+        stored = self.verified(handle)
+        contents, compression = bytes(stored[: handle.size]), stored[handle.size]
+        if compression not in (_UNCOMPRESSED, _LZ4):
+            raise OSError(f"{self.path} uses the unsupported compression type {compression}")
+        return _decompress(contents) if compression == _LZ4 else contents
+
+    def _read(self, offset: int, size: int) -> memoryview:
+        start = offset - self._buffer_offset
+        if start < 0 or start + size > len(self._buffer):
+            if offset + size > self.size:
+                raise self._corrupt("block beyond the end of the file", offset)
+            self._buffer = memoryview(self._read_ahead(offset, size))
+            self._buffer_offset, start = offset, 0
+        return self._buffer[start : start + size]
+
+    def _read_ahead(self, offset: int, size: int) -> bytes:
+        for attempt in (max(size, _READ_BYTES), size):  # the bad sector may be in a later block
+            try:
+                data = os.pread(self._descriptor, attempt, offset)
+            except OSError as error:
+                if error.errno != errno.EIO:
+                    raise
+            else:
+                if len(data) >= size:
+                    return data
+        raise self._corrupt("unreadable sector", offset)
+
+    def _corrupt(self, reason: str, offset: int) -> DamagedTableError:
+        return DamagedTableError(f"Corruption: {reason} in {self.path} offset {offset}")
+
+
+@contextmanager
+def open_table(path: Path) -> Iterator[TableFile]:
+    """Opens a table file. Raises DamagedTableError if it is missing, and OSError."""
+    try:
+        descriptor = os.open(path, os.O_RDONLY)
+    except FileNotFoundError:
+        raise DamagedTableError(f"Corruption: the table file {path} is missing") from None
+    try:
+        yield TableFile(path, descriptor)
+    finally:
+        os.close(descriptor)
+
+
+def entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Yields the keys and values in the contents of any block but an index or a filter."""
+    key, position, end = b"", 0, _entries_end(block)
+    while position < end:
+        shared, position = varint_at(block, position)
+        unshared, position = varint_at(block, position)
+        value_size, position = varint_at(block, position)
+        key = key[:shared] + block[position : position + unshared]
+        position += unshared + value_size
+        yield key, block[position - value_size : position]
+
+
+def _entries_end(block: bytes) -> int:
+    """A block ends with the offsets of its restart points and their number, four bytes each."""
+    return len(block) - 4 * (int.from_bytes(block[-4:], "little") + 1)
+
+
+def _handle_at(data: bytes, position: int) -> tuple[Handle, int]:
+    offset, position = varint_at(data, position)
+    size, position = varint_at(data, position)
+    return Handle(offset, size), position
+
+
+def _matches(digest: int, data: memoryview, trailer_offset: int) -> bool:
+    compression, checksum = _TRAILER.unpack_from(data, trailer_offset)
+    return bool((digest ^ compression * _TYPE_MULTIPLIER) & 0xFFFFFFFF == checksum)
+
+
+def _decompress(data: bytes) -> bytes:
+    """Decodes the LZ4 block format, after the varint with the size that RocksDB puts first."""
+    output, position = bytearray(), varint_at(data, 0)[1]
+    while True:
+        token = data[position]
+        literals, position = _lz4_length(data, position + 1, token >> 4)
+        output += data[position : position + literals]
+        position += literals
+        if position >= len(data):
+            return bytes(output)
+        distance = data[position] | data[position + 1] << 8
+        length, position = _lz4_length(data, position + 2, token & 15)
+        length += 4
+        start = len(output) - distance
+        if length <= distance:
+            output += output[start : start + length]
+        else:
+            output += (output[start:] * (length // distance + 1))[:length]
+
+
+def _lz4_length(data: bytes, position: int, length: int) -> tuple[int, int]:
+    more = length == 15
+    while more:
+        length += data[position]
+        more = data[position] == 255
+        position += 1
+    return length, position

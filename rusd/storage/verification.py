@@ -1,0 +1,32 @@
+"""Verifies every block of a database against the checksums that RocksDB stored with it."""
+
+from collections.abc import Callable
+from itertools import chain
+from pathlib import Path
+
+from rusd.mvcc.tables import DamagedTableError
+from rusd.storage.manifest import live_files
+from rusd.storage.sst import open_table
+
+
+def verify_database(database: Path, pace: Callable[[], None] = lambda: None) -> None:
+    """Reads the MANIFEST and all table files of a database. Blocks, and changes nothing.
+
+    Args:
+        database: The directory of a database that is not being written to, such as a checkpoint.
+        pace: Called after each block. It may sleep to limit the rate, or raise to cancel.
+
+    Raises:
+        DamagedTableError: A file is corrupt, truncated, missing or has an unreadable sector.
+        OSError: Verification failed for another reason, which says nothing about the data.
+    """
+    for file in live_files(database, pace):
+        with open_table(database / file.name) as table:
+            if table.size != file.size:
+                raise DamagedTableError(
+                    f"Corruption: {table.path} has {table.size} bytes instead of {file.size}"
+                )
+            data_blocks = (handle for _, handle in table.data_blocks())
+            for handle in chain(table.meta_blocks().values(), data_blocks):
+                table.verified(handle)
+                pace()

@@ -1,0 +1,184 @@
+"""Verifies the member's database in the background, to find corruption before a request does."""
+
+import asyncio
+from collections.abc import Callable
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from rusd.environment import Environment
+from rusd.log import Logger
+from rusd.mvcc.tables import DamagedTableError
+from rusd.node.fault_reports import Damage
+from rusd.storage.engine import Engine
+from rusd.storage.folders import checkpoint_folder
+from rusd.storage.verification import verify_database
+
+_MIN_INTERVAL_S: Final = 60.0
+"""Delay of the first pass, and the shortest one between two periodic passes."""
+_INTERVAL_PER_DURATION: Final = 20
+_SLICE_S: Final = 0.001
+"""CPU time between two pauses."""
+_PAUSE_PER_WORK: Final = 30
+"""A periodic pass uses at most 3 % of a core, an urgent one at most half."""
+_URGENT_PAUSE_PER_WORK: Final = 1
+_MAX_SLEEP_S: Final = 0.05
+"""A pass notices within this time that it was cancelled or became urgent."""
+
+
+class _CancelledPassError(Exception):
+    """The member stops, or a snapshot has replaced the database."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Pass:
+    """The state of the member when a pass began."""
+
+    database: Path
+    applied_index: int
+    """The checkpoint is made afterwards, so it has at least this entry."""
+    damage_count: int
+    started_at: float
+
+
+class Scrubber:
+    """Verifies checkpoints of the database, one pass at a time, and reports corruption."""
+
+    def __init__(
+        self,
+        engine: Engine,
+        applied_index: Callable[[], int],
+        damage: Damage,
+        max_interval_s: float,
+        log: Logger,
+        environment: Environment,
+    ) -> None:
+        """`max_interval_s` limits the time between two passes; 0 disables periodic passes."""
+        self._engine, self._applied_index, self._damage = engine, applied_index, damage
+        self._max_interval_s, self._log, self._environment = max_interval_s, log, environment
+        self._loop = asyncio.get_running_loop()
+        self._thread = environment.executor(1, "scrub")
+        self._timer: asyncio.TimerHandle | None = None
+        self._running: asyncio.Future[Exception | None] | None = None
+        self._is_urgent = self._is_stopped = False
+        self._slice_started_at = 0.0
+        self._clean: tuple[_Pass, float] | None = None
+        """The last pass that found no corruption, and when it finished."""
+        self.completed_at = 0.0
+        """When that pass finished, in seconds since the epoch; 0 if there was none."""
+
+    def start(self) -> None:
+        """Schedules the first periodic pass."""
+        if self._running is None:
+            self._schedule(0)
+
+    def stop(self) -> None:
+        """Cancels the running pass, and starts no other."""
+        self._is_stopped = True
+        self._cancel_timer()
+
+    async def close(self) -> None:
+        """Stops, and waits until the thread no longer uses the database."""
+        self.stop()
+        if self._running is not None:
+            await asyncio.wait((self._running,))
+        self._thread.shutdown(wait=False)
+
+    def request(self) -> None:
+        """Starts an urgent pass, or makes the running pass urgent.
+
+        Does nothing while `damage.found` is true.
+        """
+        if self._running is None:
+            self._begin()
+        self._is_urgent = self._running is not None
+
+    def covers(self, index: int, max_age_s: float) -> bool:
+        """Whether the current database was verified up to log index `index`.
+
+        The pass must have finished at most `max_age_s` ago, with no corruption found since.
+        """
+        if self._clean is None or self._damage.found:
+            return False
+        clean, finished_at = self._clean
+        return (
+            clean.database == self._engine.path
+            and clean.applied_index >= index
+            and clean.damage_count == self._damage.count
+            and self._environment.now() - finished_at <= max_age_s
+        )
+
+    def _schedule(self, last_duration_s: float) -> None:
+        self._cancel_timer()
+        if self._max_interval_s > 0 and not self._is_stopped:
+            delay = max(_MIN_INTERVAL_S, _INTERVAL_PER_DURATION * last_duration_s)
+            self._timer = self._loop.call_later(min(delay, self._max_interval_s), self._begin)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+            self._timer = None
+
+    def _begin(self) -> None:
+        # Each checkpoint flushes, and enough flushes start a RocksDB compaction. If that reads a
+        # corrupt block, the database rejects all further writes.
+        if self._is_stopped or self._damage.found:
+            self._schedule(0)
+            return
+        self._cancel_timer()
+        now = self._environment.now()
+        current = _Pass(self._engine.path, self._applied_index(), self._damage.count, now)
+        running = self._loop.run_in_executor(self._thread, self._verify, current.database)
+        running.add_done_callback(lambda done: self._finish(current, done.result()))
+        self._running = running
+
+    def _finish(self, finished: _Pass, error: Exception | None) -> None:
+        self._running, now = None, self._environment.now()
+        if self._is_cancelled(finished.database):  # an error would be about the old database
+            self._begin()
+            return
+        self._is_urgent = False
+        self._schedule(now - finished.started_at)
+        if error is None:
+            self._clean, self.completed_at = (finished, now), self._environment.time()
+        elif isinstance(error, DamagedTableError):
+            self._damage.report(error)
+        else:
+            self._log.warn("scrub failed; the data was not verified", error=str(error))
+
+    def _is_cancelled(self, database: Path) -> bool:
+        return self._is_stopped or self._engine.path != database
+
+    # On the scrub thread:
+
+    def _verify(self, database: Path) -> Exception | None:
+        """Runs one pass. Returns its error without a traceback, which would keep files open."""
+        with checkpoint_folder(database.parent) as checkpoint:
+            try:
+                self._engine.checkpoint(checkpoint)
+                self._slice_started_at = self._environment.thread_time()
+                verify_database(checkpoint, lambda: self._pace(database))
+            except DamagedTableError as error:
+                # The checkpoint's files are links, which are gone when someone reads the message.
+                return DamagedTableError(str(error).replace(str(checkpoint), str(database)))
+            except Exception as error:  # rocksdict has no error classes
+                return OSError(str(error))
+        return None
+
+    def _pace(self, database: Path) -> None:
+        """Pauses in proportion to the CPU time used, not to the bytes read: file sizes differ
+        between two simulations with the same seed.
+        """
+        environment = self._environment
+        worked_s, paused_s = environment.thread_time() - self._slice_started_at, 0.0
+        while not self._is_cancelled(database):
+            if worked_s < _SLICE_S:
+                return
+            factor = _URGENT_PAUSE_PER_WORK if self._is_urgent else _PAUSE_PER_WORK
+            if paused_s >= factor * worked_s:
+                self._slice_started_at = environment.thread_time()
+                return
+            pause_s = min(_MAX_SLEEP_S, factor * worked_s)
+            environment.sleep(pause_s)
+            paused_s += pause_s
+        raise _CancelledPassError

@@ -1,0 +1,42 @@
+"""A corrupt snapshot replaces nothing, and its sender learns why."""
+
+from pathlib import Path
+
+import pytest
+
+from rusd.mvcc.tables import EVENTS, LATEST
+from rusd.snapshots import protocol
+from rusd.storage.manifest import STATE
+from tests.unit.running import until
+from tests.unit.snapshots.transferring import pair
+from tests.unit.storage.corrupting import flip, largest_file
+
+
+@pytest.mark.parametrize("table", [EVENTS, LATEST, STATE])
+async def test_corrupt_snapshot_is_rejected_and_its_files_are_not_reused(
+    tmp_path: Path, table: str
+) -> None:
+    async with pair(tmp_path) as (sender, receiver):
+        reports: list[None] = []
+        sender.sending.on_corrupt.append(lambda: reports.append(None))
+        sender.fill(20)
+        sender.engine.compact()
+        file = largest_file(sender.engine.path, table)
+        flip(file, 20)
+        sender.sending.send(sender.message())
+        assert not await sender.reported()
+        assert len(reports) == 1
+        assert not receiver.arrived
+        await until(lambda: receiver.folders() == {"keyspace"}, "the removal of the files")
+
+        flip(file, 20)
+        sender.sending.send(sender.message())
+        assert await sender.reported()
+        assert len(reports) == 1
+
+
+@pytest.mark.parametrize("kind", [protocol.SnapshotError, protocol.CorruptSnapshotError])
+def test_refusal_is_classified_by_its_code_and_not_by_its_text(kind: type[Exception]) -> None:
+    decoded = protocol.decode_refusal(protocol.encode_refusal(kind("\xff Corruption")))
+    assert type(decoded) is kind
+    assert str(decoded) == "refused: \xff Corruption"

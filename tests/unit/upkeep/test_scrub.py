@@ -1,0 +1,115 @@
+"""The background scrub, on real databases."""
+
+import asyncio
+import threading
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from dataclasses import replace
+from itertools import count
+from pathlib import Path
+
+from rusd.environment import REAL, Environment
+from rusd.log import Logger
+from rusd.mvcc.tables import EVENTS, DamagedTableError
+from rusd.node.fault_reports import Damage
+from rusd.raft.message import Message, MessageKind
+from rusd.upkeep.scrub import Scrubber
+from tests.unit.running import SECONDS, until
+from tests.unit.snapshots.transferring import Site, pair
+from tests.unit.storage.corrupting import flip, largest_file
+from tests.unit.trio import Trio
+
+HOUR_S = 3600
+
+
+@asynccontextmanager
+async def scrubbing(
+    site: Site, interval_s: float = 0, environment: Environment = REAL
+) -> AsyncIterator[tuple[Scrubber, Damage]]:
+    log = Logger(outputs=())
+    damage = Damage(log)
+    scrubber = Scrubber(site.engine, lambda: site.position, damage, interval_s, log, environment)
+    scrubber.start()
+    try:
+        yield scrubber, damage
+    finally:
+        async with asyncio.timeout(SECONDS):
+            await scrubber.close()
+
+
+async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_path: Path) -> None:
+    async with pair(tmp_path) as (site, _):
+        site.fill(10)
+        async with scrubbing(site, 0, replace(REAL, now=site.clock)) as (scrubber, damage):
+            assert not scrubber.covers(0, HOUR_S)
+            scrubber.request()
+            await until(lambda: scrubber.covers(site.position, HOUR_S), "a pass")
+            assert scrubber.completed_at
+            assert not scrubber.covers(site.position + 1, HOUR_S)
+            assert not scrubber.covers(site.position, -1)
+            damage.report(DamagedTableError("Corruption"))
+            assert not scrubber.covers(site.position, HOUR_S)
+            damage.found = False
+            assert not scrubber.covers(site.position, HOUR_S)
+        assert site.folders() == {"keyspace"}
+
+
+async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: Path) -> None:
+    async with pair(tmp_path) as (site, _), scrubbing(site, 0.01) as (scrubber, damage):
+        site.fill(10)
+        await until(lambda: scrubber.covers(site.position, HOUR_S), "a pass")
+        assert all(site.engine.tables.events.values())
+        file = largest_file(site.engine.path, EVENTS)
+        flip(file, 100)
+        await until(lambda: damage.found, "the report")
+        assert str(file) in damage.error
+        assert damage.count == 1
+
+
+async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) -> None:
+    paused, resume = threading.Event(), threading.Event()
+
+    def sleep(_: float) -> None:
+        paused.set()
+        resume.wait(SECONDS)
+
+    slow = replace(REAL, thread_time=count().__next__, sleep=sleep)
+    async with pair(tmp_path) as (sender, site), scrubbing(site, 0, slow) as (scrubber, damage):
+
+        async def install_snapshot() -> None:
+            sender.fill(3)
+            sender.sending.send(sender.message())
+            assert await sender.reported()
+            _, staged = site.arrived.pop()
+            staged.install(site.wal)
+            staged.swap()
+
+        scrubber.request()
+        await until(paused.is_set, "the pause")
+        await install_snapshot()
+        resume.set()
+        await until(lambda: scrubber.covers(sender.position, HOUR_S), "a second pass")
+        await install_snapshot()
+        assert not scrubber.covers(0, HOUR_S)
+        assert not damage.found
+
+
+async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
+    slow = replace(REAL, thread_time=count(step=HOUR_S).__next__)
+    async with pair(tmp_path) as (site, _):
+        async with scrubbing(site, 0, slow) as (scrubber, _):
+            scrubber.request()
+            await until(lambda: len(site.folders()) > 1, "the checkpoint")
+        assert not scrubber.completed_at
+        assert site.folders() == {"keyspace"}
+
+
+async def test_member_with_corrupt_data_sends_no_snapshots(trio: Trio) -> None:
+    leader = trio.members[1]
+    message = Message(MessageKind.SNAPSHOT, 2, 1, leader.raw.term)
+    assert leader.snapshot_sender.wanted(message)
+    leader.damage.found = True
+    try:
+        assert not leader.snapshot_sender.wanted(message)
+    finally:
+        leader.damage.found = False
