@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from hashlib import sha256
 from pathlib import Path
-from typing import IO, Final
+from typing import IO, BinaryIO, Final
 
 from rusd import system
 from rusd.backup.reading import Advance, DigestError
@@ -28,7 +28,7 @@ def download(
     its size. `begin` gets the approximate size, and returns what is told the bytes of each answer.
     Raises DigestError, OSError, and the errors of the iteration.
     """
-    with _stream(path) if is_stream(path) else _whole_file(path) as file:
+    with _stream(path) if is_stream(path) else whole_file(path) as file:
         size = 0
         # The last 32 bytes are the digest of all that came before them.
         digest, last, advance = sha256(), b"", None
@@ -47,7 +47,7 @@ def download(
 
 
 @contextmanager
-def _whole_file(path: Path) -> Iterator[IO[bytes]]:
+def whole_file(path: Path) -> Iterator[BinaryIO]:
     """A file for its owner alone. It gets the name `path` at the end, unless an error is raised."""
     unfinished = path.with_name(path.name + ".part")
     unfinished.unlink(missing_ok=True)  # it could be readable by others

@@ -10,6 +10,23 @@ _NOTE: Final = "LOG"
 """A file in the data directory: the path of --wal-dir at the last start, if it was ever set."""
 
 
+def last_log(data: Path, wal: str) -> Path:
+    """Returns the WAL directory of a data directory or a quarantine directory. Changes nothing.
+
+    `wal` is the value of --wal-dir; if it is empty, that of the member's last start is used.
+    """
+    data = data.resolve()
+    is_quarantine = data.name.startswith("aside-")
+    if not wal and (data / "member" / "wal").exists() and is_quarantine:
+        return wal_directory(data, "")
+    note = (data.parent if is_quarantine else data) / _NOTE
+    if not wal and note.exists():
+        wal = note.read_text(encoding="utf-8").rstrip("\n")
+    folder = wal_directory(data, wal)
+    # The files of a separate WAL directory are quarantined in a subdirectory of it.
+    return folder / data.name if wal and is_quarantine and folder.name != data.name else folder
+
+
 def find_log(data: Path, wal: str) -> Path:
     """As `wal_directory`. Raises OSError when --wal-dir was changed and the log was not moved."""
     folder, note = wal_directory(data, wal).absolute(), data / _NOTE

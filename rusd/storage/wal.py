@@ -419,6 +419,78 @@ class Wal:
         return judge
 
 
+@dataclass(slots=True)
+class ReadableLog:
+    """What is left of a log that may have corrupt frames."""
+
+    entries: dict[int, Entry]
+    """By index, in order. Some indexes may be missing."""
+    errors: list[str]
+    commit: int = 0
+    """The entries up to this index are committed."""
+    last_index: int = 0
+    has_corrupt_tail: bool = False
+    """Whether entries after `last_index` may be lost."""
+
+
+def read_past_corruption(directory: Path, first: int) -> ReadableLog:
+    """Reads the entries from index `first` on, skipping corrupt frames. Changes nothing."""
+    log = ReadableLog({}, [])
+    entries, commit = log.entries, 0
+    for records in _intact_frames(directory, log.errors):
+        log.has_corrupt_tail = log.has_corrupt_tail or records is None
+        for kind, body in records or ():
+            if kind in (_KIND_ENTRY, _KIND_MARKED_ENTRY):
+                entry = _entry(kind, body)
+                while entries and next(reversed(entries)) >= entry.index:
+                    entries.popitem()
+                if log.has_corrupt_tail:
+                    # A lost frame may have replaced uncommitted entries. Those with the term of
+                    # a later entry are from the same leader's log, so they are still valid.
+                    for earlier in list(entries.values()):
+                        if earlier.index > log.commit and earlier.term != entry.term:
+                            del entries[earlier.index]
+                if entry.index >= first:
+                    entries[entry.index] = entry
+                log.last_index, log.has_corrupt_tail = entry.index, False
+            elif kind == _KIND_HARD_STATE:
+                commit = _HARD_STATE.unpack(body)[2]
+            elif kind == _KIND_BEGINNING:
+                entries.clear()
+                log.last_index, log.has_corrupt_tail = _MARK.unpack(body)[0], False
+        if not log.has_corrupt_tail:
+            # A commit index past the end is that of a snapshot, which replaces these entries.
+            log.commit = commit if commit <= log.last_index else log.commit
+    return log
+
+
+def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[int, bytes]] | None]:
+    """Yields the records of each intact frame, and None where frames are corrupt or missing."""
+    paths = sorted(directory.glob("*.log"))
+    sequences = [int(path.stem.split("-")[0]) for path in paths]
+    for number, path in enumerate(paths):
+        if number and sequences[number] != sequences[number - 1] + 1:
+            errors.append(f"the WAL segment before {path} is missing")
+            yield None
+        data, offset = _contents(path), 0
+        written = len(data.rstrip(b"\0"))
+        while 0 <= offset < written:
+            end = _frame_end(data, offset)
+            if end is not None:
+                yield _records(data, offset, end)
+                offset = end
+                continue
+            if path == paths[-1] and _is_torn(data, offset):
+                return
+            errors.append(str(DamagedLogError(path, offset, "a frame fails its checksum")))
+            yield None
+            # Values may look like frames: skip the whole frame if its length is intact.
+            header = data[offset : offset + _FRAME.size].ljust(_FRAME.size)
+            _, _, length, length_crc = _FRAME.unpack(header)
+            is_intact = zlib.crc32(_LENGTH.pack(length)) == length_crc
+            offset = offset + _FRAME.size + length if is_intact else data.find(_MAGIC, offset + 1)
+
+
 def is_unused(directory: Path) -> bool:
     """Whether a directory has no log, or one that was opened and never written."""
     paths = list(directory.glob("*.log"))
@@ -469,15 +541,20 @@ def _frames(
         if end is None:
             on_bad_frame(data, offset)
             return
-        records = []
-        position = offset + _FRAME.size
-        while position < end:
-            kind, size = _RECORD.unpack_from(data, position)
-            position += _RECORD.size
-            records.append((kind, data[position : position + size]))
-            position += size
-        yield end, records
+        yield end, _records(data, offset, end)
         offset = end
+
+
+def _records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]]:
+    """Returns kind and body of each record in the intact frame from `offset` to `end`."""
+    records = []
+    position = offset + _FRAME.size
+    while position < end:
+        kind, size = _RECORD.unpack_from(data, position)
+        position += _RECORD.size
+        records.append((kind, data[position : position + size]))
+        position += size
+    return records
 
 
 def _contents(path: Path) -> bytes:

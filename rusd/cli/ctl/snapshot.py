@@ -40,6 +40,8 @@ OF_NEW_MEMBER: Final = (
     flag("initial-advertise-peer-urls", TEXT, "http://localhost:2380", "This member's peer URLs."),
 )
 """They name a member of a new cluster, for `founding`."""
+_DATA_LOST_STATUS: Final = 7
+"""Exit status of a salvage that lost data. etcdctl does not use it."""
 _SKIP: Final = switch("skip-hash-check", "For a copy of a data directory's file.")
 
 
@@ -134,6 +136,47 @@ def restore(
     click.echo(f"Restored revision {marks.revision} of {words[0]} to {data}")
 
 
+@command(
+    "salvage",
+    "<filename>",
+    flag("data-dir", TEXT, "", "Data directory or quarantine directory to read; not modified."),
+    flag("wal-dir", TEXT, "", "Directory of the WAL, if not in --data-dir."),
+    switch("include-uncommitted", "Also apply WAL entries that are not known to be committed."),
+)
+def salvage(
+    session: Session,  # noqa: ARG001
+    words: tuple[str, ...],
+    data_dir: str,
+    wal_dir: str,
+    include_uncommitted: bool,
+) -> None:
+    """Write a snapshot of all that is readable in a corrupt data directory, and list what is lost.
+
+    The member must be stopped. The exit status is 0 if nothing was lost, and 7 if the snapshot was
+    written but is incomplete.
+    """
+    from rusd.backup.salvage import salvage as write_snapshot
+    from rusd.mvcc.tables import DamagedTableError
+
+    if len(words) != 1 or not data_dir:
+        raise bad_arguments("snapshot salvage requires --data-dir and exactly one argument")
+    data, target = Path(data_dir), Path(words[0])
+    try:
+        report = write_snapshot(
+            data, wal_dir, target, progress, include_uncommitted=include_uncommitted
+        )
+    except (OSError, DamagedTableError) as error:
+        raise Exit(str(error)) from None
+    for line in report.corruption:
+        click.echo(f"FOUND: {line}")
+    for line in report.losses:
+        click.echo(f"LOST: {line}")
+    click.echo(f"Salvaged {report.keys} keys at revision {report.revision} to {target}")
+    if report.losses:
+        raise Exit("the snapshot is incomplete: see the lines marked LOST", _DATA_LOST_STATUS)
+    click.echo("Nothing was lost")
+
+
 def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]":
     """Return the data directory and the identity that such flags name; raise Exit."""
     from rusd.config import ConfigError, load
@@ -217,4 +260,6 @@ def _shown(status: "Status", form: str) -> str:
     return table.lines() if form == "simple" else table.drawn()
 
 
-snapshot = group("snapshot", "Save, check and restore backups.", save, status, verify, restore)
+snapshot = group(
+    "snapshot", "Save, check and restore backups.", save, status, verify, restore, salvage
+)

@@ -1,0 +1,388 @@
+"""Writes a snapshot file of what is readable in a corrupt data directory, and lists what is lost.
+
+1. Copy the readable rows into a temporary database.
+2. Repair the state table, and rebuild unverified rows of `latest` from `events` and `history`.
+3. Apply the WAL entries that the tables lack, as far as their results are certain.
+4. If revisions are missing, drop the history: reads at old revisions would be silently wrong.
+5. Export the temporary database like any backup.
+
+A key is exported only if its value is provably the newest one. Otherwise it is listed as lost.
+"""
+
+import fcntl
+import hashlib
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import AbstractContextManager, ExitStack, closing, contextmanager
+from dataclasses import dataclass, field
+from itertools import islice
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from rocksdict import ColumnFamily
+
+from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
+from rusd.backup.content import export
+from rusd.backup.download import whole_file
+from rusd.backup.reading import Advance
+from rusd.backup.wal_replay import quoted, replay_wal
+from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.levels import LEVEL, release_for
+from rusd.mvcc import packs
+from rusd.mvcc.marks import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in
+from rusd.mvcc.records import (
+    DELETED,
+    META,
+    META_SIZE,
+    NO_REVISION,
+    REVISION,
+    U64,
+    escape,
+    event_key,
+    item_of,
+)
+from rusd.mvcc.tables import (
+    EVENTS,
+    HISTORY,
+    LATEST,
+    DamagedTableError,
+    Tables,
+    get,
+    new_batch,
+    rows,
+    rows_under,
+)
+from rusd.mvcc.views import parse
+from rusd.statemachine.level import Level
+from rusd.statemachine.membership import CLUSTER_ROW, Membership
+from rusd.storage.engine import Engine
+from rusd.storage.folders import current
+from rusd.storage.log_place import last_log
+from rusd.storage.manifest import STATE, LiveFile, live_files
+from rusd.storage.salvage import TableReader, describe_file
+
+Progress = Callable[[str, int], AbstractContextManager[Advance]]
+"""Begins a step with a label and a size in bytes, and gives the function that advances it."""
+
+_BATCH_ROWS: Final = 100
+_REPLACEMENT_LEASE_TTL_S: Final = 3600
+
+
+@dataclass(slots=True)
+class Report:
+    """The result of a salvage."""
+
+    revision: int = 0
+    keys: int = 0
+    corruption: list[str] = field(default_factory=list)
+    """The corruption that was found, whether or not it cost any data."""
+    losses: list[str] = field(default_factory=list)
+    """What the snapshot lacks, or may lack. Empty if it is complete."""
+
+
+def salvage(
+    data: Path, wal: str, target: Path, progress: Progress, *, include_uncommitted: bool = False
+) -> Report:
+    """Writes the readable contents of a data directory to a snapshot file in etcd's format.
+
+    Args:
+        data: A data directory or a quarantine directory. It is not modified.
+        wal: The value of --wal-dir, or "".
+        target: The snapshot file. A temporary copy of the database is made beside it.
+        progress: Shows the progress of each step.
+        include_uncommitted: Also apply WAL entries that are not known to be committed.
+
+    Raises:
+        OSError: A member uses `data`, it has no database, or the snapshot cannot be written.
+    """
+    database = current(data / "member")
+    if not database.is_dir():
+        raise OSError(f"{data} is not a data directory of rusd: {database} does not exist")
+    if target.resolve().is_relative_to(data.resolve()):
+        raise OSError(f"{target} is inside {data}: write the snapshot to another directory")
+    report = Report()
+    with _locked(data), TemporaryDirectory(prefix=".salvage-", dir=target.parent) as temporary:
+        files = _files(database, report)
+        with closing(Engine(Path(temporary))) as engine:
+            with progress("Reading tables", sum(file.size for file in files)) as advance:
+                copy = _Copy(database, files, engine.tables, report, advance)
+            copy.repair()
+            report.losses += replay_wal(
+                last_log(data, wal),
+                engine.tables,
+                copy.lost_values,
+                report.corruption,
+                blocker=copy.replay_blocker(),
+                include_uncommitted=include_uncommitted,
+            )
+            copy.finish()
+            checkpoint = Path(temporary, "checkpoint")
+            engine.checkpoint(checkpoint)
+            engine.interrupt()  # RocksDB would go on compacting the temporary database
+        _write_snapshot(checkpoint, target, progress)
+    return report
+
+
+@contextmanager
+def _locked(data: Path) -> Iterator[None]:
+    """Keeps members out of a data directory, without creating its lock file."""
+    with ExitStack() as held:
+        if (data / "lock").exists():
+            lock = held.enter_context((data / "lock").open("rb"))
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                raise OSError(f"a member uses the data directory {data}: stop it first") from None
+        yield
+
+
+def _files(database: Path, report: Report) -> list[LiveFile]:
+    """Returns the table files that the MANIFEST lists, or without it, all that are there."""
+    try:
+        return live_files(database)
+    except DamagedTableError as error:
+        report.corruption.append(str(error))
+    report.losses.append(
+        "the list of table files (MANIFEST). All files in the directory were used. If the member "
+        "crashed or a file is missing, keys, users and permissions may be missing or outdated, and "
+        "deleted ones may be back"
+    )
+    files = []
+    for path in sorted(database.glob("*.sst")):
+        try:
+            files.append(describe_file(path))
+        except DamagedTableError as error:
+            report.corruption.append(str(error))
+            report.losses.append(f"{path.name}, with unknown contents. CHECK AUTHENTICATION")
+    return [file for file in files if file is not None]
+
+
+class _Copy:
+    """The readable rows of a database, in the temporary database `tables`."""
+
+    def __init__(
+        self,
+        database: Path,
+        files: list[LiveFile],
+        tables: Tables,
+        report: Report,
+        advance: Advance,
+    ) -> None:
+        self._tables, self._report = tables, report
+        self.lost_values: dict[bytes, bytes] = {}
+        """The META of each key that has an empty placeholder for its lost value."""
+        self._unverified_latest: dict[bytes, bytes] = {}
+        """The META of each unverified row of `latest`. These rows are not copied."""
+        self._state, self._latest, self._events, self._history = readers = [
+            TableReader(database, [file for file in files if file.table == table])
+            for table in (STATE, LATEST, EVENTS, HISTORY)
+        ]
+        families = None, tables.latest_family, tables.events_family, tables.history_family
+        for reader, family in zip(readers, families, strict=True):
+            report.corruption += dict.fromkeys(reader.errors)
+            self._write(family, self._rows_to_copy(reader, advance))
+        self._has_lost_marks = any(
+            map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, SWEPT_ROW))
+        )
+        level = Level(get(tables.state, Level.ROW)).number
+        if level > LEVEL:
+            raise OSError(f"the data has feature level {level}, which needs {release_for(level)}")
+
+    def _rows_to_copy(self, reader: TableReader, advance: Advance) -> Iterator[tuple[bytes, bytes]]:
+        for key, value, is_verified in reader.rows(advance):
+            if value is not None and reader is self._latest and not is_verified:
+                self._unverified_latest[key] = value[:META_SIZE]
+            elif value is not None:
+                yield key, value
+
+    def repair(self) -> None:
+        """Makes the tables consistent with each other, so that entries can be applied to them."""
+        self._repair_state()
+        if self._latest.gaps:
+            self._write(self._tables.latest_family, self._rebuilt_latest())
+        if self._events.gaps:
+            self._write(self._tables.latest_family, self._placeholders())
+        if self._state.gaps:
+            self._repair_auth()
+        self._repair_leases()
+
+    def replay_blocker(self) -> str:
+        """Returns why no WAL entry can be applied correctly, or "" if entries can be applied."""
+        if self._state.is_unverified(APPLIED_ROW):
+            return "the applied index is lost"
+        if self._state.gaps:
+            return "their results depend on lost leases or permissions"
+        if self._latest.gaps and self._events.gaps:
+            return "their results may depend on lost keys"
+        return ""
+
+    def finish(self) -> None:
+        """Removes the placeholders that no entry has overwritten, and an incomplete history."""
+        tables, losses = self._tables, self._report.losses
+        for key, meta in self.lost_values.items():
+            if (get(tables.latest, key) or b"").startswith(meta):
+                self._write(tables.latest_family, [(key, None)])
+                losses.append(f"key {quoted(key)}: its value of revision {_main(meta)}")
+        revision = self._report.revision = marks_in(tables.state).revision
+        self._report.keys = sum(1 for _ in rows(tables.latest, b"", None))
+        if not self._events.gaps and not self._has_lost_marks:
+            return
+        losses += [
+            f"events between revisions {_main(gap.first)} and {_main(gap.last)}"
+            for gap in self._events.gaps
+        ]
+        losses.append(f"the history: the snapshot is compacted at revision {revision}")
+        live = {row[: REVISION.size] for _, row in rows(tables.latest, b"", None)}
+        old = ((place, None) for place, _ in rows(tables.events, b"", None) if place not in live)
+        self._write(tables.events_family, old)
+        small = (row for _, row in rows(tables.latest, b"", None) if len(row) > META_SIZE)
+        events = ((row[: REVISION.size], NO_REVISION + row[META_SIZE:]) for row in small)
+        self._write(tables.events_family, events)
+        self._write(None, [(COMPACTED_ROW, U64.pack(revision)), (SWEPT_ROW, U64.pack(revision))])
+
+    def _repair_state(self) -> None:
+        tables = self._tables
+        if get(tables.state, CLUSTER_ROW) is None:  # a restore replaces the membership anyway
+            self._write(None, Membership(0, 0).rows())
+        if self._state.is_unverified(REVISION_ROW):
+            revision = max(
+                marks_in(tables.state).revision,
+                max((_main(place) for place, _ in rows(tables.events, b"", None)), default=1),
+                max((_main(row) for _, row in rows(tables.latest, b"", None)), default=1),
+            )
+            self._write(None, [(REVISION_ROW, U64.pack(revision))])
+            self._report.losses.append(f"the current revision: it was at least {revision}")
+
+    def _rebuilt_latest(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields the unverified rows of `latest` that the events prove, and reports the others."""
+        tables, losses = self._tables, self._report.losses
+        marks, large_deletes = marks_in(tables.state), packs.places(tables.state)
+        newest: dict[bytes, tuple[bytes, bool]] = {}
+        for place, row in packs.events_in(tables.events, b"", REVISION.pack(marks.revision + 1, 0)):
+            key = event_key(row[REVISION.size :])
+            if self._latest.is_unverified(key):
+                newest[key] = place, row[REVISION.size] != DELETED
+        for key in sorted(newest.keys() | self._unverified_latest.keys()):
+            place, is_put = newest.get(key, (NO_REVISION, False))
+            indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION.size]
+            if (indexed > place and self._events.has_gap(indexed, indexed)) or (
+                is_put and self._may_be_replaced(key, place, marks.compacted, large_deletes)
+            ):
+                losses.append(
+                    f"key {quoted(key)}: it existed at revision {_main(max(place, indexed))}; "
+                    "its latest value or its deletion is unreadable"
+                )
+            elif is_put:
+                item = (get(tables.events, place) or b"")[REVISION.size :]
+                kv = parse(item)
+                # A restored key may name a lease that is gone. It then has none.
+                name = Lessor.row_name(kv.lease)
+                is_gone = get(tables.state, name) is None and not self._state.is_unverified(name)
+                lease = 0 if is_gone else kv.lease
+                meta = META.pack(*REVISION.unpack(place), kv.create_revision, kv.version, lease)
+                yield key, meta + item
+        if self._events.gaps:
+            losses += [
+                f"keys from {quoted(gap.first)} to {quoted(gap.last)} that were last written in a "
+                "lost revision: their names are unknown"
+                for gap in self._latest.gaps
+            ]
+
+    def _may_be_replaced(
+        self, key: bytes, place: bytes, compacted: int, large_deletes: list[packs.Place]
+    ) -> bool:
+        """Whether a lost event may follow the newest readable event of a key."""
+        may_be_compacted = self._has_lost_marks or _main(place) <= compacted
+        if may_be_compacted and self._events.is_unverified(place):
+            return True  # compaction may have removed it, together with the key's later deletion
+        if not any(gap.last > place for gap in self._events.gaps):
+            return False
+        # Each replaced event has a row in `history`, unless a large delete replaced it.
+        replacement = escape(key) + place[: U64.size]
+        return (
+            self._history.is_unverified(replacement)
+            or get(self._tables.history, replacement) is not None
+            or bool(self._state.gaps)
+            or any(
+                pack.row > place
+                and pack.first <= key <= pack.last
+                and self._events.is_unverified(pack.row)
+                for pack in large_deletes
+            )
+        )
+
+    def _placeholders(self) -> Iterator[tuple[bytes, bytes]]:
+        """Yields a row with an empty value for each key whose only copy was in a lost event."""
+        for key, row in rows(self._tables.latest, b"", None):
+            if len(row) == META_SIZE and get(self._tables.events, row[: REVISION.size]) is None:
+                self.lost_values[key] = row
+                mod, _, create, version, lease = META.unpack(row)
+                yield key, row + item_of(key, create, mod, version, b"", lease)
+
+    def _repair_auth(self) -> None:
+        state, losses = self._tables.state, self._report.losses
+        for prefix, kind in ((USER_PREFIX, "user"), (ROLE_PREFIX, "role")):
+            if self._state.has_gap(prefix, prefix + b"\xff"):
+                losses.append(f"{kind}s may be missing")
+            losses += [
+                f"{kind} {quoted(name.removeprefix(prefix))} was kept, but may be obsolete"
+                for name, _ in rows_under(state, prefix)
+                if self._state.is_unverified(name)
+            ]
+        is_known = not self._state.is_unverified(ENABLED_ROW)
+        if get(state, USER_PREFIX + ROOT.encode()) is not None:
+            if not is_known:
+                self._write(None, [(ENABLED_ROW, b"\x01")])
+                losses.append("whether authentication was enabled: it is enabled in the snapshot")
+        elif not is_known or get(state, ENABLED_ROW) is not None:
+            self._write(None, [(ENABLED_ROW, None)])  # without root, nobody could administer it
+            losses.append(
+                "the authentication settings. AUTHENTICATION IS DISABLED IN THE SNAPSHOT: if it "
+                "was enabled, create the users and enable it before clients can reach the cluster"
+            )
+
+    def _repair_leases(self) -> None:
+        """Replaces the lost leases of live keys, which would otherwise never expire."""
+        tables, losses, lessor = self._tables, self._report.losses, Lessor(lambda: 0.0)
+        if self._state.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
+            losses.append("leases without keys may be missing, and revoked leases may be back")
+        used = {META.unpack_from(row)[4] for _, row in rows(tables.latest, b"", None)}
+        for lease in sorted(used - {0}):
+            if get(tables.state, lessor.row_name(lease)) is None:
+                lessor.grant(lease, _REPLACEMENT_LEASE_TTL_S, 0)
+                self._write(None, [(lessor.row_name(lease), lessor.row(lease))])
+                losses.append(
+                    f"lease {lease:016x}: recreated with a TTL of {_REPLACEMENT_LEASE_TTL_S} s"
+                )
+
+    def _write(
+        self, family: ColumnFamily | None, changes: Iterable[tuple[bytes, bytes | None]]
+    ) -> None:
+        """Writes to a table, or with None to the state table. A value of None deletes a row."""
+        remaining = iter(changes)
+        while some := list(islice(remaining, _BATCH_ROWS)):
+            batch = new_batch()
+            for key, value in some:
+                if value is None:
+                    batch.delete(key, family)
+                else:
+                    batch.put(key, value, family)
+            self._tables.write(batch)
+
+
+def _write_snapshot(database: Path, target: Path, progress: Progress) -> None:
+    with whole_file(target) as file:
+        export(database, file, int)
+        file.flush()
+        digest = hashlib.sha256()
+        with progress("Writing the checksum", file.tell()) as advance:
+            with Path(file.name).open("rb") as written:
+                while chunk := written.read(1 << 20):
+                    digest.update(chunk)
+                    advance(len(chunk))
+            file.write(digest.digest())
+
+
+def _main(row: bytes) -> int:
+    """Returns the main revision with which a key of `events` or a META begins."""
+    return int.from_bytes(row[: U64.size], "big")

@@ -1,0 +1,151 @@
+"""Applies the readable WAL entries to salvaged tables, as far as their results are certain."""
+
+from collections.abc import Iterator, Mapping
+from itertools import chain, count, takewhile
+from pathlib import Path
+
+from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.marks import extent_in
+from rusd.mvcc.tables import DamagedTableError, Tables, rows_under
+from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
+from rusd.raft.message import Entry, EntryKind
+from rusd.statemachine.apply import Applier
+from rusd.statemachine.entry import Kind, decode
+from rusd.statemachine.membership import Membership
+from rusd.storage.wal import ReadableLog, read_past_corruption
+
+_Operation = PutRequest | DeleteRangeRequest | Compare
+
+
+def replay_wal(
+    directory: Path,
+    tables: Tables,
+    lost_values: Mapping[bytes, bytes],
+    corruption: list[str],
+    *,
+    blocker: str,
+    include_uncommitted: bool,
+) -> list[str]:
+    """Applies the entries that follow the tables' applied index. Returns what is lost.
+
+    Args:
+        directory: The WAL. It is not modified.
+        tables: The salvaged tables.
+        lost_values: The META of each key whose value in `tables` is a placeholder.
+        corruption: The WAL's corrupt frames are appended to it.
+        blocker: The reason why no entry may be applied, or "".
+        include_uncommitted: Also apply entries that are not known to be committed.
+    """
+    if not any(directory.glob("*.log")):
+        return [f"the latest writes, if any: there is no WAL in {directory} (see --wal-dir)"]
+    term, applied, requests = extent_in(tables.state)
+    log = read_past_corruption(directory, applied)
+    corruption += log.errors
+    losses = []
+    if log.has_corrupt_tail:
+        losses.append(f"WAL entries after index {log.last_index}, if any: the WAL's end is corrupt")
+    if log.last_index <= applied:
+        return losses
+    own = log.entries.get(applied)
+    if not applied or (own is not None and own.term != term):
+        blocker = blocker or "they do not continue the tables"
+    if not blocker:
+        # An entry that was applied in part is committed.
+        commit = max(log.commit, applied + bool(requests))
+        blocker = _apply(
+            log, log.last_index if include_uncommitted else commit, tables, lost_values
+        )
+    first = extent_in(tables.state).position + 1
+    skipped = [entry for index, entry in log.entries.items() if index >= first]
+    if len(skipped) <= log.last_index - first or any(entry.data for entry in skipped):
+        losses.append(f"WAL entries {first} to {log.last_index} were not applied: {blocker}")
+        changed = {
+            _changed_keys(operation): None
+            for entry in skipped
+            for operation in _operations(entry)
+            if not isinstance(operation, Compare)
+        }
+        losses += [f"{keys}: possibly changed by an entry that was not applied" for keys in changed]
+    return losses
+
+
+def quoted(key: bytes) -> str:
+    """Returns a key in quotes, with unprintable bytes escaped."""
+    return repr(key)[1:]
+
+
+def _apply(log: ReadableLog, commit: int, tables: Tables, lost: Mapping[bytes, bytes]) -> str:
+    """Applies entries in order, and returns why the next one was not applied."""
+    lessor, membership = Lessor(lambda: 0.0), Membership.load(tables.state)
+    assert membership is not None
+    lessor.load(rows_under(tables.state, ROW_PREFIX))
+    keyspace = Keyspace(tables, lessor)
+    applier = Applier(keyspace, lessor, membership, _stop_at_failure)
+    is_only_voter = membership.conf_state.voters == (membership.local_id,)
+    for index in takewhile(log.entries.__contains__, count(keyspace.log_extent.position + 1)):
+        entry = log.entries[index]
+        # The only voter commits an entry by writing it.
+        if index > commit and not is_only_voter:
+            return "they are not known to be committed (see --include-uncommitted)"
+        if entry.term < keyspace.log_extent.term:
+            return "they do not continue the tables"
+        if entry.kind == EntryKind.CONF_CHANGE:  # a restore replaces the membership
+            is_only_voter = False
+            applier.finish(entry.term, index)
+            continue
+        if any(_reads_lost_value(each, keyspace, lost) for each in _operations(entry)):
+            return "the first one depends on a lost value"
+        try:
+            applier.replay(entry.term, index, entry.data)
+        except DamagedTableError as error:
+            return f"the first one cannot be applied ({error})"
+    return "the first one is unreadable"
+
+
+def _stop_at_failure(error: Exception, _kind: int, _message: bytes) -> None:
+    """A request that fails unexpectedly may have needed lost rows, and succeeded in the cluster."""
+    raise DamagedTableError(repr(error))
+
+
+def _reads_lost_value(
+    operation: _Operation, keyspace: Keyspace, lost: Mapping[bytes, bytes]
+) -> bool:
+    if isinstance(operation, Compare) and operation.target == Compare.VALUE:
+        start, end = operation.key, operation.range_end or operation.key + b"\0"
+    elif isinstance(operation, PutRequest) and operation.ignore_value:
+        start, end = operation.key, operation.key + b"\0"
+    else:
+        return False
+    return any(
+        start <= key and (end == b"\0" or key < end) and keyspace.content.index.get(key) == meta
+        for key, meta in lost.items()
+    )
+
+
+def _operations(entry: Entry) -> Iterator[_Operation]:
+    """Yields an entry's writes and comparisons, from both branches of each transaction."""
+    for kind, message in decode(entry.data) if entry.kind == EntryKind.NORMAL else ():
+        if kind == Kind.PUT:
+            yield PutRequest.FromString(message)
+        elif kind == Kind.DELETE_RANGE:
+            yield DeleteRangeRequest.FromString(message)
+        elif kind == Kind.TXN:
+            yield from _txn_operations(TxnRequest.FromString(message))
+
+
+def _txn_operations(txn: TxnRequest) -> Iterator[_Operation]:
+    yield from txn.compare
+    for request in chain(txn.success, txn.failure):
+        if request.HasField("request_put"):
+            yield request.request_put
+        elif request.HasField("request_delete_range"):
+            yield request.request_delete_range
+        elif request.HasField("request_txn"):
+            yield from _txn_operations(request.request_txn)
+
+
+def _changed_keys(operation: PutRequest | DeleteRangeRequest) -> str:
+    if isinstance(operation, DeleteRangeRequest) and operation.range_end:
+        return f"keys from {quoted(operation.key)} to {quoted(operation.range_end)}"
+    return f"key {quoted(operation.key)}"

@@ -1,0 +1,317 @@
+"""Salvage of real data directories: each key is either current or reported as lost."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import closing, nullcontext
+from dataclasses import dataclass
+from pathlib import Path
+from random import Random
+
+import pytest
+from google.protobuf.message import Message
+
+from rusd.auth.store import ENABLED_ROW, USER_PREFIX
+from rusd.backup import schema
+from rusd.backup.reading import Backup
+from rusd.backup.restore import Bump, restore
+from rusd.backup.salvage import Report, salvage
+from rusd.backup.wal_replay import quoted
+from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.log import Logger
+from rusd.mvcc.compaction import sweep
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, rows_under
+from rusd.node.bootstrap import Identity
+from rusd.node.recovery import recover
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.auth_pb2 import User
+from rusd.raft.message import Entry, HardState
+from rusd.statemachine.entry import Kind, encode
+from rusd.storage.divergence import put_aside
+from rusd.storage.engine import Engine
+from rusd.storage.folders import current, lock_directory
+from rusd.storage.log_place import find_log
+from rusd.storage.manifest import STATE, live_files
+from rusd.storage.wal import Wal, read_past_corruption
+from tests.members import rusd_command
+from tests.unit.storage.corrupting import flip, largest_file
+
+IDENTITY = Identity(1, rpc.Member(ID=1), (rpc.Member(ID=2),))
+LEASE = 7
+Items = dict[bytes, bytes | None]
+
+
+def _items(keyspace: Keyspace) -> Items:
+    return {key: keyspace.get(key) for key in keyspace.live(b"", None)}
+
+
+@dataclass
+class Source:
+    """A data directory whose tables have several generations of overwritten and deleted keys."""
+
+    data: Path
+    items: Items
+    revision: int
+    index: int
+
+    @property
+    def database(self) -> Path:
+        return current(self.data / "member")
+
+    def log(self, *requests: tuple[int, Message], uncommitted: int = 0) -> None:
+        """Appends entries to the WAL alone, one frame each."""
+        with closing(Wal(self.data / "member" / "wal")) as wal:
+            last = self.index + len(requests) - uncommitted
+            for kind, request in requests:
+                self.index += 1
+                entry = Entry(1, self.index, encode([(kind, request.SerializeToString())], 0, 0))
+                wal.append([entry], HardState(1, 0, min(self.index, last)))
+
+    def files(self) -> dict[Path, bytes]:
+        """All files except RocksDB's LOG, to which it writes when its last handle is collected."""
+        paths = (path for path in self.data.rglob("*") if path.is_file() and path.name != "LOG")
+        return {path: path.read_bytes() for path in paths}
+
+    def corrupt_wal(self, text: bytes) -> None:
+        (segment,) = (self.data / "member" / "wal").glob("*.log")
+        flip(segment, segment.read_bytes().index(text))
+
+    def salvage(self, *, include_uncommitted: bool = False) -> tuple[Report, Items]:
+        """Returns the report, and the keys of a member that is restored from the snapshot."""
+        target, restored = self.data.with_name("out.db"), self.data.with_name("restored")
+        before = self.files()
+        report = salvage(
+            self.data,
+            "",
+            target,
+            lambda *_: nullcontext(lambda _: None),
+            include_uncommitted=include_uncommitted,
+        )
+        assert before == self.files()
+        shutil.rmtree(restored, ignore_errors=True)
+        with Backup(target) as backup:
+            backup.check_digest(lambda _: None)
+            backup.verify(lambda _: None)
+            marks = restore(backup, IDENTITY, restored, "", Bump(), lambda _: None)
+        assert marks.revision == report.revision
+        with closing(Engine(restored / "member")) as engine:
+            lessor = Lessor(lambda: 0.0)
+            lessor.load(rows_under(engine.tables.state, ROW_PREFIX))
+            return report, _items(Keyspace(engine.tables, lessor))
+
+    def is_auth_enabled_in_snapshot(self) -> bool:
+        with Backup(self.data.with_name("out.db")) as backup:
+            return backup.auth().get(schema.AUTH_ENABLED) == b"\x01"
+
+
+def _build(data: Path, *, has_auth: bool = False) -> Source:
+    random = Random(1)
+    with closing(Engine(data / "member")) as engine, closing(Wal(data / "member" / "wal")) as wal:
+        applier, _ = recover(engine, wal, Lessor(lambda: 0.0), IDENTITY, Logger(outputs=()))
+        keyspace = applier.keyspace
+
+        def apply(kind: int, *requests: Message) -> None:
+            data = encode([(kind, request.SerializeToString()) for request in requests], 0, 0)
+            entry = Entry(1, keyspace.log_extent.position + 1, data)
+            wal.write([entry], HardState(1, 0, entry.index))
+            applier.replay(1, entry.index, data)
+
+        apply(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=LEASE, TTL=100))
+        apply(Kind.PUT, *(rpc.PutRequest(key=b"bulk%04d" % number) for number in range(1100)))
+        for generation in range(4):
+            for _ in range(60):
+                key = b"key%02d" % random.randrange(70)
+                value, lease = (
+                    random.randbytes(random.choice((700, 1500))),
+                    random.choice((0, LEASE)),
+                )
+                if random.random() < 0.25:
+                    apply(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=key))
+                else:
+                    apply(Kind.PUT, rpc.PutRequest(key=key, value=value, lease=lease))
+            if generation == 0:
+                engine.compact()
+            elif generation == 2:
+                apply(Kind.COMPACT, rpc.CompactionRequest(revision=keyspace.revision - 30))
+                list(sweep(keyspace))
+                apply(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"bulk", range_end=b"bull"))
+            engine.flush()
+        if has_auth:
+            keyspace.set_state(USER_PREFIX + b"root", User(name=b"root").SerializeToString())
+            keyspace.set_state(ENABLED_ROW, b"\x01")
+            keyspace.write()
+        wal.sync()
+        return Source(data, _items(keyspace), keyspace.revision, keyspace.log_extent.position)
+
+
+@pytest.fixture
+def source(tmp_path: Path) -> Source:
+    return _build(tmp_path / "data")
+
+
+def _put(key: bytes, value: bytes) -> tuple[int, Message]:
+    return Kind.PUT, rpc.PutRequest(key=key, value=value)
+
+
+def _named(report: Report, keys: Items) -> set[bytes]:
+    return {key for key in keys if any(f"key {quoted(key)}:" in line for line in report.losses)}
+
+
+def _paths(source: Source, table: str) -> Iterator[Path]:
+    files = live_files(source.database)
+    return (source.database / file.name for file in files if file.table == table)
+
+
+def test_salvage_of_intact_data_applies_committed_wal_entries(source: Source) -> None:
+    source.log(_put(b"new", b"1"))
+    report, items = source.salvage()
+    assert (report.losses, report.corruption, report.revision) == ([], [], source.revision + 1)
+    assert items.pop(b"new")
+    assert items == source.items
+
+
+@pytest.mark.parametrize("table", [LATEST, HISTORY])
+def test_salvage_loses_nothing_without_any_one_redundant_file(source: Source, table: str) -> None:
+    for path in _paths(source, table):
+        contents = path.read_bytes()
+        path.unlink()
+        report, items = source.salvage()
+        assert report.corruption
+        assert (report.losses, items) == ([], source.items)
+        path.write_bytes(contents)
+
+
+@pytest.mark.parametrize("table", [STATE, LATEST, EVENTS])
+def test_salvage_loses_nothing_with_corrupt_footers(source: Source, table: str) -> None:
+    for path in _paths(source, table):
+        flip(path, -1)
+    report, items = source.salvage()
+    assert report.corruption
+    assert (report.losses, items) == ([], source.items)
+
+
+def test_salvage_names_exactly_the_keys_of_lost_events(source: Source) -> None:
+    list(_paths(source, EVENTS))[-1].unlink()
+    report, items = source.salvage()
+    lost = _named(report, source.items)
+    assert lost
+    assert items == {key: item for key, item in source.items.items() if key not in lost}
+    assert report.revision == source.revision
+    assert "compacted at revision" in report.losses[-1]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_salvage_never_exports_a_deleted_key_or_an_old_value(source: Source, seed: int) -> None:
+    random, files = Random(seed), live_files(source.database)
+    for file in random.sample(files, random.randint(2, 8)):
+        if random.random() < 0.3:
+            (source.database / file.name).unlink()
+        else:
+            flip(source.database / file.name, random.randrange(file.size))
+    report, items = source.salvage()
+    assert items.items() <= source.items.items()
+    unnamed = source.items.keys() - items.keys() - _named(report, source.items)
+    assert not unnamed or any("names are unknown" in line for line in report.losses)
+
+
+def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: Source) -> None:
+    list(_paths(source, EVENTS))[-1].unlink()
+    overwritten, compared, *_ = sorted(_named(source.salvage()[0], source.items))
+    is_empty = rpc.Compare(key=compared, target=rpc.Compare.VALUE, value=b"")
+    write = rpc.RequestOp(request_put=rpc.PutRequest(key=b"wrong"))
+    txn = rpc.TxnRequest(compare=[is_empty], success=[write])
+    source.log(_put(overwritten, b"recovered"), (Kind.TXN, txn))
+    report, items = source.salvage()
+    assert b"recovered" in (items[overwritten] or b"")
+    assert b"wrong" not in items
+    assert _named(report, {overwritten: None, b"wrong": None}) == {b"wrong"}
+
+
+def test_salvage_applies_uncommitted_entries_only_on_request(source: Source) -> None:
+    source.log(_put(b"a", b"1"), _put(b"b", b"2"), uncommitted=1)
+    report, items = source.salvage()
+    assert items.keys() - source.items.keys() == {b"a"}
+    assert _named(report, {b"b": None})
+    report, items = source.salvage(include_uncommitted=True)
+    assert (report.losses, items.keys() - source.items.keys()) == ([], {b"a", b"b"})
+
+
+def test_salvage_skips_corrupt_frames_only_if_the_tables_have_them(source: Source) -> None:
+    source.log(_put(b"a", b"first"), _put(b"b", b"second"), _put(b"c", b"third"))
+    source.corrupt_wal(b"bulk0500")
+    report, items = source.salvage()
+    assert (report.losses, items.keys() - source.items.keys()) == ([], {b"a", b"b", b"c"})
+    source.corrupt_wal(b"second")
+    report, items = source.salvage()
+    assert items.keys() - source.items.keys() == {b"a"}
+    assert _named(report, {b"c": None})
+    source.corrupt_wal(b"third")
+    assert "the WAL's end is corrupt" in source.salvage()[0].losses[0]
+
+
+def test_wal_entries_that_a_corrupt_frame_may_have_replaced_are_dropped(tmp_path: Path) -> None:
+    with closing(Wal(tmp_path)) as wal:
+        wal.append([Entry(1, 1, b"kept"), Entry(1, 2, b"stale")], HardState(1, 0, 1))
+        wal.append([Entry(2, 2, b"replacement")], HardState(2, 0, 1))
+        wal.append([Entry(2, 3, b"later")], HardState(2, 0, 3))
+    (segment,) = tmp_path.glob("*.log")
+    flip(segment, segment.read_bytes().index(b"replacement"))
+    assert list(read_past_corruption(tmp_path, 0).entries) == [1, 3]
+
+
+def test_salvage_keeps_auth_enabled_or_says_that_it_is_disabled(tmp_path: Path) -> None:
+    source = _build(tmp_path / "data", has_auth=True)
+    *older, newest = _paths(source, STATE)
+    for path in older:
+        path.unlink()
+    report, items = source.salvage()
+    assert items == source.items
+    assert source.is_auth_enabled_in_snapshot()
+    assert any(line.startswith(f"lease {LEASE:016x}") for line in report.losses)
+    flip(newest, 10)
+    report, items = source.salvage()
+    assert items == source.items
+    assert not source.is_auth_enabled_in_snapshot()
+    assert any("AUTHENTICATION IS DISABLED" in line for line in report.losses)
+
+
+def test_salvage_without_a_manifest_uses_all_files_and_says_so(source: Source) -> None:
+    source.salvage()
+    restored = Source(
+        source.data.with_name("restored").rename(source.data.with_name("b")), {}, 0, 0
+    )
+    for each in (source, restored):
+        assert largest_file(each.database, EVENTS)
+        for manifest in each.database.glob("MANIFEST-*"):
+            flip(manifest, 50)
+        report, items = each.salvage()
+        assert items == source.items
+        assert "MANIFEST" in report.losses[0]
+
+
+def test_salvage_refuses_a_running_member_and_a_target_in_its_directory(source: Source) -> None:
+    lock = lock_directory(source.data)
+    with pytest.raises(OSError, match="stop it first"):
+        source.salvage()
+    os.close(lock)
+    with pytest.raises(OSError, match="is inside"):
+        salvage(source.data, "", source.data / "out.db", lambda *_: nullcontext(lambda _: None))
+
+
+def test_salvage_command_reads_quarantined_data_and_exits_7_after_a_loss(
+    source: Source, tmp_path: Path
+) -> None:
+    source.log(_put(b"new", b"1"))
+    wal = str((source.data / "member" / "wal").rename(tmp_path / "wal"))
+    find_log(source.data, wal)
+    aside = put_aside(source.data, wal)
+    command = [*rusd_command(), "snapshot", "salvage", f"--data-dir={aside}", str(tmp_path / "db")]
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done
+    assert f"at revision {source.revision + 1}" in done.stdout
+    flip(largest_file(current(aside / "member"), EVENTS), 10)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 7, done
+    assert "LOST: the history" in done.stdout
