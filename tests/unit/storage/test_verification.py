@@ -34,6 +34,7 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
     engine.compact()
     batch = new_batch()
     batch.delete_range(b"key001", b"key039", tables.latest_family)
+    batch.put((100).to_bytes(8, "big") + bytes(4), event, tables.events_family)
     batch.put(b"key", b"old", tables.history_family)
     batch.put(b"revision", (100).to_bytes(8, "big"))
     tables.write(batch)
