@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from rusd.mvcc.records import varint_at
+from rusd.mvcc.records import varint, varint_at
 from rusd.mvcc.tables import DamagedTableError
 
 RANGE_DELETIONS: Final = b"rocksdb.range_del"
@@ -63,11 +63,11 @@ class TableFile:
         checksum_type, handles, version, magic = _FOOTER.unpack(self._read(offset, _FOOTER.size))
         try:
             metaindex, position = _handle_at(handles, 0)
-            index, position = _handle_at(handles, position)
+            index, _ = _handle_at(handles, position)
         except IndexError:
             raise self._corrupt("invalid footer", offset) from None
-        is_padded = not handles[position:].strip(b"\0")
-        if (checksum_type, version, magic) != (_XXH3, _FORMAT_VERSION, _MAGIC) or not is_padded:
+        is_exact = handles == b"".join(map(varint, (*metaindex, *index))).ljust(len(handles), b"\0")
+        if (checksum_type, version, magic) != (_XXH3, _FORMAT_VERSION, _MAGIC) or not is_exact:
             raise self._corrupt("invalid footer", offset)
         return metaindex, index
 
