@@ -46,11 +46,12 @@ from rusd.storage.folders import keep_private, lock_directory, replace_file
 from rusd.storage.format import claim, set_format
 from rusd.storage.log_place import find_log
 from rusd.storage.wal import Wal
+from rusd.upkeep import member_checks
 from rusd.upkeep.acts import Acts
 from rusd.upkeep.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
 from rusd.upkeep.compactor import Compactor
-from rusd.upkeep.concerns import Source, of_connections, of_member
 from rusd.upkeep.defragmentation import Defragmentation
+from rusd.upkeep.diagnostics import Source
 from rusd.upkeep.disk_space import DiskSpace
 from rusd.upkeep.divergence import report_divergence
 from rusd.upkeep.finalization import Finalization
@@ -284,11 +285,6 @@ class Member:
         self.acts = acts = Acts(log, environment.time)
         size, most = engine.size_of_present, config.quota_backend_bytes
         quota = Quota(pipeline, replica, applier, size, most, log)
-        self.concerns: list[Source] = [
-            of_member(config, wal.syncs, quota, keyspace),
-            of_connections(config, peers, membership),
-        ]
-        """Each tells what will hurt this member."""
         self.defragmentation = Defragmentation(engine, self.damage, self.threads, log)
         policy = _policy(config, self._loop.time())
         self._auto_compaction = (
@@ -356,9 +352,21 @@ class Member:
         self.times = RevisionTimes(
             data / "member" / "times", keyspace, self.threads, environment.time
         )
+        self.diagnostics: list[Source] = [
+            partial(member_checks.check_history, raw, membership),
+            partial(member_checks.check_checksums, self.damage),
+            partial(member_checks.check_quarantine, config),
+            partial(member_checks.check_disk, config, wal.syncs),
+            partial(member_checks.check_quota, quota),
+            partial(member_checks.check_compaction, config, keyspace, self.times, environment.time),
+            partial(member_checks.check_bootstrap_flags, config, membership),
+            partial(member_checks.check_peer_urls, config, peers, membership),
+            partial(member_checks.check_peer_auth, config, applier.authority.store),
+        ]
+        """The sources of this member's findings, for `rusd doctor` and the console."""
         self.archiver = self._archiver(data) if config.archive_url else None
         if self.archiver is not None:
-            self.concerns.append(self.archiver.concerns)
+            self.diagnostics.append(self.archiver.findings)
         self.watchers = Watchers(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),

@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from concurrent.futures import Executor, ThreadPoolExecutor
 from contextlib import asynccontextmanager
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from rusd.api.http import Http, browsers_to, get_only, version
@@ -33,6 +34,7 @@ from rusd.metrics.recent import EachRecent, Recent
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
 from rusd.tls.listeners import Tls
+from rusd.upkeep.member_checks import check_certificates
 from rusd.wire.http import HttpHandler
 from rusd.wire.limits import Limits
 from rusd.wire.listener import Share
@@ -72,7 +74,7 @@ class Ports:
         thread = ThreadPoolExecutor(1, thread_name_prefix="gateway")
         self._recent = recent = Recent()
         if tls.expiry is not None:
-            member.concerns.append(tls.expiry.concerns)
+            member.diagnostics.append(partial(check_certificates, tls.expiry.expiring))
         has_console = config.enable_console and config.enable_grpc_gateway
         console: dict[str, HttpHandler] = {}
         if has_console:

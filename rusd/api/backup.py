@@ -2,7 +2,9 @@
 
 import asyncio
 import time
+from contextlib import suppress
 from hashlib import sha256
+from pathlib import Path
 from typing import Final
 
 from google.protobuf.message import DecodeError
@@ -39,13 +41,23 @@ class _TooSlowError(Exception):
 
 
 class BackupService:
-    def __init__(self, backups: Backups, log: Logger) -> None:
+    def __init__(self, backups: Backups, last_file: Path, log: Logger) -> None:
+        """`last_file` stores `last` across restarts."""
         self.backups, self.log = backups, log
         self.streams: set[BackupStream] = set()
         self.durations = Histogram(exponential(0.01, 2, 17))
         """Seconds that complete backups took."""
+        self.last = 0
+        """Unix time at which the last backup completed; 0 if none is known."""
+        self._last_file = last_file
+        with suppress(OSError, ValueError):
+            self.last = min(int(last_file.read_bytes()), int(time.time()))
+
+    def record_backup(self) -> None:
+        """Sets `last` to now. The file is not fsynced: losing it only causes a warning."""
         self.last = int(time.time())
-        """When the last one was complete, in seconds since 1970; at first, the start."""
+        with suppress(OSError):
+            self._last_file.write_bytes(b"%d\n" % self.last)
 
     def methods(self) -> list[StreamMethod]:
         return [StreamMethod("/etcdserverpb.Maintenance/Snapshot", self._open)]
@@ -102,7 +114,7 @@ class BackupStream:
                 log.info("sending database snapshot to client", **fields)
                 await self._send(backup)
                 self._service.durations.observe(loop.time() - began)
-                self._service.last = int(time.time())
+                self._service.record_backup()
                 log.info("sent database snapshot to client", **fields, took=loop.time() - began)
             self._stream.finish()
         except TooManyBackupsError:

@@ -33,7 +33,11 @@ Method = UnaryMethod | StreamMethod
 _HAS_LEADER: Final = b"hasleader"
 _RANGE: Final = "/etcdserverpb.KV/Range"
 _FOR_LEARNERS: Final = frozenset(
-    ("/etcdserverpb.Maintenance/Status", "/etcdserverpb.Maintenance/Snapshot")
+    (
+        "/etcdserverpb.Maintenance/Status",
+        "/etcdserverpb.Maintenance/Snapshot",
+        "/rusd.Overview/Members",
+    )
 )
 _OF_DIVERGED: Final = frozenset(
     (

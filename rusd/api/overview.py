@@ -20,7 +20,7 @@ from rusd.statemachine.level import Level
 from rusd.statemachine.membership import Membership
 from rusd.tasks import Tasks
 from rusd.upkeep.acts import Acts
-from rusd.upkeep.concerns import Source, of_cluster
+from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.upkeep.finalization import Finalization, FinalizationError
 from rusd.upkeep.upgrade import newest, steps
 from rusd.wire.grpc import Code, Status
@@ -45,14 +45,14 @@ class Overview:
         finalization: Finalization,
         level: Level,
         acts: Acts,
-        concerns: Sequence[Source],
+        diagnostics: Sequence[Source],
         backup: BackupService,
         archiver: "Archiver | None",
         archive_url: str,
     ) -> None:
-        """Registers the method STATUS. `level` is the cluster's, `concerns` are this member's."""
+        """Registers the method STATUS. `level` is the cluster's, `diagnostics` the member's."""
         self._archiver, self._archive_url = archiver, archive_url
-        self._acts, self._concerns, self._backup = acts, concerns, backup
+        self._acts, self._diagnostics, self._backup = acts, diagnostics, backup
         self._finalization, self._level = finalization, level
         self._maintenance, self._membership = maintenance, membership
         self._peers, self._headers = peers, headers
@@ -93,13 +93,7 @@ class Overview:
         level = self._level.number
         release = newest([rusd.__version__, *[each.rusd_version for each in states]])
         step = next(steps(states, level, release), "")
-        response = pb.MembersResponse(
-            members=states,
-            alarms=alarms,
-            level=level,
-            next_step=step,
-            concerns=of_cluster(states, alarms, time.time()),
-        )
+        response = pb.MembersResponse(members=states, alarms=alarms, level=level, next_step=step)
         header = self._headers.at(self._maintenance.revision)
         answer = header + response.SerializeToString()
         for client, tag in callers:
@@ -123,12 +117,15 @@ class Overview:
         return self._state()
 
     def _state(self) -> bytes:
+        local_id = self._membership.local_id
+        name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
         report = pb.Report(
             rusd_version=rusd.__version__,
             level=self._finalization.known,
             finalizes_in=math.ceil(self._finalization.left or 0),
             acts=[pb.Act(time=each.time, text=each.text) for each in self._acts.recent],
-            concerns=[concern for source in self._concerns for concern in source()],
+            findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
+            checks=[each.value for each in Check if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),
             last_backup=self._backup.last,
             interpreted=not rusd.is_compiled(),

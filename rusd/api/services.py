@@ -1,6 +1,7 @@
 """All services of the client port, made from a member."""
 
 from collections.abc import Sequence
+from pathlib import Path
 
 from rusd.api.auth import AuthService
 from rusd.api.backup import BackupService
@@ -83,7 +84,9 @@ class Services:
         self.insight = Insight(
             pipeline, replica, keyspace, reads, member.times, self.watch, headers, identities
         )
-        self.backup = BackupService(Backups(member.engine), log)
+        self.backup = BackupService(
+            Backups(member.engine), Path(config.data_dir, "member", "last-backup"), log
+        )
         self._objects = Objects()
         searcher = (
             Searcher(config.archive_url, config.archive_key_file, lambda: applier.timeline)
@@ -113,7 +116,7 @@ class Services:
                 member.finalization,
                 applier.level,
                 member.acts,
-                member.concerns,
+                member.diagnostics,
                 self.backup,
                 member.archiver,
                 config.archive_url,

@@ -48,6 +48,7 @@ from rusd.statemachine.entry import Kind
 from rusd.statemachine.timeline import earlier_id, new_name
 from rusd.storage.objects import Store, StoreError
 from rusd.upkeep.acts import Acts
+from rusd.upkeep.diagnostics import Check, Finding, Severity
 from rusd.upkeep.revision_times import RevisionTimes
 
 T = TypeVar("T")
@@ -157,22 +158,31 @@ class Archiver:
         """
         return self._time() - self._stored_until if self.writes else 0.0
 
-    def concerns(self) -> Iterator[str]:
-        """What is wrong with the archive, in words."""
+    def findings(self) -> Iterator[Finding]:
+        """Yields the archive's problems, for `rusd doctor` and `rusd archive status`."""
+        warning = partial(Finding, Check.BACKUP, Severity.WARNING)
         reason = f": {self.uploads.error}" if self.uploads.error else ""
+        remedy = "Check --archive-url, its credentials and the object store"
         if self.behind > _LATE:
-            yield f"the archive is {self.behind / 60:.0f} minutes behind{reason}"
+            yield warning(f"the archive is {self.behind / 60:.0f} minutes behind{reason}", remedy)
         elif reason and self.writes and self._position is None:
-            yield f"the archive cannot begin{reason}"
+            yield warning(f"archiving cannot start{reason}", remedy)
         if self._is_shared:
-            yield (
-                "the archive has another history, too: if this cluster has lost its data, `rusd "
-                "archive restore` brings it back; if it is another cluster's, use another URL"
+            yield warning(
+                "the archive also contains another history",
+                "If this cluster has lost its data, recover it with `rusd archive restore`. If the "
+                "history belongs to another cluster, use a different --archive-url",
             )
         for gap in self._gaps if self.writes else ():
-            yield "the archive has a gap: revisions {} to {} cannot be restored".format(*gap)
+            yield warning(
+                "the archive has a gap: revisions {} to {} cannot be restored".format(*gap),
+                "To prevent further gaps, raise --archive-spool or compact less often",
+            )
         if self.is_verified is False:
-            yield "the archive could not be restored: `rusd archive verify` says why"
+            yield warning(
+                "the last test restore of the archive failed",
+                "Run `rusd archive verify` for details",
+            )
 
     @property
     def complete_until(self) -> float:

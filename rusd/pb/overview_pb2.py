@@ -22,7 +22,7 @@ _runtime_version.ValidateProtobufRuntimeVersion(
 from rusd.pb import rpc_pb2 as rpc__pb2
 
 
-DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0eoverview.proto\x12\x04rusd\x1a\trpc.proto\"\x10\n\x0eMembersRequest\"\xc2\x01\n\x0fMembersResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.rusd.MemberState\x12)\n\x06\x61larms\x18\x03 \x03(\x0b\x32\x19.etcdserverpb.AlarmMember\x12\r\n\x05level\x18\x04 \x01(\r\x12\x11\n\tnext_step\x18\x05 \x01(\t\x12\x10\n\x08\x63oncerns\x18\x06 \x03(\t\"\x11\n\x0f\x46inalizeRequest\"O\n\x10\x46inalizeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05level\x18\x02 \x01(\r\"\xa4\x01\n\x0bMemberState\x12$\n\x06member\x18\x01 \x01(\x0b\x32\x14.etcdserverpb.Member\x12,\n\x06status\x18\x02 \x01(\x0b\x32\x1c.etcdserverpb.StatusResponse\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x14\n\x0crusd_version\x18\x04 \x01(\t\x12\x1c\n\x06report\x18\x05 \x01(\x0b\x32\x0c.rusd.Report\"!\n\x03\x41\x63t\x12\x0c\n\x04time\x18\x01 \x01(\x03\x12\x0c\n\x04text\x18\x02 \x01(\t\"\xcf\x01\n\x06Report\x12\x15\n\x0crusd_version\x18\xe8\x07 \x01(\t\x12\x0e\n\x05level\x18\xe9\x07 \x01(\r\x12\x15\n\x0c\x66inalizes_in\x18\xea\x07 \x01(\r\x12\x18\n\x04\x61\x63ts\x18\xeb\x07 \x03(\x0b\x32\t.rusd.Act\x12\x11\n\x08\x63oncerns\x18\xec\x07 \x03(\t\x12\r\n\x04time\x18\xed\x07 \x01(\x03\x12\x14\n\x0blast_backup\x18\xee\x07 \x01(\x03\x12\x1f\n\x07\x61rchive\x18\xef\x07 \x01(\x0b\x32\r.rusd.Archive\x12\x14\n\x0binterpreted\x18\xf0\x07 \x01(\x08\"K\n\x07\x41rchive\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x16\n\x0e\x63omplete_until\x18\x02 \x01(\x03\x12\r\n\x05since\x18\x03 \x01(\x03\x12\x0c\n\x04size\x18\x04 \x01(\x03\x32}\n\x08Overview\x12\x36\n\x07Members\x12\x14.rusd.MembersRequest\x1a\x15.rusd.MembersResponse\x12\x39\n\x08\x46inalize\x12\x15.rusd.FinalizeRequest\x1a\x16.rusd.FinalizeResponseb\x06proto3')
+DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0eoverview.proto\x12\x04rusd\x1a\trpc.proto\"\x10\n\x0eMembersRequest\"\xb0\x01\n\x0fMembersResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\"\n\x07members\x18\x02 \x03(\x0b\x32\x11.rusd.MemberState\x12)\n\x06\x61larms\x18\x03 \x03(\x0b\x32\x19.etcdserverpb.AlarmMember\x12\r\n\x05level\x18\x04 \x01(\r\x12\x11\n\tnext_step\x18\x05 \x01(\t\"\x11\n\x0f\x46inalizeRequest\"O\n\x10\x46inalizeResponse\x12,\n\x06header\x18\x01 \x01(\x0b\x32\x1c.etcdserverpb.ResponseHeader\x12\r\n\x05level\x18\x02 \x01(\r\"\xa4\x01\n\x0bMemberState\x12$\n\x06member\x18\x01 \x01(\x0b\x32\x14.etcdserverpb.Member\x12,\n\x06status\x18\x02 \x01(\x0b\x32\x1c.etcdserverpb.StatusResponse\x12\r\n\x05\x65rror\x18\x03 \x01(\t\x12\x14\n\x0crusd_version\x18\x04 \x01(\t\x12\x1c\n\x06report\x18\x05 \x01(\x0b\x32\x0c.rusd.Report\"!\n\x03\x41\x63t\x12\x0c\n\x04time\x18\x01 \x01(\x03\x12\x0c\n\x04text\x18\x02 \x01(\t\"[\n\x07\x46inding\x12\r\n\x05\x63heck\x18\x01 \x01(\t\x12\x10\n\x08severity\x18\x02 \x01(\t\x12\x0e\n\x06member\x18\x03 \x01(\t\x12\x0f\n\x07message\x18\x04 \x01(\t\x12\x0e\n\x06remedy\x18\x05 \x01(\t\"\xef\x01\n\x06Report\x12\x15\n\x0crusd_version\x18\xe8\x07 \x01(\t\x12\x0e\n\x05level\x18\xe9\x07 \x01(\r\x12\x15\n\x0c\x66inalizes_in\x18\xea\x07 \x01(\r\x12\x18\n\x04\x61\x63ts\x18\xeb\x07 \x03(\x0b\x32\t.rusd.Act\x12 \n\x08\x66indings\x18\xf2\x07 \x03(\x0b\x32\r.rusd.Finding\x12\x0f\n\x06\x63hecks\x18\xf3\x07 \x03(\t\x12\r\n\x04time\x18\xed\x07 \x01(\x03\x12\x14\n\x0blast_backup\x18\xee\x07 \x01(\x03\x12\x1f\n\x07\x61rchive\x18\xef\x07 \x01(\x0b\x32\r.rusd.Archive\x12\x14\n\x0binterpreted\x18\xf0\x07 \x01(\x08\"K\n\x07\x41rchive\x12\x0b\n\x03url\x18\x01 \x01(\t\x12\x16\n\x0e\x63omplete_until\x18\x02 \x01(\x03\x12\r\n\x05since\x18\x03 \x01(\x03\x12\x0c\n\x04size\x18\x04 \x01(\x03\x32}\n\x08Overview\x12\x36\n\x07Members\x12\x14.rusd.MembersRequest\x1a\x15.rusd.MembersResponse\x12\x39\n\x08\x46inalize\x12\x15.rusd.FinalizeRequest\x1a\x16.rusd.FinalizeResponseb\x06proto3')
 
 _globals = globals()
 define(DESCRIPTOR, 'overview_pb2', _globals)
@@ -31,19 +31,21 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_MEMBERSREQUEST']._serialized_start=35
   _globals['_MEMBERSREQUEST']._serialized_end=51
   _globals['_MEMBERSRESPONSE']._serialized_start=54
-  _globals['_MEMBERSRESPONSE']._serialized_end=248
-  _globals['_FINALIZEREQUEST']._serialized_start=250
-  _globals['_FINALIZEREQUEST']._serialized_end=267
-  _globals['_FINALIZERESPONSE']._serialized_start=269
-  _globals['_FINALIZERESPONSE']._serialized_end=348
-  _globals['_MEMBERSTATE']._serialized_start=351
-  _globals['_MEMBERSTATE']._serialized_end=515
-  _globals['_ACT']._serialized_start=517
-  _globals['_ACT']._serialized_end=550
-  _globals['_REPORT']._serialized_start=553
-  _globals['_REPORT']._serialized_end=760
-  _globals['_ARCHIVE']._serialized_start=762
-  _globals['_ARCHIVE']._serialized_end=837
-  _globals['_OVERVIEW']._serialized_start=839
-  _globals['_OVERVIEW']._serialized_end=964
+  _globals['_MEMBERSRESPONSE']._serialized_end=230
+  _globals['_FINALIZEREQUEST']._serialized_start=232
+  _globals['_FINALIZEREQUEST']._serialized_end=249
+  _globals['_FINALIZERESPONSE']._serialized_start=251
+  _globals['_FINALIZERESPONSE']._serialized_end=330
+  _globals['_MEMBERSTATE']._serialized_start=333
+  _globals['_MEMBERSTATE']._serialized_end=497
+  _globals['_ACT']._serialized_start=499
+  _globals['_ACT']._serialized_end=532
+  _globals['_FINDING']._serialized_start=534
+  _globals['_FINDING']._serialized_end=625
+  _globals['_REPORT']._serialized_start=628
+  _globals['_REPORT']._serialized_end=867
+  _globals['_ARCHIVE']._serialized_start=869
+  _globals['_ARCHIVE']._serialized_end=944
+  _globals['_OVERVIEW']._serialized_start=946
+  _globals['_OVERVIEW']._serialized_end=1071
 # @@protoc_insertion_point(module_scope)

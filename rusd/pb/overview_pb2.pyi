@@ -12,20 +12,18 @@ class MembersRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class MembersResponse(_message.Message):
-    __slots__ = ("header", "members", "alarms", "level", "next_step", "concerns")
+    __slots__ = ("header", "members", "alarms", "level", "next_step")
     HEADER_FIELD_NUMBER: _ClassVar[int]
     MEMBERS_FIELD_NUMBER: _ClassVar[int]
     ALARMS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     NEXT_STEP_FIELD_NUMBER: _ClassVar[int]
-    CONCERNS_FIELD_NUMBER: _ClassVar[int]
     header: _rpc_pb2.ResponseHeader
     members: _containers.RepeatedCompositeFieldContainer[MemberState]
     alarms: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.AlarmMember]
     level: int
     next_step: str
-    concerns: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberState, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., level: _Optional[int] = ..., next_step: _Optional[str] = ..., concerns: _Optional[_Iterable[str]] = ...) -> None: ...
+    def __init__(self, header: _Optional[_Union[_rpc_pb2.ResponseHeader, _Mapping]] = ..., members: _Optional[_Iterable[_Union[MemberState, _Mapping]]] = ..., alarms: _Optional[_Iterable[_Union[_rpc_pb2.AlarmMember, _Mapping]]] = ..., level: _Optional[int] = ..., next_step: _Optional[str] = ...) -> None: ...
 
 class FinalizeRequest(_message.Message):
     __slots__ = ()
@@ -61,13 +59,28 @@ class Act(_message.Message):
     text: str
     def __init__(self, time: _Optional[int] = ..., text: _Optional[str] = ...) -> None: ...
 
+class Finding(_message.Message):
+    __slots__ = ("check", "severity", "member", "message", "remedy")
+    CHECK_FIELD_NUMBER: _ClassVar[int]
+    SEVERITY_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FIELD_NUMBER: _ClassVar[int]
+    MESSAGE_FIELD_NUMBER: _ClassVar[int]
+    REMEDY_FIELD_NUMBER: _ClassVar[int]
+    check: str
+    severity: str
+    member: str
+    message: str
+    remedy: str
+    def __init__(self, check: _Optional[str] = ..., severity: _Optional[str] = ..., member: _Optional[str] = ..., message: _Optional[str] = ..., remedy: _Optional[str] = ...) -> None: ...
+
 class Report(_message.Message):
-    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "concerns", "time", "last_backup", "archive", "interpreted")
+    __slots__ = ("rusd_version", "level", "finalizes_in", "acts", "findings", "checks", "time", "last_backup", "archive", "interpreted")
     RUSD_VERSION_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
     FINALIZES_IN_FIELD_NUMBER: _ClassVar[int]
     ACTS_FIELD_NUMBER: _ClassVar[int]
-    CONCERNS_FIELD_NUMBER: _ClassVar[int]
+    FINDINGS_FIELD_NUMBER: _ClassVar[int]
+    CHECKS_FIELD_NUMBER: _ClassVar[int]
     TIME_FIELD_NUMBER: _ClassVar[int]
     LAST_BACKUP_FIELD_NUMBER: _ClassVar[int]
     ARCHIVE_FIELD_NUMBER: _ClassVar[int]
@@ -76,12 +89,13 @@ class Report(_message.Message):
     level: int
     finalizes_in: int
     acts: _containers.RepeatedCompositeFieldContainer[Act]
-    concerns: _containers.RepeatedScalarFieldContainer[str]
+    findings: _containers.RepeatedCompositeFieldContainer[Finding]
+    checks: _containers.RepeatedScalarFieldContainer[str]
     time: int
     last_backup: int
     archive: Archive
     interpreted: bool
-    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., concerns: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ...) -> None: ...
+    def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ...) -> None: ...
 
 class Archive(_message.Message):
     __slots__ = ("url", "complete_until", "since", "size")

@@ -32,17 +32,17 @@ class Expiry:
         """When each certificate ends, in seconds since 1970, by its file."""
         return self._ends.get()
 
-    def concerns(self) -> Iterator[str]:
-        """A sentence for each certificate that ends soon."""
+    def expiring(self) -> Iterator[tuple[str, bool]]:
+        """Yields a message for each certificate that expires soon, and whether it has expired."""
         now = datetime.now(UTC).timestamp()
         for (file,), end in self.ends().items():
             days = int((end - now) // _DAY)
             if days < _SOON:
-                when = f"ends in {days} days" if days >= 0 else "has ended"
-                yield f"the certificate {file} {when}: a renewed file is taken without a restart"
+                when = f"expires in {days} days" if days >= 0 else "has expired"
+                yield f"the certificate {file} {when}", days < 0
 
     def _look(self) -> None:
         """Warns once a day."""
         asyncio.get_running_loop().call_later(_DAY, self._look)
-        for concern in self.concerns():
-            self._log.warn(concern)
+        for message, _ in self.expiring():
+            self._log.warn(f"{message}; a renewed file is reloaded without a restart")

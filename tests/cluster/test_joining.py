@@ -46,10 +46,10 @@ def test_members_join_by_one_command_and_come_back_by_it_without_their_data(tmp_
         wait_for(lambda: voters().get("third", before) != before, 30, "its way back")
         for each in (second, third):
             assert ask(each, rpc.RangeRequest(key=b"k"), rpc.RangeResponse).kvs[0].value == b"v"
-        said = f"second: other members cannot dial it at {nowhere}".encode()
+        said = f"other members cannot connect to it at {nowhere}".encode()
         with first.channel() as channel:
             members = channel.unary_unary(MEMBERS.path)
-            wait_for(lambda: said in members(b""), 30, "the concern of the wrong URL")
+            wait_for(lambda: said in members(b""), 30, "the finding about the wrong URL")
 
 
 def test_a_machine_that_joins_says_which_dead_member_to_remove_first(tmp_path: Path) -> None:

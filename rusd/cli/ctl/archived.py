@@ -7,6 +7,7 @@ from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.cli.table import human
 from rusd.pb.overview_pb2 import MembersRequest
+from rusd.upkeep.diagnostics import Check
 
 
 def archive_lines(session: Session) -> Iterator[str]:
@@ -25,7 +26,9 @@ def archive_lines(session: Session) -> Iterator[str]:
                 + (f"reaches back {span(since)}; " if found.since else "begins now; ")
                 + human(found.size)
             )
-            yield from (each for each in member.report.concerns if each.startswith("the archive"))
+            for each in member.report.findings:
+                if each.check == Check.BACKUP:
+                    yield f"{each.message}. {each.remedy}."
 
 
 def span(seconds: float) -> str:

@@ -83,9 +83,14 @@ class _Endpoint:
 class Client:
     """Calls the members of a cluster. See the module's docstring for repeated calls."""
 
-    def __init__(self, settings: Settings, endpoints: Sequence[str] | None = None) -> None:
-        """Read the certificates; raises OSError and ValueError. Connects with the first call."""
-        self.settings = settings
+    def __init__(
+        self, settings: Settings, endpoints: Sequence[str] | None = None, *, retry: bool = True
+    ) -> None:
+        """Read the certificates; raises OSError and ValueError. Connects with the first call.
+
+        Without `retry`, a unary call to an unavailable member fails at once, with the reason.
+        """
+        self.settings, self._retry = settings, retry
         if bool(settings.cert) != bool(settings.key):
             raise ValueError(
                 f"KeyFile and CertFile must both be present"
@@ -114,9 +119,9 @@ class Client:
         for channel in channels:
             channel.close()
 
-    def only(self, endpoint: str) -> "Client":
+    def only(self, endpoint: str, *, retry: bool = True) -> "Client":
         """Return a client of one member, with the same login; the caller closes it."""
-        client = Client(self.settings, [endpoint])
+        client = Client(self.settings, [endpoint], retry=retry)
         client.metadata = self.metadata
         client._credentials = self._credentials
         return client
@@ -164,7 +169,7 @@ class Client:
                 found = error
             if not renewed and method is not AUTHENTICATE and self.renew_token(found.text):
                 renewed = True
-            elif found.lost and (method.repeatable or found.unsent):
+            elif self._retry and found.lost and (method.repeatable or found.unsent):
                 self.leave()
             elif found.text == TIMED_OUT:
                 raise self.late()

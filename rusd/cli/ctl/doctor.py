@@ -1,30 +1,192 @@
-"""`rusd doctor`: what will hurt a running cluster first."""
+"""`rusd doctor`: queries every endpoint and prints the result of each check."""
+
+import time
+from collections.abc import Callable, Iterator, Mapping
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing, suppress
+from dataclasses import asdict, replace
+from typing import Final, TypeVar
 
 from rusd import COMPILE_REMEDY
+from rusd.cli.ctl.client import TIMED_OUT, Client, Failure
 from rusd.cli.ctl.commands import command
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.errors import Exit, unsupported
+from rusd.cli.ctl.methods import HASH_KV, STATUS
+from rusd.cli.ctl.printing import encoded
+from rusd.cli.ctl.session import Session, connected, credentials
+from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.upgrade import MEMBERS
-from rusd.pb.overview_pb2 import MembersRequest
+from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
+from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
+from rusd.upkeep.cluster_checks import Diagnosis, Outcome, best_view, diagnose
+from rusd.upkeep.diagnostics import Check, Finding
+
+K = TypeVar("K")
+T = TypeVar("T")
+
+_CATCH_UP_TIMEOUT_S: Final = 1.0
+_CATCH_UP_POLL_S: Final = 0.05
 
 
 @command("doctor", "")
 def doctor(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
-    """Say what will hurt a running cluster first. Looks at its alarms, disks, clocks, flags,
-    certificates and backups. The exit status is 1 if there is anything.
+    """Diagnose a running cluster and list problems by severity. Queries all --endpoints, and shows
+    which checks passed, failed or could not run. The exit status is 1 if there is any finding.
     """
-    answer = session.call(MEMBERS, MembersRequest())
-    found = list(answer.concerns)
-    if answer.next_step and all(each.HasField("status") for each in answer.members):
-        found.append(f"an upgrade is under way. {answer.next_step}")
-    lines = [f"{number}. {text}" for number, text in enumerate(found, 1)]
-    lines = lines or ["Nothing will hurt soon."]
-    # A note, not a finding: an interpreted member is slower, but healthy.
-    if names := [each.member.name for each in answer.members if each.report.interpreted]:
-        lines.append(
-            f"Note: running interpreted, so writes take about twice the CPU: {', '.join(names)}. "
-            f"To compile rusd, {COMPILE_REMEDY}."
-        )
-    session.printer.show(answer, lambda: "\n".join(lines) + "\n")
-    if found:
+    if session.printer.name not in ("simple", "json"):
+        raise unsupported(session.printer.name)
+    settings = session.settings
+    user, password = credentials(settings)
+    with ExitStack() as stack:
+        # Each endpoint gets its own login: they may not belong to the same cluster.
+        template = stack.enter_context(closing(connected(settings._replace(user=""))))
+
+        def client_of(endpoint: str) -> Client:
+            return stack.enter_context(closing(template.only(endpoint, retry=False)))
+
+        clients = {endpoint: client_of(endpoint) for endpoint in settings.endpoints}
+        responses = _call_each(clients, lambda client: _members(client, user, password))
+        views = {name: each for name, each in responses.items() if not isinstance(each, str)}
+        hashes = _hashes(views, clients) if views else {}
+    diagnosis = diagnose(responses, hashes)
+    notes = list(_notes(best_view(list(views.values())))) if views else []
+    if session.printer.name == "json":
+        write(_json(diagnosis, notes))
+    else:
+        write("".join(f"{line}\n" for line in _lines(diagnosis, notes)))
+    if diagnosis.findings:
         raise Exit
+
+
+def _call_each(clients: Mapping[K, Client], call: Callable[[Client], T]) -> dict[K, T | str]:
+    """Calls all clients concurrently. Returns each result, or the text of its error."""
+
+    def attempt(client: Client) -> T | str:
+        try:
+            return call(client)
+        except Failure as failure:
+            return failure.text
+
+    with ThreadPoolExecutor(max(1, len(clients))) as threads:
+        return dict(zip(clients, threads.map(attempt, clients.values()), strict=True))
+
+
+def _members(client: Client, user: str, password: str) -> MembersResponse:
+    """Returns one endpoint's view of the cluster. Raises Failure."""
+    if user and password:
+        try:
+            client.log_in(user, password)
+        except Failure:
+            # Learners and diverged members reject logins even if authentication is disabled.
+            with suppress(Failure):
+                return client.call(MEMBERS, MembersRequest())
+            raise
+    return client.call(MEMBERS, MembersRequest())
+
+
+def _hashes(
+    views: Mapping[str, MembersResponse], clients: Mapping[str, Client]
+) -> dict[int, HashKVResponse | str]:
+    """Returns each voter's hash at the same revision, or why it is missing, by member ID.
+
+    A voter that is not among the endpoints is called at its advertised client URL.
+    """
+    best = best_view(list(views.values()))
+    voters = [each for each in best.members if not each.member.isLearner]
+    if len(voters) == 1:
+        return {}
+    given = {
+        view.header.member_id: clients[endpoint]
+        for endpoint, view in views.items()
+        if view.header.cluster_id == best.header.cluster_id
+    }
+    logged_in = given[best.header.member_id]
+    hashes: dict[int, HashKVResponse | str] = {each.member.ID: "no response" for each in voters}
+    with ExitStack() as stack:
+        targets = {
+            each.member.ID: given.get(each.member.ID)
+            or stack.enter_context(closing(logged_in.only(each.member.clientURLs[0], retry=False)))
+            for each in voters
+            if each.HasField("status") and each.member.clientURLs
+        }
+        statuses = _call_each(targets, lambda client: client.call(STATUS, StatusRequest()))
+        revision = 0
+        for member, status in statuses.items():
+            if isinstance(status, str):
+                hashes[member] = status
+            elif status.header.member_id != member:  # a load balancer, or "localhost"
+                hashes[member] = "its client URL leads to another member"
+            else:
+                revision = max(revision, status.header.revision)
+                continue
+            del targets[member]
+        return hashes | _call_each(targets, lambda client: _hash(client, revision))
+
+
+def _hash(client: Client, revision: int) -> HashKVResponse:
+    """Waits briefly for a member to apply `revision`, and returns its hash. Raises Failure."""
+    deadline = time.monotonic() + _CATCH_UP_TIMEOUT_S
+    while client.call(STATUS, StatusRequest()).header.revision < revision:
+        if time.monotonic() > deadline:
+            raise Failure(f"has not applied revision {revision}")
+        time.sleep(_CATCH_UP_POLL_S)
+    try:
+        return client.call(HASH_KV, HashKVRequest(revision=revision))
+    except Failure as failure:
+        if failure.text == TIMED_OUT:
+            raise Failure("hashing needs a longer --command-timeout") from None
+        raise
+
+
+def _notes(view: MembersResponse) -> Iterator[str]:
+    """Yields advice that is not a finding: an interpreted member is slower, but healthy."""
+    if names := [each.member.name for each in view.members if each.report.interpreted]:
+        yield (
+            f"running interpreted, so writes take about twice the CPU: {', '.join(names)}. "
+            f"To compile rusd, {COMPILE_REMEDY}"
+        )
+
+
+def _json(diagnosis: Diagnosis, notes: list[str]) -> str:
+    checks = [
+        {
+            "id": each,
+            "status": diagnosis.outcome(each),
+            "reason": diagnosis.incomplete.get(each, ""),
+        }
+        for each in Check
+    ]
+    findings = [asdict(each) for each in diagnosis.findings]
+    return encoded({"checks": checks, "findings": findings, "notes": notes})
+
+
+def _lines(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
+    """Yields the checks, the findings, the notes and a summary."""
+    width = max(map(len, Check))
+    for check in Check:
+        outcome = diagnosis.outcome(check)
+        reason = f" ({diagnosis.incomplete[check]})" if outcome is Outcome.NOT_CHECKED else ""
+        yield f"{check:{width}}  {outcome}{reason}"
+    yield ""
+    # A problem that several members share is printed once.
+    problems: dict[Finding, list[str]] = {}
+    for each in diagnosis.findings:
+        problems.setdefault(replace(each, member=""), []).append(each.member)
+    for each, members in problems.items():
+        names = ", ".join(sorted(filter(None, members)))
+        subject = f"{names}: " if names else ""
+        yield f"{each.severity.upper()} [{each.check}] {subject}{each.message}."
+        yield f"  {each.remedy}."
+        yield ""
+    for note in notes:
+        yield f"Note: {note}."
+        yield ""
+    total = len(Check)
+    skipped = sum(diagnosis.outcome(each) is Outcome.NOT_CHECKED for each in Check)
+    counts = f"{total} checks, {skipped} not checked" if skipped else f"{total} checks"
+    if problems:
+        yield f"{len(problems)} problem{'s' if len(problems) > 1 else ''} found ({counts})."
+    elif skipped:
+        yield f"Incomplete: {total - skipped} checks passed, {skipped} could not run."
+    else:
+        yield f"No problems found ({counts})."

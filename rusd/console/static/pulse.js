@@ -26,7 +26,7 @@ export async function beat() {
         learner: Boolean(member.isLearner),
         error: error ?? '',
         version: version ?? '',
-        concerns: report.concerns ?? [],
+        findings: report.findings ?? [],
         acts: (report.acts ?? []).map(({ time, text }) => ({ time: Number(time), text })),
         status: status && numbers(status),
       }))
@@ -132,6 +132,8 @@ export function troubles() {
   if (pulse.step && !down.length) {
     found.push({ level: 'warn', text: 'An upgrade is under way.', advice: pulse.step.replaceAll('`', '') });
   }
+  const findings = members.flatMap((member) => member.findings);
+  const conflict = findings.some(({ check }) => check === 'history');
   for (const alarm of alarms) {
     const name = named(alarm.memberID);
     if (alarm.alarm === 'NOSPACE') {
@@ -142,19 +144,25 @@ export function troubles() {
           'Delete keys that are not needed, or compact the history. Then give the space back, and clear the alarm.',
         action: 'space',
       });
-    } else if (alarm.alarm === 'CORRUPT') {
+    } else if (alarm.alarm === 'CORRUPT' && !conflict) {
+      // A member with a conflicting history raises this alarm too, and its data must be kept.
       found.push({
         level: 'bad',
         text: `The data of ${name} differs from that of the other members.`,
-        advice: 'Changes are refused. Remove this member, delete its data, and add it again; then clear the alarm.',
+        advice: 'Changes are refused. Remove this member, move its data elsewhere, and add it again; then clear the alarm.',
         action: 'disarm',
       });
     }
   }
-  const concerns = new Set(members.flatMap((member) => member.concerns));
-  for (const text of [...concerns].filter((concern) => !concern.includes('quota'))) {
-    const concerned = members.filter((member) => member.concerns.includes(text)).map(({ name }) => name);
-    found.push({ level: 'warn', text: `${concerned.join(', ')}:`, advice: `${text}.` });
+  // The quota has its own entry below, which also covers a history that is never compacted.
+  const shown = findings.filter(({ check }) => check !== 'quota' && check !== 'compaction');
+  for (const [message, { severity, remedy }] of new Map(shown.map((each) => [each.message, each]))) {
+    const affected = new Set(shown.filter((each) => each.message === message).map(({ member }) => member));
+    found.push({
+      level: severity === 'warning' ? 'warn' : 'bad',
+      text: `${[...affected].join(', ')}: ${message}.`,
+      advice: `${remedy.replaceAll('`', '')}.`,
+    });
   }
   for (const { name, status, id } of members.filter((member) => member.status)) {
     if (status.quota > 0 && status.size > 0.8 * status.quota && !alarms.some((alarm) => alarm.memberID === id)) {

@@ -26,7 +26,9 @@ async def service(directory: Path, keys: int = 1500) -> AsyncIterator[BackupServ
     """The service of a member with a few megabytes."""
     async with site(directory, SENDER) as member:
         member.fill(keys)
-        backup = BackupService(Backups(member.engine), Logger(outputs=()))
+        backup = BackupService(
+            Backups(member.engine), directory / "last-backup", Logger(outputs=())
+        )
         try:
             yield backup
         finally:

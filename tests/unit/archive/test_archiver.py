@@ -216,8 +216,8 @@ async def test_a_cluster_that_begins_anew_does_not_hide_the_one_before(tmp_path:
         found, name = await seen(member), member.applier.timeline
     async with running(tmp_path / "empty", f"--archive-url={url}") as member:
         await archived(member)
-        concerns = [concern for source in member.concerns for concern in source()]
-        assert "the archive has another history" in concerns[0]
+        messages = [each.message for source in member.diagnostics for each in source()]
+        assert "the archive also contains another history" in messages
     done = CliRunner().invoke(archive, ["restore", url, f"--data-dir={tmp_path / 'none'}"])
     assert "--timeline names one" in done.output
     restored(url, f"--data-dir={tmp_path / 'last'}", f"--timeline={name}")

@@ -1,0 +1,306 @@
+"""Combines what `rusd doctor` has collected into a diagnosis, without I/O.
+
+A check passes only if all of its evidence is present. Otherwise it is reported as not checked.
+"""
+
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final
+
+from rusd.pb.overview_pb2 import MembersResponse, MemberState
+from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, HashKVResponse
+from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity, display_name
+from rusd.upkeep.hash_comparison import UNKNOWN, corrupt
+
+_MAX_CLOCK_SKEW_S: Final = 1.0
+_MAX_BACKUP_AGE_S: Final = 24 * 3600
+_KEEP_DATA: Final = "Do not delete any data directory: it may hold the only copy of some writes"
+
+
+class Outcome(StrEnum):
+    """The result of one check."""
+
+    OK = "ok"
+    PROBLEM = "problem"
+    NOT_CHECKED = "not checked"
+
+
+@dataclass(frozen=True, slots=True)
+class Diagnosis:
+    """The results of all checks."""
+
+    findings: Sequence[Finding]
+    """The most urgent first."""
+    incomplete: Mapping[Check, str]
+    """The checks that lacked evidence, each with the reason."""
+
+    def outcome(self, check: Check) -> Outcome:
+        if any(each.check is check for each in self.findings):
+            return Outcome.PROBLEM
+        return Outcome.NOT_CHECKED if check in self.incomplete else Outcome.OK
+
+
+def best_view(views: Sequence[MembersResponse]) -> MembersResponse:
+    """Returns the response that reaches the most members, preferring one that reaches a leader."""
+    return max(views, key=lambda view: (_has_leader(view), len(_responding(view))))
+
+
+def diagnose(
+    responses: Mapping[str, MembersResponse | str], hashes: Mapping[int, HashKVResponse | str]
+) -> Diagnosis:
+    """Runs all checks.
+
+    Args:
+        responses: by endpoint, its view of the cluster or the error with which it failed.
+        hashes: by ID of each voter in the `best_view`, its hash at a common revision or an error.
+    """
+    findings = [
+        Finding(
+            Check.ENDPOINTS,
+            Severity.CRITICAL,
+            f"the request to {endpoint} failed: {error}",
+            "Check the endpoint, your credentials and that member's log",
+        )
+        for endpoint, error in responses.items()
+        if isinstance(error, str)
+    ]
+    views = {endpoint: each for endpoint, each in responses.items() if not isinstance(each, str)}
+    if not views:
+        unchecked = (each for each in Check if each is not Check.ENDPOINTS)
+        return Diagnosis(findings, dict.fromkeys(unchecked, "no endpoint returned a report"))
+    view = best_view(list(views.values()))
+    states = _states(view, list(views.values()))
+    incomplete = _missing_evidence(view, states)
+    if len(views) < len(responses):
+        incomplete.setdefault(Check.HISTORY, "not every endpoint returned a report")
+    findings += _check_identity(views)
+    findings += [Finding.from_proto(each) for state in states for each in state.report.findings]
+    conflicting = {each.member for each in findings if each.check is Check.HISTORY}
+    is_one_history = not conflicting and Check.HISTORY not in incomplete
+    findings += _check_alarms(list(views.values()), is_one_history)
+    findings += _check_members(view, conflicting)
+    if reason := _why_hashes_are_incomplete(view, hashes):
+        incomplete[Check.HASHES] = reason
+    findings += _check_hashes(view, hashes)
+    if now_ms := _own_state(view).report.time:
+        findings += _check_clocks(view, now_ms)
+        if Check.BACKUP not in incomplete:
+            findings += _check_backup(view, now_ms / 1000)
+    if view.next_step and Check.UPGRADE not in incomplete:
+        step = view.next_step.removesuffix(".")
+        findings.append(Finding(Check.UPGRADE, Severity.WARNING, "an upgrade is in progress", step))
+    # The leader and a diverged member report the same finding.
+    ordered = sorted(
+        dict.fromkeys(findings),
+        key=lambda each: (list(Severity).index(each.severity), list(Check).index(each.check)),
+    )
+    return Diagnosis(ordered, incomplete)
+
+
+def _responding(view: MembersResponse) -> list[MemberState]:
+    return [each for each in view.members if each.HasField("status")]
+
+
+def _has_leader(view: MembersResponse) -> bool:
+    return any(each.status.leader == each.member.ID for each in _responding(view))
+
+
+def _own_state(view: MembersResponse) -> MemberState:
+    """Returns the state of the member that sent `view`; empty if that member was removed."""
+    own = (each for each in view.members if view.header.member_id == each.member.ID)
+    return next(own, MemberState())
+
+
+def _identity(view: MembersResponse) -> tuple[int, frozenset[int]]:
+    return view.header.cluster_id, frozenset(each.member.ID for each in view.members)
+
+
+def _states(best: MembersResponse, views: Sequence[MembersResponse]) -> list[MemberState]:
+    """Returns the states in `best`, and those of the endpoints that it does not cover."""
+    states = _responding(best)
+    covered = {each.member.ID for each in states}
+    return states + [
+        _own_state(view)
+        for view in views
+        if _identity(view) != _identity(best) or view.header.member_id not in covered
+    ]
+
+
+def _missing_evidence(view: MembersResponse, states: Sequence[MemberState]) -> dict[Check, str]:
+    """Returns the checks that cannot pass because a member has not run them, with the reason."""
+    reports = {each.member.ID: each.report for each in reversed(states)}
+    missing: dict[Check, str] = {}
+    for check in set(Check) - CLUSTER_CHECKS:
+        reasons = [
+            f"{display_name(each.member)} "
+            + ("runs an older version" if each.member.ID in reports else "does not respond")
+            for each in view.members
+            if each.member.ID not in reports or check not in reports[each.member.ID].checks
+        ]
+        if reasons:
+            missing[check] = ", ".join(reasons)
+    if silent := [
+        display_name(each.member) for each in view.members if not each.HasField("status")
+    ]:
+        reason = ", ".join(f"{name} does not respond" for name in silent)
+        for check in (Check.CLOCKS, Check.BACKUP, Check.UPGRADE):
+            missing.setdefault(check, reason)
+    if not _has_leader(view):
+        # Only a leader detects conflicting logs and writes the archive.
+        for check in (Check.HISTORY, Check.BACKUP):
+            missing.setdefault(check, "there is no leader")
+    if not _own_state(view).report.time:
+        for check in (Check.CLOCKS, Check.BACKUP, Check.UPGRADE):
+            missing.setdefault(check, "the endpoint does not report its own state")
+    return missing
+
+
+def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
+    """Reports endpoints that disagree about the cluster ID or the member list."""
+    if len({_identity(each) for each in views.values()}) == 1:
+        return
+    described = "; ".join(
+        f"{endpoint} is in cluster {view.header.cluster_id:x} with "
+        + ", ".join(f"{each.member.name} ({each.member.ID:x})".lstrip() for each in view.members)
+        for endpoint, view in views.items()
+    )
+    yield Finding(
+        Check.HISTORY,
+        Severity.CRITICAL,
+        f"the endpoints report different cluster IDs or member lists: {described}",
+        "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
+        f"the cluster has split: stop client writes. {_KEEP_DATA}",
+    )
+
+
+def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Iterator[Finding]:
+    """Reports the alarms of all views, since a member shows some only to its own clients."""
+    for view in views:
+        names = {each.member.ID: display_name(each.member) for each in view.members}
+        for alarm in view.alarms:
+            name = names.get(alarm.memberID, f"{alarm.memberID:x}" if alarm.memberID else "")
+            if alarm.alarm == NOSPACE:
+                message = "writes are rejected (alarm NOSPACE)"
+                remedy = (
+                    "Delete keys and compact, raise --quota-backend-bytes, or free disk space. If "
+                    "the alarm remains, run `etcdctl alarm disarm`"
+                )
+            elif alarm.alarm == CORRUPT:
+                message = "writes are rejected because the members' data differs (alarm CORRUPT)"
+                # A diverged member raises this alarm too. Replacing its data is safe only if a
+                # conflict is ruled out and a quorum agrees on the good copy.
+                remedy = (
+                    "Move this member's data elsewhere and start it with an empty data directory"
+                    if is_one_history and alarm.memberID != UNKNOWN
+                    else _KEEP_DATA
+                )
+            else:
+                continue
+            yield Finding(Check.ALARMS, Severity.CRITICAL, message, remedy, name)
+
+
+def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Finding]:
+    """Reports unavailable members, the quorum and the number of voters.
+
+    `conflicting` names the members that respond but do not vote because of a history conflict.
+    """
+    has_leader = _has_leader(view)
+    voters = [each for each in view.members if not each.member.isLearner]
+    available = 0
+    for each in view.members:
+        name = display_name(each.member)
+        if not each.HasField("status"):
+            remedy = "Start it and check its log, or remove it with `etcdctl member remove`"
+            message = f"does not respond ({each.error})"
+            yield Finding(Check.MEMBERS, Severity.WARNING, message, remedy, name)
+        elif name in conflicting:
+            remedy = "Resolve the history conflict"
+            yield Finding(Check.MEMBERS, Severity.WARNING, "does not serve clients", remedy, name)
+        elif has_leader and not each.status.leader:
+            remedy = "Check its log and its connection to the leader"
+            yield Finding(Check.MEMBERS, Severity.WARNING, "has no leader", remedy, name)
+        elif not each.member.isLearner:
+            available += 1
+    quorum = len(voters) // 2 + 1
+    count = f"{available} of {len(voters)} voters are available"
+    remedy = "Restore the unavailable members"
+    if available < quorum:
+        message = f"quorum is lost, so writes fail: {count} and {quorum} are required"
+        yield Finding(Check.QUORUM, Severity.CRITICAL, message, remedy)
+    elif not has_leader:
+        remedy = "If this lasts more than a few seconds, check the members' logs"
+        yield Finding(Check.QUORUM, Severity.CRITICAL, "there is no leader, so writes fail", remedy)
+    elif available == quorum < len(voters):
+        message = f"one more failure loses quorum: {count}"
+        yield Finding(Check.QUORUM, Severity.WARNING, message, remedy)
+    if len(voters) % 2 == 0:
+        yield Finding(
+            Check.VOTERS,
+            Severity.WARNING,
+            f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}",
+            "Add or remove a member to get an odd number of voters",
+        )
+
+
+def _why_hashes_are_incomplete(
+    view: MembersResponse, hashes: Mapping[int, HashKVResponse | str]
+) -> str:
+    """Returns why not all voters could be compared; empty if they were."""
+    errors = [
+        f"{display_name(each.member)}: {error}"
+        for each in view.members
+        if isinstance(error := hashes.get(each.member.ID), str)
+    ]
+    if len({each.compact_revision for each in hashes.values() if not isinstance(each, str)}) > 1:
+        errors.append("the members are compacted to different revisions")
+    return "; ".join(errors)
+
+
+def _check_hashes(
+    view: MembersResponse, hashes: Mapping[int, HashKVResponse | str]
+) -> Iterator[Finding]:
+    """Reports voters whose hash differs. Only hashes of the same revision range are comparable."""
+    names = {each.member.ID: display_name(each.member) for each in view.members}
+    by_range: dict[int, dict[int, int]] = {}
+    for member, each in hashes.items():
+        if not isinstance(each, str):
+            by_range.setdefault(each.compact_revision, {})[member] = each.hash
+    for comparable in by_range.values():
+        listed = ", ".join(f"{names[member]} {value}" for member, value in comparable.items())
+        for member in corrupt(comparable, len(hashes)):
+            yield Finding(
+                Check.HASHES,
+                Severity.CRITICAL,
+                f"the members have different data at the same revision (hashes: {listed})",
+                f"{_KEEP_DATA}. Save a snapshot of each member, then compare their keys",
+                names.get(member, ""),
+            )
+
+
+def _check_clocks(view: MembersResponse, now_ms: int) -> Iterator[Finding]:
+    reference = display_name(_own_state(view).member)
+    for each in _responding(view):
+        skew = abs(each.report.time - now_ms) / 1000
+        if each.report.time and skew > _MAX_CLOCK_SKEW_S:
+            message = f"its clock differs from that of {reference} by {skew:.0f} s"
+            remedy = "Synchronize the clocks with NTP"
+            yield Finding(
+                Check.CLOCKS, Severity.WARNING, message, remedy, display_name(each.member)
+            )
+
+
+def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
+    reports = [each.report for each in view.members]
+    latest = max(max(each.last_backup, each.archive.complete_until) for each in reports)
+    if latest >= now - _MAX_BACKUP_AGE_S:
+        return
+    if latest:
+        message = f"the last backup is {(now - latest) / 3600:.0f} hours old"
+    else:
+        message = "no backup of this cluster is known"
+    if any(each.HasField("archive") for each in reports):
+        remedy = "Check the archive with `rusd archive status`"
+    else:
+        remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` daily"
+    yield Finding(Check.BACKUP, Severity.WARNING, message, remedy)

@@ -1,0 +1,96 @@
+"""The checks of `rusd doctor` and the findings that they produce.
+
+Each member runs the checks of its own disk and flags (`member_checks.py`) and sends the findings in
+its `Report`. `rusd doctor` adds the checks that compare members (`cluster_checks.py`).
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Final, Self
+
+from rusd.pb import overview_pb2 as pb
+from rusd.pb.rpc_pb2 import Member
+
+
+class Check(StrEnum):
+    """A check, in the order of the report. The values are stable IDs that scripts depend on."""
+
+    ENDPOINTS = "endpoints"
+    HISTORY = "history"
+    HASHES = "hashes"
+    CHECKSUMS = "checksums"
+    ALARMS = "alarms"
+    MEMBERS = "members"
+    QUORUM = "quorum"
+    VOTERS = "voters"
+    QUARANTINE = "quarantine"
+    BOOTSTRAP_FLAGS = "bootstrap-flags"
+    PEER_URLS = "peer-urls"
+    PEER_AUTH = "peer-auth"
+    CERTIFICATES = "certificates"
+    FSYNC = "fsync"
+    DISK_SPACE = "disk-space"
+    QUOTA = "quota"
+    CLOCKS = "clocks"
+    BACKUP = "backup"
+    COMPACTION = "compaction"
+    UPGRADE = "upgrade"
+
+
+CLUSTER_CHECKS: Final = frozenset(
+    (
+        *(Check.ENDPOINTS, Check.HASHES, Check.ALARMS, Check.MEMBERS),
+        *(Check.QUORUM, Check.VOTERS, Check.UPGRADE),
+    )
+)
+"""The checks that need no `Report`. Any other check passes only if every member has run it."""
+
+
+class Severity(StrEnum):
+    """How urgent a finding is, the most urgent first."""
+
+    CRITICAL = "critical"
+    """Data or availability is affected now."""
+    WARNING = "warning"
+    """The cluster works, but is at risk."""
+
+
+@dataclass(frozen=True, slots=True)
+class Finding:
+    """A problem that a check has found. `message` and `remedy` have no final period."""
+
+    check: Check
+    severity: Severity
+    message: str
+    remedy: str
+    member: str = ""
+    """The affected member's `display_name`; empty for the whole cluster. A `Source` leaves it
+    empty for its own member.
+    """
+
+    def to_proto(self, reporter: str) -> pb.Finding:
+        """Encodes the finding for the `Report` of the member named `reporter`."""
+        return pb.Finding(
+            check=self.check.value,
+            severity=self.severity.value,
+            member=self.member or reporter,
+            message=self.message,
+            remedy=self.remedy,
+        )
+
+    @classmethod
+    def from_proto(cls, encoded: pb.Finding) -> Self:
+        """Decodes a finding. One from a newer version's check is kept, under `Check.UPGRADE`."""
+        check = next((each for each in Check if each == encoded.check), Check.UPGRADE)
+        severity = Severity.WARNING if encoded.severity == Severity.WARNING else Severity.CRITICAL
+        return cls(check, severity, encoded.message, encoded.remedy, encoded.member)
+
+
+Source = Callable[[], Iterable[Finding]]
+"""Yields a member's current findings. Runs on the event loop for each status request."""
+
+
+def display_name(member: Member) -> str:
+    """Returns the member's name, or its hexadecimal ID if it has never started."""
+    return member.name or f"{member.ID:x}"

@@ -1,0 +1,229 @@
+"""The checks that a member runs on its own disk, data and flags. Each function is a `Source` once
+its arguments are bound.
+"""
+
+from collections.abc import Callable, Iterable, Iterator
+from ipaddress import ip_address
+from pathlib import Path
+from typing import Final
+
+from rusd import system
+from rusd.auth.store import AuthStore
+from rusd.config import Config
+from rusd.config.flags import DEFAULTS
+from rusd.config.url import Url
+from rusd.histogram import Histogram
+from rusd.mvcc.errors import UnknownTimeError
+from rusd.mvcc.keyspace import Keyspace
+from rusd.node.fault_reports import ADVICE, Damage
+from rusd.peers.transport import Peers
+from rusd.raft.raw_node import RawNode
+from rusd.statemachine.membership import Membership
+from rusd.upkeep.diagnostics import Check, Finding, Severity, display_name
+from rusd.upkeep.divergence import reason
+from rusd.upkeep.quota import NEAR, Quota
+from rusd.upkeep.revision_times import RevisionTimes
+
+_SLOW_FSYNC_S: Final = 0.016
+_MAX_SLOW_FSYNC_FRACTION: Final = 0.01
+_MIN_FSYNC_SAMPLES: Final = 500
+_MIN_FREE_BYTES: Final = 512 << 20
+_MAX_UNCOMPACTED_AGE_S: Final = 24 * 3600
+
+
+def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
+    """Reports this member's divergence or, on the leader, that of its followers."""
+    for member_id, divergence in raw.diverged.items():
+        member = membership.members.get(member_id)
+        yield Finding(
+            Check.HISTORY,
+            Severity.CRITICAL,
+            f"stopped serving because of a history conflict: {reason(divergence)}",
+            "Keep its data directory, which may hold the only copy of acknowledged writes, and see "
+            "docs/operations.md",
+            f"{member_id:x}" if member is None else display_name(member),
+        )
+
+
+def check_checksums(damage: Damage) -> Iterator[Finding]:
+    """Reports corruption that a read has detected since the member started."""
+    if damage.found:
+        yield Finding(
+            Check.CHECKSUMS,
+            Severity.CRITICAL,
+            "data on disk failed checksum verification; the member's log names the file",
+            f"Check the disk, then {ADVICE}",
+        )
+
+
+def check_quarantine(config: Config) -> Iterator[Finding]:
+    """Reports each quarantine directory in the data directory and in --wal-dir."""
+    parents = {Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each}
+    for path in sorted(path for parent in parents for path in parent.glob("aside-*")):
+        yield Finding(
+            Check.QUARANTINE,
+            Severity.WARNING,
+            f"quarantined data is in {path}",
+            "It may hold writes that the cluster lacks. Find the cause in the member's log, then "
+            "move the directory elsewhere, or delete it if you are sure that it is not needed",
+        )
+
+
+def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
+    """Reports disabled or slow WAL fsync, and low free space."""
+    if config.unsafe_no_fsync:
+        yield Finding(
+            Check.FSYNC,
+            Severity.WARNING,
+            "WAL fsync is disabled, so a power failure loses acknowledged writes",
+            "Remove --unsafe-no-fsync",
+        )
+    total = sum(fsyncs.counts)
+    slow = sum(fsyncs.counts[sum(bound <= _SLOW_FSYNC_S for bound in fsyncs.bounds) :])
+    if total > _MIN_FSYNC_SAMPLES and slow > _MAX_SLOW_FSYNC_FRACTION * total:
+        yield Finding(
+            Check.FSYNC,
+            Severity.WARNING,
+            f"the disk is slow: {slow / total:.0%} of WAL fsyncs take more than 16 ms",
+            "Use a faster disk, or a dedicated one for --wal-dir",
+        )
+    wal = Path(config.wal_dir or config.data_dir)
+    free, _ = system.disk_space(wal)
+    if free < _MIN_FREE_BYTES:
+        yield Finding(
+            Check.DISK_SPACE,
+            Severity.WARNING,
+            f"only {free >> 20} MiB are free in {wal}; writes are rejected below 256 MiB",
+            "Free disk space or enlarge the volume",
+        )
+
+
+def check_quota(quota: Quota) -> Iterator[Finding]:
+    """Reports a database that is near or over its quota."""
+    size = quota.size()
+    if size <= NEAR * quota.most:
+        return
+    usage = f"the database uses {size / quota.most:.0%} of its quota"
+    remedy = "Delete keys and compact, or raise --quota-backend-bytes"
+    if excess := quota.excess():
+        message = f"{usage}; {excess / (1 << 20):.1f} MiB must be freed before writes resume"
+        yield Finding(Check.QUOTA, Severity.CRITICAL, message, remedy)
+    else:
+        yield Finding(Check.QUOTA, Severity.WARNING, f"{usage}; writes stop at 100%", remedy)
+
+
+def check_compaction(
+    config: Config, keyspace: Keyspace, times: RevisionTimes, now: Callable[[], float]
+) -> Iterator[Finding]:
+    """Reports that neither auto-compaction nor a client (such as kube-apiserver) compacts.
+
+    `now` returns Unix time in seconds.
+    """
+    if config.auto_compaction_period or config.auto_compaction_revisions:
+        return
+    if keyspace.compacted <= 0:
+        evidence = "no client has ever compacted"
+    else:
+        try:
+            if times.revision_at(int(now()) - _MAX_UNCOMPACTED_AGE_S) <= keyspace.compacted:
+                return
+        except UnknownTimeError:
+            return  # this member's data is less than a day old
+        evidence = "no client has compacted the revisions that are older than a day"
+    yield Finding(
+        Check.COMPACTION,
+        Severity.WARNING,
+        f"auto-compaction is off and {evidence}, so the database grows until it reaches its quota",
+        "Set --auto-compaction-retention=1h to keep one hour of history",
+    )
+
+
+def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Finding]:
+    """Reports flags with which the member would not find its cluster after a disk loss."""
+    others = [each for each in membership.members.values() if membership.local_id != each.ID]
+    # With discovery, --initial-cluster is empty.
+    if not others or config.join or not config.initial_cluster:
+        return
+    current = sorted(url for each in others for url in each.peerURLs)
+    named = {
+        url.text
+        for each in config.initial_cluster
+        if each.name != config.name
+        for url in each.peer_urls
+    }
+    if not named.isdisjoint(current):
+        return
+    if not named and config.initial_cluster_state == "new":
+        message = "its flags name only itself: after a disk loss it could bootstrap a new cluster"
+    else:
+        message = (
+            "--initial-cluster has no peer URL of another current member: after a disk loss it "
+            "would not find this cluster"
+        )
+    remedy = (
+        f"Add --join={','.join(current)} to its flags, or list all members in --initial-cluster"
+    )
+    yield Finding(Check.BOOTSTRAP_FLAGS, Severity.WARNING, message, remedy)
+
+
+def check_peer_urls(config: Config, peers: Peers, membership: Membership) -> Iterator[Finding]:
+    """Reports registered peer URLs that are unreachable or differ from the flags."""
+    own = membership.members.get(membership.local_id)
+    if own is None:
+        return
+    registered = ", ".join(own.peerURLs)
+    advertised = config.initial_advertise_peer_urls
+    flags = sorted(url.text for url in advertised)
+    if advertised != DEFAULTS.initial_advertise_peer_urls and flags != sorted(own.peerURLs):
+        yield Finding(
+            Check.PEER_URLS,
+            Severity.WARNING,
+            f"its flags advertise the peer URL {', '.join(flags)}, but it is registered with "
+            f"{registered}: it cannot rejoin after a disk loss",
+            "Correct --initial-advertise-peer-urls, or run `etcdctl member update`",
+        )
+    if peers.is_undialed:
+        yield Finding(
+            Check.PEER_URLS,
+            Severity.WARNING,
+            f"other members cannot connect to it at {registered}; two members with this problem "
+            "cannot communicate",
+            "Open the port, or correct the URL with `etcdctl member update`",
+        )
+
+
+def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:
+    """Reports peer listeners through which client authentication can be bypassed."""
+    # A trusted CA file implies certificate authentication, as in etcd.
+    if not (auth.enabled or config.client_cert_auth or config.trusted_ca_file):
+        return
+    verifies_peers = config.peer_client_cert_auth or bool(config.peer_trusted_ca_file)
+    exposed = [
+        url.text
+        for url in config.listen_peer_urls
+        if not (url.is_secure and verifies_peers) and not _is_local(url)
+    ]
+    if exposed:
+        yield Finding(
+            Check.PEER_AUTH,
+            Severity.WARNING,
+            f"clients must authenticate, but the peer port ({', '.join(exposed)}) is "
+            "unauthenticated: anyone who can reach it can read and change all data",
+            "Use https peer URLs with --peer-client-cert-auth and --peer-trusted-ca-file",
+        )
+
+
+def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> Iterator[Finding]:
+    """Reports expiring certificates. `expiring` is `rusd.tls.expiry.Expiry.expiring`."""
+    for message, has_expired in expiring():
+        severity = Severity.CRITICAL if has_expired else Severity.WARNING
+        remedy = "Renew the certificate; the file is reloaded without a restart"
+        yield Finding(Check.CERTIFICATES, severity, message, remedy)
+
+
+def _is_local(url: Url) -> bool:
+    """Whether only processes on this machine can connect to a listener."""
+    try:
+        return url.is_unix or url.host == "localhost" or ip_address(url.host).is_loopback
+    except ValueError:
+        return False

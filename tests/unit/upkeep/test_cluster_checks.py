@@ -1,0 +1,151 @@
+"""rusd/upkeep/cluster_checks.py: a check passes only with evidence from every member."""
+
+import pytest
+
+from rusd.pb import overview_pb2 as pb
+from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmMember, HashKVResponse, Member
+from rusd.upkeep.cluster_checks import Diagnosis, Outcome, diagnose
+from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity
+
+NOW = 1_800_000_000
+
+
+def view(size: int = 3, *, down: tuple[int, ...] = (), own: int = 1) -> pb.MembersResponse:
+    """Returns member `own`'s view of a healthy cluster whose leader is m1."""
+    response = pb.MembersResponse()
+    response.header.member_id = own
+    for number in range(1, size + 1):
+        state = response.members.add(member=Member(ID=number, name=f"m{number}"))
+        if number in down:
+            state.error = "timeout"
+        else:
+            state.status.leader = 1
+            state.report.time, state.report.last_backup = 1000 * NOW, NOW
+            state.report.checks.extend(set(Check) - CLUSTER_CHECKS)
+    return response
+
+
+def run(*views: pb.MembersResponse | str) -> Diagnosis:
+    return diagnose({f"e{number}": each for number, each in enumerate(views, 1)}, {})
+
+
+def problems(diagnosis: Diagnosis) -> list[tuple[str, str]]:
+    return [(each.check, each.member) for each in diagnosis.findings]
+
+
+@pytest.mark.parametrize("size", [1, 3, 5])
+def test_healthy_cluster_passes_all_checks(size: int) -> None:
+    assert set(map(run(view(size)).outcome, Check)) == {Outcome.OK}
+
+
+def test_findings_are_ordered_by_severity() -> None:
+    response = view(down=(3,))
+    response.members[1].report.time -= 60_000
+    response.members[1].report.findings.add(check="quota", severity="critical", member="m2")
+    response.alarms.extend(AlarmMember(memberID=each, alarm=NOSPACE) for each in (1, 3))
+    assert problems(run(response)) == [
+        *(("alarms", "m1"), ("alarms", "m3"), ("quota", "m2")),
+        *(("members", "m3"), ("quorum", ""), ("clocks", "m2")),
+    ]
+
+
+def test_member_checks_do_not_pass_without_each_members_report() -> None:
+    older = view()
+    older.members[2].ClearField("report")
+    for response, reason in (older, "runs an older version"), (view(down=(3,)), "does not respond"):
+        diagnosis = run(response)
+        for check in set(Check) - CLUSTER_CHECKS:
+            assert diagnosis.outcome(check) is Outcome.NOT_CHECKED
+            assert diagnosis.incomplete[check] == f"m3 {reason}"
+
+
+def test_finding_of_a_newer_version_is_kept() -> None:
+    response = view()
+    response.members[1].report.findings.add(check="new", severity="new", message="text")
+    assert [each.message for each in run(response).findings] == ["text"]
+
+
+def test_quorum_check_reports_quorum_loss_and_a_missing_leader() -> None:
+    assert "quorum is lost" in run(view(down=(2, 3))).findings[0].message
+    response = view()
+    for each in response.members:
+        each.status.leader = 0
+    (finding,) = run(response).findings
+    assert (finding.check, finding.severity) == (Check.QUORUM, Severity.CRITICAL)
+
+
+def test_voter_check_reports_even_numbers_and_ignores_learners() -> None:
+    assert run(view(2)).outcome(Check.VOTERS) is Outcome.PROBLEM
+    response = view(4)
+    assert problems(run(response)) == [("voters", "")]
+    response.members[3].member.isLearner = True
+    assert not run(response).findings
+
+
+def test_backup_check_needs_a_recent_snapshot_or_archive() -> None:
+    response = view(1)
+    report = response.members[0].report
+    for report.last_backup, text in (0, "no backup"), (NOW - 48 * 3600, "48 hours old"):
+        (finding,) = run(response).findings
+        assert text in finding.message
+    report.archive.complete_until = NOW
+    assert not run(response).findings
+
+
+def test_upgrade_check_reports_the_next_step() -> None:
+    response = view()
+    response.next_step = "Restart m2."
+    assert [(each.check, each.remedy) for each in run(response).findings] == [
+        (Check.UPGRADE, "Restart m2")
+    ]
+
+
+def test_failed_endpoint_is_a_finding_beside_the_report_of_another() -> None:
+    diagnosis = run("waiting for m2", view())
+    assert [each.message for each in diagnosis.findings] == [
+        "the request to e1 failed: waiting for m2"
+    ]
+    assert diagnosis.outcome(Check.HISTORY) is Outcome.NOT_CHECKED
+    assert diagnosis.outcome(Check.QUORUM) is Outcome.OK
+    assert Outcome.OK not in map(run("waiting for m2").outcome, Check)
+
+
+def test_endpoints_of_different_clusters_are_a_history_conflict() -> None:
+    foreign = view(own=2)
+    foreign.header.cluster_id = 7
+    assert not run(view(), view(own=2)).findings
+    for other in foreign, view(1):
+        assert problems(run(view(), other)) == [("history", "")]
+
+
+def test_isolated_endpoint_contributes_its_findings_but_not_its_view_of_quorum() -> None:
+    isolated = view(down=(1, 2), own=3)
+    isolated.members[2].report.findings.add(check="quarantine", severity="warning", member="m3")
+    diagnosis = run(isolated, view(down=(3,)))
+    assert problems(diagnosis) == [("members", "m3"), ("quorum", ""), ("quarantine", "m3")]
+    assert {each.severity for each in diagnosis.findings} == {Severity.WARNING}
+
+
+@pytest.mark.parametrize("doubt", ["", "diverged", "older version", "no quorum of hashes"])
+def test_corrupt_alarm_advises_an_empty_directory_only_without_doubt(doubt: str) -> None:
+    response = view()
+    response.alarms.add(memberID=0 if doubt == "no quorum of hashes" else 2, alarm=CORRUPT)
+    if doubt == "diverged":
+        conflict = Finding(Check.HISTORY, Severity.CRITICAL, "", "")
+        response.members[1].report.findings.append(conflict.to_proto("m2"))
+    elif doubt == "older version":
+        response.members[1].ClearField("report")
+    (alarm,) = (each for each in run(response).findings if each.check is Check.ALARMS)
+    assert ("empty data directory" in alarm.remedy) == (not doubt)
+
+
+def test_hash_check_compares_only_equal_revision_ranges() -> None:
+    def with_third(third: HashKVResponse | str) -> Diagnosis:
+        same = HashKVResponse(hash=1)
+        return diagnose({"e": view()}, {1: same, 2: same, 3: third})
+
+    assert with_third(HashKVResponse(hash=1)).outcome(Check.HASHES) is Outcome.OK
+    assert problems(with_third(HashKVResponse(hash=2))) == [("hashes", "m3")]
+    assert with_third("timeout").outcome(Check.HASHES) is Outcome.NOT_CHECKED
+    compacted = HashKVResponse(hash=2, compact_revision=5)
+    assert with_third(compacted).outcome(Check.HASHES) is Outcome.NOT_CHECKED

@@ -1,0 +1,147 @@
+"""rusd/upkeep/member_checks.py: each check of a member fires, and only when it should."""
+
+import time
+from pathlib import Path
+from secrets import token_bytes
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from rusd.auth.store import AuthStore
+from rusd.config import load
+from rusd.config.url import parse_urls
+from rusd.mvcc.tables import DamagedTableError
+from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
+from rusd.upkeep import member_checks
+from rusd.upkeep.diagnostics import Check, Finding, Severity
+from tests.unit.running import Running, running
+
+
+def findings(member: Running, check: Check) -> list[Finding]:
+    return [each for source in member.diagnostics for each in source() if each.check is check]
+
+
+async def test_default_member_reports_only_missing_compaction(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        found = [(each.check, each.severity) for source in member.diagnostics for each in source()]
+        assert found == [(Check.COMPACTION, Severity.WARNING)]
+
+
+async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> None:
+    async with running(tmp_path, "--quota-backend-bytes=1000000") as member:
+
+        async def written(size: int) -> str:
+            await member.ask(PutRequest(key=b"%d" % size, value=token_bytes(size)))
+            await member.pipeline.idle()
+            (finding,) = findings(member, Check.QUOTA)
+            return finding.message
+
+        assert "% of its quota; writes stop at 100%" in await written(880_000)
+        assert "% of its quota; 0.2 MiB must be freed" in await written(200_000)
+
+
+async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
+    async with running(tmp_path, "--unsafe-no-fsync") as member:
+        (disabled,) = findings(member, Check.FSYNC)
+        assert "--unsafe-no-fsync" in disabled.remedy
+        for _ in range(600):
+            member.wal.syncs.observe(0.1)
+        assert "the disk is slow" in findings(member, Check.FSYNC)[1].message
+        with patch("rusd.system.disk_space", return_value=(300 << 20, 1 << 30)):
+            (space,) = findings(member, Check.DISK_SPACE)
+        assert "only 300 MiB are free" in space.message
+
+
+async def test_peer_url_check_reports_flags_that_differ_from_the_membership(tmp_path: Path) -> None:
+    before, after = "http://127.0.0.1:1", "http://127.0.0.1:2"
+    for url in before, after:
+        flags = f"--initial-advertise-peer-urls={url}", f"--initial-cluster=default={url}"
+        async with running(tmp_path, *flags) as member:
+            found = findings(member, Check.PEER_URLS)
+        assert len(found) == (url == after)
+    assert "etcdctl member update" in found[0].remedy
+
+
+async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: Path) -> None:
+    async with running(tmp_path / "data", f"--wal-dir={tmp_path / 'wal'}") as member:
+        paths = [tmp_path / parent / "aside-20260101T000000Z" for parent in ("data", "wal")]
+        for path in paths:
+            path.mkdir()
+        assert [each.message for each in findings(member, Check.QUARANTINE)] == [
+            f"quarantined data is in {path}" for path in paths
+        ]
+
+
+async def test_checksum_check_reports_a_failed_read(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+        member.keyspace.on_damage(DamagedTableError("block checksum mismatch"))
+        (finding,) = findings(member, Check.CHECKSUMS)
+        assert finding.severity is Severity.CRITICAL
+
+
+async def test_compaction_check_accepts_auto_compaction(tmp_path: Path) -> None:
+    async with running(tmp_path, "--auto-compaction-retention=1h") as member:
+        assert not findings(member, Check.COMPACTION)
+
+
+async def test_compaction_check_accepts_a_client_until_it_stops_compacting(tmp_path: Path) -> None:
+    async with running(tmp_path) as member:
+
+        def in_two_days() -> list[Finding]:
+            later = time.time() + 2 * 24 * 3600
+            parts = member.config, member.keyspace, member.times
+            return list(member_checks.check_compaction(*parts, lambda: later))
+
+        await member.ask(PutRequest(key=b"k"))
+        await member.ask(CompactionRequest(revision=2))
+        assert not in_two_days(), "an idle cluster has nothing to compact"
+        await member.ask(PutRequest(key=b"k"))
+        assert not findings(member, Check.COMPACTION)
+        (finding,) = in_two_days()
+        assert "older than a day" in finding.message
+
+
+async def test_bootstrap_check_reports_flags_that_do_not_find_the_cluster(tmp_path: Path) -> None:
+    alone, other = "--initial-cluster=default=http://localhost:2380", "http://127.0.0.1:2"
+    async with running(tmp_path) as member:
+
+        def messages(*flags: str) -> str:
+            found = member_checks.check_bootstrap_flags(load(flags, {}), member.membership)
+            return "".join(each.message for each in found)
+
+        assert not messages()
+        learner = Member(ID=2, peerURLs=[other], isLearner=True)
+        with patch.dict(member.membership.members, {2: learner}):
+            (finding,) = findings(member, Check.BOOTSTRAP_FLAGS)
+            assert "bootstrap a new cluster" in finding.message
+            assert f"--join={other}" in finding.remedy
+            assert "would not find" in messages(alone, "--initial-cluster-state=existing")
+            assert "would not find" in messages(f"{alone},removed=http://127.0.0.1:3")
+            assert not messages(f"{alone},other={other}")
+            assert not messages(f"--join={other}")
+            assert not messages("--discovery-srv=example.com")
+
+
+@pytest.mark.parametrize(
+    ("rbac", "listen", "flags", "is_reported"),
+    [
+        (False, "http://0.0.0.0:2380", {}, False),
+        (True, "http://0.0.0.0:2380", {}, True),
+        (False, "http://10.0.0.1:2380", {"client_cert_auth": True}, True),
+        (False, "http://10.0.0.1:2380", {"trusted_ca_file": "ca"}, True),
+        (True, "http://127.0.0.1:2380,http://[::1]:2380,http://localhost:1", {}, False),
+        (True, "http://127.0.0.1:2380,http://10.0.0.1:2380", {}, True),
+        (True, "https://10.0.0.1:2380", {}, True),
+        (True, "http://10.0.0.1:2380", {"peer_client_cert_auth": True}, True),
+        (True, "https://10.0.0.1:2380", {"peer_client_cert_auth": True}, False),
+        (True, "https://10.0.0.1:2380", {"peer_trusted_ca_file": "ca"}, False),
+    ],
+)
+def test_peer_auth_check_reports_an_open_peer_port_beside_client_auth(
+    rbac: bool, listen: str, flags: dict[str, Any], is_reported: bool
+) -> None:
+    config = load([], {})._replace(listen_peer_urls=parse_urls(listen), **flags)
+    auth = AuthStore()
+    auth.enabled = rbac
+    assert len(list(member_checks.check_peer_auth(config, auth))) == is_reported
