@@ -17,6 +17,7 @@ from rusd.levels import LEVEL
 from rusd.peers.asking import ask
 from rusd.peers.transport import Peers
 from rusd.storage import objects
+from rusd.wire.client import connected
 
 _RANDOM: Final = SystemRandom()
 _TO_WAKE: Final = 0.0002
@@ -64,6 +65,8 @@ class Environment:
     """Makes the connections with the other members."""
     ask: Callable[..., Any] = ask
     """Asks a member before this one belongs to the cluster."""
+    connect_client: Callable[..., Any] = connected
+    """Opens a blocking gRPC connection to a member's client port, for `--join`."""
     queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
     hand_over: Callable[[SimpleQueue[Any], Any], None] = _hand_over
     """Puts an item into a queue, and lets the thread that waits for one take it at once."""

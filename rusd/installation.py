@@ -30,7 +30,7 @@ SHARED: Final = """
     rusd.log.logger rusd.log.outputs
     rusd.mvcc.marks rusd.mvcc.packs rusd.mvcc.records rusd.mvcc.tables
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2
-    rusd.raft.confchange rusd.raft.message
+    rusd.raft.confchange rusd.raft.history rusd.raft.message
     rusd.statemachine.alarms rusd.statemachine.identity rusd.statemachine.membership
     rusd.storage.engine rusd.storage.folders rusd.storage.manifest
     rusd.system rusd.wire.address rusd.wire.listener

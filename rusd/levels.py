@@ -33,6 +33,18 @@ SINCE: Final[Mapping[str, int]] = {
     "call REJOIN": _HARMLESS,  # as above
     "call TOKEN": _HARMLESS,
     "snapshot refusal CORRUPT": _HARMLESS,  # an older member logs it with the reason
+    "call PROBE": _HARMLESS,
+    "call REPLACE": _HARMLESS,
+    "raft entry EPOCH": 2,
+    "row epoch/": 2,
+    "refusal HISTORY_CONFLICT": _HARMLESS,  # an older member logs its text
+    # An older member ignores these. Below level 2 there are no epochs, so they are empty anyway.
+    "field rusdpeer.Hello.position": _HARMLESS,
+    "field rusdpeer.Welcome.position": _HARMLESS,
+    "field rusdpeer.Message.epoch": _HARMLESS,
+    "field rusdpeer.Position.index": _HARMLESS,
+    "field rusdpeer.Position.epoch": _HARMLESS,
+    "field rusdpeer.Position.incarnation": _HARMLESS,
     "frame LEND": 2,  # sent to a member whose hello tells this level
     "purpose LENT": 2,  # for a member that has sent that frame
     "field rusdpeer.Hello.level": _HARMLESS,

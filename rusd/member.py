@@ -17,14 +17,18 @@ from rusd.environment import REAL, Environment
 from rusd.lease.lessor import Lessor
 from rusd.levels import later_than
 from rusd.log import Logger
+from rusd.membership.discovery import discovered
+from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
+from rusd.membership.monitor import Health, HistoryMonitor
+from rusd.membership.promotion import Promoter
+from rusd.membership.rejoin import RejoinServer
+from rusd.membership.repair import CorruptionRepair
+from rusd.membership.startup import Startup, StartupHooks
 from rusd.mvcc.watch import Watchers
-from rusd.node.bootstrap import Identity, has_successor, identify
 from rusd.node.connections import Connections
-from rusd.node.discovery import discovered
-from rusd.node.errors import DamagedDataError
+from rusd.node.errors import DivergedError
 from rusd.node.fault_reports import Damage
 from rusd.node.headers import Headers
-from rusd.node.newcomer import Listen, Newcomer, check_alone, check_replaceable
 from rusd.node.pipeline import Pipeline, PipelineLimits
 from rusd.node.reads import Reads
 from rusd.node.reconfiguration import Reconfiguration
@@ -34,17 +38,17 @@ from rusd.node.transfer import Transfer
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import Purpose
 from rusd.peers.transport import Peers
+from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import Config as RaftConfig
 from rusd.raft.message import MessageKind
 from rusd.raft.raw_node import RawNode
 from rusd.snapshots.receiving import SnapshotReceiver
 from rusd.snapshots.sending import SnapshotSender
-from rusd.statemachine.membership import Membership
 from rusd.storage import divergence
 from rusd.storage.engine import SMALL, Engine
 from rusd.storage.folders import keep_private, lock_directory, replace_file
 from rusd.storage.format import claim, set_format
-from rusd.storage.log_place import find_log
+from rusd.storage.log_place import find_log, pair_log
 from rusd.storage.wal import Wal
 from rusd.upkeep import member_checks
 from rusd.upkeep.acts import Acts
@@ -61,7 +65,6 @@ from rusd.upkeep.publication import publish
 from rusd.upkeep.quota import Quota
 from rusd.upkeep.reclaiming import Reclaiming
 from rusd.upkeep.renewals import Renewals
-from rusd.upkeep.replacement import Replacement
 from rusd.upkeep.revision_times import RevisionTimes
 from rusd.upkeep.scrub import Scrubber
 from rusd.upkeep.slow_disk import SlowDisk
@@ -85,8 +88,8 @@ class Ends(NamedTuple):
     """A write or an applied entry failed."""
     removed: Callable[[], None]
     """The cluster has removed the member."""
-    diverged: Callable[[], None] | None = None
-    """The member is to begin anew, without its data. Without this, it waits for a person."""
+    restart: Callable[[Restart], None] = lambda _: None
+    """The member is to be closed, and opened again with this `Restart`."""
 
 
 class Member:
@@ -102,93 +105,76 @@ class Member:
         dial: "Dialing | None" = None,
         environment: Environment = REAL,
         limits: PipelineLimits | None = None,
-        listen: Listen | None = None,
+        hooks: StartupHooks | None = None,
+        restart: Restart | None = None,
     ) -> Self:
         """Opens a member's data directory. A directory without data becomes the member that the
         flags name. `status_of` has the status for each error that a request can meet. `dial` is
-        for members with TLS; without `limits` those of the flags hold. `listen` is for a member
-        that has lost its data.
+        for members with TLS; without `limits` those of the flags hold. `hooks` are for the
+        time in which it waits for its peers. `restart` says why its previous run was closed.
 
         What was opened is closed again where it raises: OSError, DamagedLogError, DamagedDataError,
-        BootstrapError, ConfigError.
+        BootstrapError, ConfigError, RestartError.
         """
-        data = Path(config.data_dir)
+        data, restart = Path(config.data_dir), restart or Restart()
         with ExitStack() as opened:
             opened.callback(os.close, lock_directory(data))
             keep_private(data, log)
             older = claim(data, environment.level)
             if older is not None:
                 log.info("took over data of an older format", format=older)
-            identity = None
-
-            async def identified(was_member: bool) -> Identity:
-                """The identity of a member without data."""
-                nonlocal dial
+            forced = data / _FORCED
+            force = restart.force_new_cluster or (config.force_new_cluster and not forced.exists())
+            local = inspect(config, restart, environment.time())
+            if force and local.disk is Disk.RESTORED:
+                local = Local(Disk.ACTIVE)
+            found = config
+            if local.disk in (Disk.EMPTY, Disk.QUARANTINED):
                 found = await discovered(config, log)
                 if dial and config.discovery_srv and not config.peer_trusted_ca_file:
                     # As in etcd. Forged DNS records can name hosts with valid certificates, but
                     # not for the domain. Later starts have the hosts from the data directory.
                     dial = dial.expecting(config.discovery_srv.removesuffix("."))
-                outside = _dialing(environment, config, dial)
-                newcomer = Newcomer(outside, listen, log, was_member)
-                if config.join:
-                    from rusd.node.joining import Joining  # few starts need it
-
-                    return await Joining(config, outside.ask, newcomer, log).identify()
-                return await identify(found, outside.ask, newcomer if config.auto_rejoin else None)
-
-            if not (data / "member").exists():
-                if divergence.has_log(config.wal_dir):
-                    if not divergence.was_put_aside(data):  # else a crash came meanwhile
-                        check_alone(config, log)
-                        identity = await identified(was_member=True)
-                    aside = divergence.put_aside(data, config.wal_dir)
-                    log.warn("put aside a log without its data", path=str(aside))
+            own = _dialing(environment, config, dial)
+            identity = await Startup(local, found, own, hooks or StartupHooks(), log).run()
+            force = force and identity is None
+            if force or restart.resume or identity is not None:
                 divergence.forget_divergence(data)
+            if identity is not None and identity.joins:
+                set_format(data, 1)  # until a snapshot tells the cluster's feature level
             engine = Engine(data / "member", is_small=0 < config.quota_backend_bytes < SMALL)
             opened.callback(engine.close)
             put = environment.write if config.unsafe_no_fsync else environment.write_synced
             remover = environment.executor(1, "log-remover")
             folder = find_log(data, config.wal_dir)
+            pair_log(data, config.wal_dir)
             wal = Wal(folder, put, remover, environment.disk_space)
             opened.callback(wal.close)
-            if Membership.load(engine.tables.state) is None:
-                identity = identity or await identified(divergence.was_put_aside(data))
-                if identity.joins:
-                    set_format(data, 1)  # until a snapshot tells the cluster's feature level
-            forced, lessor = data / _FORCED, Lessor(environment.lease_clock)
-            force = config.force_new_cluster and identity is None and not forced.exists()
-            if force:
-                divergence.forget_divergence(data)
-            elif config.force_new_cluster:
+            if not config.force_new_cluster:
+                forced.unlink(missing_ok=True)
+            elif not force:
                 reason = "an earlier start has done it; to do it again, start once without it"
                 log.warn(
                     "--force-new-cluster is ignored",
                     reason=reason if identity is None else "the member had no data",
                 )
-            else:
-                forced.unlink(missing_ok=True)
-            own = _dialing(environment, config, dial)
-            try:
-                recovered = recover(
-                    engine,
-                    wal,
-                    lessor,
-                    identity,
-                    log,
-                    environment.now,
-                    force_new_cluster=force,
-                    level=environment.level,
-                )
-            except DamagedDataError as damage:
-                membership = Membership.load(engine.tables.state)
-                if config.auto_rejoin and membership is not None:
-                    await check_replaceable(damage, membership, own.ask)
-                raise
+            recovered = recover(
+                engine,
+                wal,
+                Lessor(environment.lease_clock),
+                identity,
+                log,
+                environment.now,
+                force_new_cluster=force,
+                level=environment.level,
+                random=environment.random,
+            )
             if config.force_new_cluster:
                 replace_file(forced, "")
             limits = limits or _limits(config)
-            return cls(config, log, ends, status_of, own, limits, engine, wal, recovered, opened)
+            return cls(
+                config, log, ends, status_of, own, limits, engine, wal, recovered, restart, opened
+            )
 
     def __init__(
         self,
@@ -201,6 +187,7 @@ class Member:
         engine: Engine,
         wal: Wal,
         recovered: Recovered,
+        restart: Restart,
         opened: ExitStack,
     ) -> None:
         """For `open`. `opened` closes the directory, the database and the log."""
@@ -270,6 +257,7 @@ class Member:
             config.strict_reconfig_check,
             config.max_learners,
             environment.time,
+            environment.random,
         )
 
         # The work that the member does by itself.
@@ -318,23 +306,8 @@ class Member:
         )
         self.renewals = Renewals(replica, reads, peers, lessor, self.leases, timeout)
         self.slow_disk = SlowDisk(replica, self.transfer, config.election_timeout, acts, log)
-        self._replacement = Replacement(
-            self.reconfiguration, pipeline, applier, replica, reads, peers, environment.ask, acts
-        )
-        if config.auto_rejoin:
-            self._replacement.serve()
         self._disk_space = DiskSpace(pipeline, replica, self.transfer, log)
-        replica.on_divergence.append(
-            partial(
-                report_divergence,
-                pipeline,
-                reads,
-                membership,
-                data,
-                ends.diverged if config.auto_rejoin else None,
-                log,
-            )
-        )
+        replica.on_divergence.append(partial(report_divergence, pipeline, reads, raw.id, data, log))
         self.comparison = HashComparison(
             pipeline, replica, applier, reads, peers, self.compactor, log
         )
@@ -352,7 +325,9 @@ class Member:
         self.times = RevisionTimes(
             data / "member" / "times", keyspace, self.threads, environment.time
         )
+        self._manage_membership(restart)
         self.diagnostics: list[Source] = [
+            self.monitor.findings,
             partial(member_checks.check_history, raw, membership),
             partial(member_checks.check_checksums, self.damage),
             partial(member_checks.check_quarantine, config),
@@ -375,6 +350,56 @@ class Member:
         ]
         pipeline.after_entry += [truncation.check, quota.check, self.watchers.notify]
         self._opened = opened.pop_all()
+
+    def _manage_membership(self, restart: Restart) -> None:
+        """Creates the parts that detect conflicts, and replace and promote members."""
+        config, environment, log = self._config, self._environment, self._log
+        replica, peers, changes = self.replica, self.peers, self.reconfiguration
+        health = Health(self.damage, self.scrubber, self.times)
+        self.monitor = monitor = HistoryMonitor(
+            config,
+            replica,
+            self.applier,
+            peers,
+            health,
+            restart.superseded,
+            self._ends.restart,
+            environment,
+            log,
+        )
+        RejoinServer(
+            changes,
+            self.membership,
+            replica,
+            self.reads,
+            peers,
+            environment.ask,
+            self.acts,
+            config.auto_rejoin,
+            monitor.is_invited,
+        )
+        self._membership_jobs = (
+            monitor,
+            Promoter(changes, self.pipeline, self.applier, replica, peers, self.acts),
+            CorruptionRepair(
+                config,
+                replica,
+                self.membership,
+                peers,
+                changes,
+                self.transfer,
+                monitor,
+                health,
+                self.acts,
+                environment,
+                log,
+            ),
+        )
+        self._identity_file = IdentityFile(
+            config, monitor.summary, environment.executor(1, "identity"), log
+        )
+        self.pipeline.on_epoch.append(self._identity_file.update)
+        replica.on_conf_change.append(self._identity_file.update)
 
     def _archiver(self, data: Path) -> "Archiver":
         """Raises ConfigError."""
@@ -432,7 +457,8 @@ class Member:
         self.finalization.start()
         self.slow_disk.start()
         self.scrubber.start()
-        self._replacement.start()
+        for job in self._membership_jobs:
+            job.start()
         if self._auto_compaction is not None:
             self._auto_compaction.start()
         if self.archiver is not None:
@@ -444,6 +470,8 @@ class Member:
         and DivergedError where its log is not.
         """
         config, replica = self._config, self.replica
+        if replica.divergence is not None:
+            raise DivergedError
         if replica.raw.conf_state.voters == (replica.id,):
             await replica.lead()
         elif config.initial_election_tick_advance:
@@ -465,7 +493,8 @@ class Member:
         """Begins an orderly end, when clients have another member to go to: that one leads, and
         requests that wait for a leader are refused, since the wait would be in vain.
         """
-        await self._stay_with_clients()
+        if self.replica.divergence is None:
+            await self._stay_with_clients()
         await self.transfer.away()
         self.replica.on_leader_change.append(self._give_up)
         self._give_up()
@@ -491,7 +520,8 @@ class Member:
         self._disk_space.stop()
         self.slow_disk.stop()
         self.scrubber.stop()
-        self._replacement.stop()
+        for job in self._membership_jobs:
+            job.stop()
         if self._reclaiming is not None:
             self._reclaiming.stop()
         self.times.stop()
@@ -511,6 +541,7 @@ class Member:
     async def close(self, failed: bool) -> None:
         """Closes log and database. A failed member does not flush what it could not log."""
         await self.scrubber.close()
+        await self._identity_file.close()
         if not failed:
             await self._loop.run_in_executor(self.threads, self.engine.flush)
         self.defragmentation.stop()
@@ -547,6 +578,7 @@ class Member:
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
             source=config.source,
             level=self._environment.level,
+            history=replica.raw,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
             ).within(system.memory()),
@@ -588,6 +620,8 @@ class Member:
         self.peers.need(level)
         if self.applier.level.has("row logged"):
             self.raw.apply_unwritten()
+        if self.applier.level.has("raft entry EPOCH"):
+            self.raw.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
         self.connections.hold_back([MessageKind[name] for name in later_than(level, "message")])
 
     def _look_whether_removed(self) -> None:
@@ -618,17 +652,12 @@ class Member:
             self._leaving = self._loop.create_task(self._leave())
 
     async def _leave(self) -> None:
-        """Ends this removed member, or has it begin anew if it was replaced: its disk had been lost
-        when the data was copied back that is here now.
-        """
+        """Exits, unless this member was replaced, or the removal is part of another history."""
+        if await self.monitor.explain_removal():
+            self._leaving = None
+            return
         error = "the member has been permanently removed from the cluster"
         self._log.warn("server error", error=error)
-        begin_anew = self._ends.diverged if self._config.auto_rejoin else None
-        own = [url.text for url in self._config.initial_advertise_peer_urls]
-        if begin_anew and await has_successor(own, self.peers.urls, self._environment.ask):
-            self._log.warn("this data is older than the loss of the member's disk")
-            begin_anew()
-            return
         self._log.warn("data-dir used by this member must be removed")
         self._ends.removed()
 

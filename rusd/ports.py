@@ -1,14 +1,16 @@
 """A member's ports, with all that they serve to clients, to other members and to monitoring."""
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable, Mapping
 from concurrent.futures import Executor, ThreadPoolExecutor
-from contextlib import asynccontextmanager
 from functools import partial
+from socket import socket
 from typing import TYPE_CHECKING, Final
 
+from rusd.api.access import NEEDS
+from rusd.api.gate import Refused
 from rusd.api.http import Http, browsers_to, get_only, version
-from rusd.api.http_health import STARTING
+from rusd.api.http_health import starting
 from rusd.api.services import Services
 from rusd.api.variables import variables
 from rusd.auth.provider import Provider
@@ -20,6 +22,7 @@ from rusd.gateway.late import LateHandler
 from rusd.log import Logger
 from rusd.log.bridge import standard_logger
 from rusd.member import GRPC_OVERHEAD, Member
+from rusd.membership.decision import Wait
 from rusd.metrics.archive import archive_families
 from rusd.metrics.calls import CallMetrics, check_families
 from rusd.metrics.disk import corruption_families, disk_families, space_family
@@ -27,7 +30,7 @@ from rusd.metrics.exposition import Exposition
 from rusd.metrics.family import Family
 from rusd.metrics.keyspace import keyspace_families
 from rusd.metrics.listeners import listener_families
-from rusd.metrics.member import member_families
+from rusd.metrics.member import member_families, membership_families
 from rusd.metrics.peers import peer_families, snapshot_families
 from rusd.metrics.process import process_families
 from rusd.metrics.recent import EachRecent, Recent
@@ -35,11 +38,14 @@ from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
 from rusd.tls.listeners import Tls
 from rusd.upkeep.member_checks import check_certificates
+from rusd.wire.address import is_path
+from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpHandler
 from rusd.wire.limits import Limits
-from rusd.wire.listener import Share
+from rusd.wire.listener import Share, bind_tcp
 from rusd.wire.loopback import Loopback
 from rusd.wire.server import Protocols, Server
+from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 from rusd.wire.timing import Timer
 
 if TYPE_CHECKING:
@@ -131,6 +137,7 @@ class Ports:
                 member.wal, member.engine, member.applier, member.defragmentation, services.backup
             ),
             *corruption_families(member.damage, member.scrubber),
+            *membership_families(member.monitor, member.replica),
             *archive_families(member.archiver),
             *peer_families(member.peers, member.membership.local_id),
             *snapshot_families(
@@ -150,12 +157,14 @@ class Ports:
             await _serve_at(place, self._monitoring, tls, Protocols.HTTP, descriptors.monitoring)
             log.info("serving metrics", address=str(place))
 
-    async def listen_to_clients(self) -> None:
-        """Listens for clients, when the member can serve them."""
+    async def listen_to_clients(self, sockets: Mapping[Place, socket]) -> None:
+        """Listens for clients. `sockets` are those of the addresses that are already bound."""
         authority, replica = self._member.applier.authority, self._member.replica
         authority.tokens = self._tokens.tokens(authority.store, lambda: replica.applied_index)
         for place, protocols in _client_places(self._config):
-            await _serve_at(place, self._server, self._tls, protocols, self._descriptors.clients)
+            await _serve_at(
+                place, self._server, self._tls, protocols, self._descriptors.clients, sockets
+            )
             how = "insecurely; this is strongly discouraged!" if place.is_plain else "securely"
             self._log.info(f"serving client traffic {how}", address=str(place))
 
@@ -191,16 +200,59 @@ async def listen_to_members(
         await peers.listen(place.host, place.port, secure, plain=plain, share=share)
 
 
-@asynccontextmanager
-async def monitored_start(config: Config, tls: Tls, log: Logger) -> AsyncIterator[None]:
-    """Tells those who watch this member that it starts. Raises OSError."""
-    server = Server((), Http(STARTING).handle, _limits(config), standard_logger(log, "rusd.wire"))
-    try:
-        for place in places(config.listen_metrics_urls):
-            await _serve_at(place, server, tls, Protocols.HTTP, Share())
-        yield
-    finally:
-        await server.close()
+class StartupPorts:
+    """The monitoring and client ports of a process that cannot serve yet.
+
+    Once it waits for its peers, its client ports accept connections, as etcd's do. They stay in the
+    kernel's queue until the member serves them. If the wait needs an operator, clients and health
+    checks are told the reason instead.
+    """
+
+    def __init__(self, config: Config, tls: Tls, log: Logger) -> None:
+        self._config, self._tls, self._log = config, tls, log
+        self.sockets: dict[Place, socket] = {}
+        """The listening client sockets, for `Ports.listen_to_clients`."""
+        self._wait = Wait("")
+        self._servers: list[Server] = []
+        self._is_explaining = False
+
+    async def serve_monitoring(self) -> None:
+        """Serves `--listen-metrics-urls`. Raises OSError."""
+        server = self._server()
+        for place in places(self._config.listen_metrics_urls):
+            await _serve_at(place, server, self._tls, Protocols.HTTP, Share())
+
+    async def waiting(self, wait: Wait) -> None:
+        """Notes why the process waits, and opens its client ports. Raises OSError."""
+        self._wait = wait
+        for place, _ in _client_places(self._config):
+            if place not in self.sockets and not is_path(place.host):
+                self.sockets[place] = bind_tcp(place.host, place.port)
+        if wait.needs_attention and not self._is_explaining:
+            self._is_explaining, server = True, self._server()
+            for place, protocols in _client_places(self._config):
+                await _serve_at(place, server, self._tls, protocols, Share(), self.sockets)
+
+    async def stop_serving(self) -> None:
+        """Stops responding. The client sockets keep queueing connections."""
+        while self._servers:
+            await self._servers.pop().close()
+
+    def close(self) -> None:
+        """Closes the client sockets. Listeners that were given them have duplicates."""
+        while self.sockets:
+            self.sockets.popitem()[1].close()
+
+    def _server(self) -> Server:
+        def reject(stream: ServerStream) -> StreamHandler:
+            stream.finish(Status(Code.UNAVAILABLE, f"rusd: not serving: {self._wait.reason}"))
+            return Refused()
+
+        pages = starting(lambda: (self._wait.reason, self._wait.needs_attention))
+        methods = [StreamMethod(path, reject) for path in NEEDS]
+        log = standard_logger(self._log, "rusd.wire")
+        self._servers.append(Server(methods, Http(pages).handle, _limits(self._config), log))
+        return self._servers[-1]
 
 
 def _folders(config: Config) -> dict[str, str]:
@@ -277,11 +329,22 @@ def _client_places(config: Config) -> list[tuple[Place, Protocols]]:
 
 
 async def _serve_at(
-    place: Place, server: Server, tls: Tls, protocols: Protocols, share: Share
+    place: Place,
+    server: Server,
+    tls: Tls,
+    protocols: Protocols,
+    share: Share,
+    sockets: Mapping[Place, socket] | None = None,
 ) -> None:
     secure, plain = tls.for_clients(place), place.is_plain
     await server.listen(
-        place.host, place.port, secure, plain=plain, protocols=protocols, share=share
+        place.host,
+        place.port,
+        secure,
+        plain=plain,
+        protocols=protocols,
+        share=share,
+        bound=(sockets or {}).get(place),
     )
 
 

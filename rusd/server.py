@@ -7,10 +7,10 @@ import gc
 import sys
 import traceback
 from collections.abc import Callable
-from contextlib import suppress
+from contextlib import closing, suppress
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import uvloop
 
@@ -23,14 +23,12 @@ from rusd.descriptors import raise_limit
 from rusd.log import Logger
 from rusd.log.bridge import log_loop_exceptions, log_warnings
 from rusd.member import Ends, Member
-from rusd.mvcc.tables import DamagedTableError, damage_in
-from rusd.node.bootstrap import anew
+from rusd.membership.local import Restart, restart_after
+from rusd.membership.startup import StartupHooks
 from rusd.node.errors import BootstrapError, DamagedDataError, DivergedError
-from rusd.node.fault_reports import advice, is_damage
-from rusd.node.newcomer import can_rejoin
-from rusd.ports import Ports, listen_to_members, monitored_start, tracing_for
+from rusd.node.fault_reports import advice
+from rusd.ports import Ports, StartupPorts, listen_to_members, tracing_for
 from rusd.signals import stop_on_signals
-from rusd.storage.divergence import blocking_aside, put_aside
 from rusd.storage.errors import DamagedLogError
 from rusd.storage.format import is_etcds
 from rusd.supervisor import READY, STOPPING, tell
@@ -41,8 +39,6 @@ from rusd.upkeep.hash_comparison import CorruptDataError
 
 _SOON: Final = 1.0
 """Seconds: a start that takes longer is told to those who watch the member."""
-_ANEW: Final = -1000
-"""In place of an exit code: the member begins anew."""
 
 
 def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
@@ -61,14 +57,14 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
                 from rusd.backup.conversion import convert  # here, because few starts need it
 
                 convert(data, config.wal_dir, log)
-            while not isinstance(end := _run_once(config, log, greet), int):
+            outcome: int | Restart = Restart()
+            while isinstance(outcome, Restart):
+                outcome = _run_once(config, log, greet, outcome)
                 # The database is closed when the last object is gone that refers to it.
-                gc.unfreeze()
-                gc.collect()
-                aside = put_aside(data, config.wal_dir)
-                log.warn("put this member's data aside; it begins anew", path=str(aside))
-                config = end
-            return end
+                if isinstance(outcome, Restart):
+                    gc.unfreeze()
+                    gc.collect()
+            return outcome
     except (
         DamagedLogError,
         DamagedDataError,
@@ -78,46 +74,23 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         TokenOptionsError,
         OSError,
     ) as error:
-        log.fatal("failed to start or to go on", error=error, **_advice(config, error))
-        return 1
-    except Exception as error:
-        if not isinstance(damage_in(error), DamagedTableError):
-            raise
-        log.fatal("failed to start or to go on", error=error, **_advice(config, error))
+        log.fatal("failed to start or to go on", error=error, **advice(error))
         return 1
     finally:
         log.close()
 
 
-def _run_once(config: Config, log: Logger, greet: Callable[[], None]) -> int | Config:
-    """As `_serve`, also for a member that does not start."""
+def _run_once(
+    config: Config, log: Logger, greet: Callable[[], None], restart: Restart
+) -> int | Restart:
+    """As `_serve`, also for a member that does not open."""
     try:
-        return uvloop.run(_serve(config, log, greet))
+        return uvloop.run(_serve(config, log, greet, restart))
     except Exception as error:
-        if not _may_begin_anew(config, error):
+        again = restart_after(error, None)
+        if again is None or (again.disk is not None and again.disk is restart.disk):
             raise
-        log.error("this member's data is damaged", error=error)
-        return config
-
-
-def _may_begin_anew(config: Config, error: Exception | None) -> bool:
-    """Whether a member leaves its damaged data, and gets the others'."""
-    return (
-        error is not None
-        and is_damage(damage_in(error) or error)
-        and can_rejoin(config)
-        and blocking_aside(Path(config.data_dir)) is None
-    )
-
-
-def _advice(config: Config, error: Exception) -> dict[str, str]:
-    """As `advice`, also for a member that has put damaged data aside before."""
-    if can_rejoin(config) and is_damage(error):
-        aside = blocking_aside(Path(config.data_dir))
-        if aside is not None:
-            again = f"move {aside} away and start the member: it gets the others' data"
-            return {"advice": f"look at the disk, then {again}"}
-    return advice(error)
+        return again
 
 
 def _open_log(config: Config) -> Logger:
@@ -130,34 +103,32 @@ def _open_log(config: Config) -> Logger:
 
 
 async def _serve(
-    config: Config, log: Logger, greet: Callable[[], None] = lambda: None
-) -> int | Config:
-    """Returns the exit code, or how a member goes on that has to begin anew, without its data."""
+    config: Config,
+    log: Logger,
+    greet: Callable[[], None] = lambda: None,
+    restart: Restart | None = None,
+) -> int | Restart:
+    """Runs the member once. Returns the exit code, or why the member is to be opened again."""
     loop = asyncio.get_running_loop()
     log_loop_exceptions(loop, log)
     raise_limit()
-    stopped: asyncio.Future[int] = loop.create_future()
-
+    stopped: asyncio.Future[int | Restart | Exception] = loop.create_future()
     signals: list[int] = []
 
-    def stop(code: int) -> None:
-        if _ANEW < code < 0:
-            signals.append(code)
+    def stop(reason: int | Restart | Exception) -> None:
+        if isinstance(reason, int) and reason < 0:
+            signals.append(reason)
         if not stopped.done():
-            stopped.set_result(code)
-
-    failure: Exception | None = None
+            stopped.set_result(reason)
 
     def fail(error: Exception) -> None:
-        nonlocal failure
-        failure = error
         log.error(
             "a write or an applied entry failed; the member stops",
             error=error,
             stacktrace="".join(traceback.format_exception(error)),
-            **_advice(config, error),
+            **advice(error),
         )
-        stop(1)
+        stop(error)
 
     stop_on_signals(loop, log, stop)
     # Flags that cannot be followed are refused before the data directory is made.
@@ -165,52 +136,86 @@ async def _serve(
     tokens = provider(config.auth_token, config.auth_token_ttl)
     for notice in tokens.notices:
         log.warn(notice)
-    ends = Ends(fail, lambda: stop(0), lambda: stop(_ANEW))
-    listen = partial(listen_to_members, config, tls)
-    opening = loop.create_task(Member.open(config, log, ends, status_of, tls.dial, listen=listen))
-    stopped.add_done_callback(lambda _: opening.cancel())  # it may wait for other members
-    try:
-        await asyncio.wait((opening,), timeout=_SOON)
-        if not opening.done():
-            async with monitored_start(config, tls, log):
-                await asyncio.wait((opening,))
-        member = await opening
-    except asyncio.CancelledError:
-        return stopped.result()
-    ports = Ports(member, config, tls, tokens, tracing, log)
-    code = 1
-    try:
-        member.start()
-        await ports.listen_to_others()
-        _hold_files(log)
-        _calm_garbage_collector()
-        _share_the_interpreter()
-        _keep_freed_memory()
-        for thread in threads_named("rocksdb"):
-            give_way(thread)
-        joined = loop.create_task(member.join())
-        await asyncio.wait((joined, stopped), return_when=asyncio.FIRST_COMPLETED)
-        if joined.done() and not stopped.done():
-            with suppress(DivergedError):  # its clients get the reason
-                joined.result()
-            await ports.listen_to_clients()
-            if member.replica.divergence is None:
-                log.info("ready to serve client requests")
-                greet()
-            _tell(READY, log)
-        joined.cancel()
-        code = await stopped
-        others = member.peers.urls
-        begins_anew = code == _ANEW or (code > 0 and _may_begin_anew(config, failure))
-        log.info("closing etcd server")
-        if not begins_anew:
-            _tell(STOPPING, log)
-    finally:
-        await ports.stop(failed=code > 0)
+    ends = Ends(fail, lambda: stop(0), stop)
+    with closing(StartupPorts(config, tls, log)) as early:
+        hooks = StartupHooks(partial(listen_to_members, config, tls), early.waiting)
+        opening = loop.create_task(
+            Member.open(config, log, ends, status_of, tls.dial, hooks=hooks, restart=restart)
+        )
+        stopped.add_done_callback(lambda _: opening.cancel())  # it may wait for other members
+        try:
+            await asyncio.wait((opening,), timeout=_SOON)
+            if not opening.done():
+                await early.serve_monitoring()
+            member = await opening
+        except asyncio.CancelledError:
+            return signals[0] if signals else 1
+        finally:
+            await early.stop_serving()
+        ports = Ports(member, config, tls, tokens, tracing, log)
+        failed = True
+        try:
+            member.start()
+            await ports.listen_to_others()
+            _hold_files(log)
+            _tune_process()
+            await _serve_clients(member, ports, early, stopped, greet, log)
+            reason = await stopped
+            failed = isinstance(reason, Exception)
+            if isinstance(reason, Exception):
+                reason = restart_after(reason, member.monitor.summary()) or 1
+            log.info("closing etcd server")
+            if not isinstance(reason, Restart):
+                _tell(STOPPING, log)
+        finally:
+            await ports.stop(failed=failed)
     log.info("closed etcd server")
-    if begins_anew and not signals:
-        return anew(config, member.membership, others)
-    return signals[0] if signals else code
+    return signals[0] if signals else reason
+
+
+async def _serve_clients(
+    member: Member,
+    ports: Ports,
+    early: StartupPorts,
+    stopped: "asyncio.Future[Any]",
+    greet: Callable[[], None],
+    log: Logger,
+) -> None:
+    """Opens the client ports when the member is ready, or earlier if it needs an operator: then
+    health checks and `rusd doctor` get the reason. Returns when it is ready, diverged or stopped.
+    """
+    joined = asyncio.create_task(member.join())
+    blocked = asyncio.create_task(member.monitor.blocked.wait())
+    try:
+        await asyncio.wait((joined, blocked, stopped), return_when=asyncio.FIRST_COMPLETED)
+        if stopped.done():
+            return
+        if joined.done():
+            with suppress(DivergedError):
+                joined.result()  # raises before the ports open if the data is not the others'
+        await ports.listen_to_clients(early.sockets)
+        early.close()
+        await asyncio.wait((joined, stopped), return_when=asyncio.FIRST_COMPLETED)
+        if stopped.done():
+            return
+        with suppress(DivergedError):  # its clients get the reason
+            joined.result()
+        if member.replica.divergence is None:
+            log.info("ready to serve client requests")
+            greet()
+        _tell(READY, log)
+    finally:
+        blocked.cancel()
+        if not joined.cancel():
+            joined.exception()  # retrieved, so that asyncio does not log it
+
+
+def _tune_process() -> None:
+    _calm_garbage_collector()
+    _share_the_interpreter()
+    _keep_freed_memory()
+    for thread in threads_named("rocksdb"):
+        give_way(thread)
 
 
 def _hold_files(log: Logger) -> None:

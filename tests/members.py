@@ -112,10 +112,13 @@ class Member(Launched):
 
     def arguments(self) -> list[str]:
         """The whole command line."""
+        # No cluster can have a member at new ports, so one that is alone need not wait for contact.
+        is_alone = self.command == rusd_command() and not self.initial_cluster
         return [
             *self.command,
             *self._place(),
             *("--initial-cluster-state", self.initial_cluster_state),
+            *(("--initial-cluster-bootstrap=quorum",) if is_alone else ()),
             *(self.certificates.flags if self.certificates else ()),
             *self.flags,
         ]

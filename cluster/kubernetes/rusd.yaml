@@ -42,7 +42,7 @@ metadata:
 spec:
   serviceName: rusd-members
   replicas: 3  # a new pod is not a member yet: docs/kubernetes.md says how to add one
-  podManagementPolicy: Parallel  # the first member is ready only when a second one runs
+  podManagementPolicy: Parallel  # the first member is ready only when all three have started
   minReadySeconds: 10  # clients need some seconds to find a member again, before the next one stops
   selector:
     matchLabels: {app.kubernetes.io/name: rusd}

@@ -236,6 +236,21 @@ groups:
         annotations:
           summary: '{{ $labels.instance }}: the disk is too slow for what is written'
 
+      - alert: HistoryConflict
+        expr: rusd_history_conflict == 1
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} conflicts with another member: run rusd conflict show'
+
+      - alert: MemberBlocked
+        expr: rusd_blocked == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: '{{ $labels.instance }} does not serve, to protect data: /health says why'
+
       - alert: DataCorruption
         expr: rusd_checksum_failures_total > 0
         labels:

@@ -78,8 +78,8 @@ TIMEOUT_WAIT_APPLIED_INDEX: Final = Status(
 CORRUPT: Final = Status(Code.DATA_LOSS, "etcdserver: corrupt cluster")
 DIVERGED: Final = Status(
     Code.UNAVAILABLE,
-    f"{CORRUPT.message}: the data of this member is not the cluster's; replace the member, as its log"
-    " says, and use the others",
+    f"{CORRUPT.message}: the data of this member is not the cluster's; use the other members, and run"
+    " `rusd conflict show`",
 )
 """etcd has no such error: it ends, or goes on. The code makes clients turn to another member."""
 NOT_SUPPORTED_FOR_LEARNER: Final = Status(

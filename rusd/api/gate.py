@@ -314,7 +314,7 @@ class _Held:
             raise
 
 
-class _Refused:
+class Refused:
     """Handler of a refused stream: ignores what still comes."""
 
     def message(self, data: bytes) -> None:
@@ -332,7 +332,7 @@ class _Refused:
 
 def _reject(stream: ServerStream, status: Status) -> StreamHandler:
     stream.finish(status)
-    return _Refused()
+    return Refused()
 
 
 def _is_open(stream: ServerStream) -> bool:

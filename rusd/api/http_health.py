@@ -14,6 +14,7 @@ from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.statemachine.apply import Applier
+from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
 Done = Callable[[str], None]
@@ -27,7 +28,16 @@ _DISK_SPACE: Final = "disk_space"
 
 
 class Checks:
-    def __init__(self, applier: Applier, replica: Replica, reads: Reads, damage: Damage) -> None:
+    def __init__(
+        self,
+        applier: Applier,
+        replica: Replica,
+        reads: Reads,
+        damage: Damage,
+        conflict: Callable[[], str],
+    ) -> None:
+        """`conflict` describes a history conflict or quorum loss that blocks this member."""
+        self._conflict = conflict
         self._keyspace, self._membership = applier.keyspace, applier.membership
         self._alarms, self._replica = applier.alarms, replica
         self._reads, self._damage = reads, damage
@@ -76,7 +86,7 @@ class Checks:
                 done(f"ALARM {name}")
                 return
         if self._replica.divergence is not None and "CORRUPT" not in excluded:
-            done(f"ALARM CORRUPT: {errors.DIVERGED.message}")
+            done(f"ALARM CORRUPT: {self._conflict() or errors.DIVERGED.message}")
             return
         # kubeadm's liveness probe excludes NOSPACE: a restart of the member makes no room.
         if self._replica.no_room is not None and "NOSPACE" not in excluded:
@@ -84,7 +94,7 @@ class Checks:
         elif serializable:
             self._serializable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
         elif not self._replica.leader:
-            done("RAFT NO LEADER")
+            done(": ".join(filter(None, ("RAFT NO LEADER", self._conflict()))))
         else:
             self._linearizable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
 
@@ -152,22 +162,31 @@ class Checks:
         done("" if self._replica.no_room is None else errors.DISK_FULL.message)
 
 
-def _is_starting(request: HttpRequest, exchange: HttpExchange) -> None:
-    """The answer of a member that starts, which may wait for others: it is alive, and not ready."""
-    if request.path == "/metrics":
-        response = HttpResponse(200, _NO_LEADER, "text/plain; version=0.0.4; charset=utf-8")
-    elif request.path == "/livez" or "serializable=true" in request.query:
-        response = HttpResponse(200, b"ok\n")
-    else:
-        response = HttpResponse(503, b'{"health":"false","reason":"STARTING"}\n')
-    exchange.respond(response)
+def starting(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
+    """Returns the handlers, by path, of a process that is alive but has not opened its member.
 
+    `status` returns why it waits (empty if it does not), and whether that needs an operator.
+    """
 
-_NO_LEADER: Final = b"# TYPE etcd_server_has_leader gauge\netcd_server_has_leader 0\n"
-STARTING: Final = dict.fromkeys(
-    ("/health", "/livez", "/readyz", "/metrics"), get_only(_is_starting)
-)
-"""The handlers by path, before a member has its data."""
+    def handle(request: HttpRequest, exchange: HttpExchange) -> None:
+        reason, is_blocked = status()
+        if request.path == "/metrics":
+            gauges = {"etcd_server_has_leader": 0, "rusd_blocked": int(is_blocked)}
+            text = "".join(f"# TYPE {name} gauge\n{name} {n}\n" for name, n in gauges.items())
+            response = HttpResponse(200, text.encode(), "text/plain; version=0.0.4; charset=utf-8")
+        elif request.path.startswith("/v3/"):
+            error = {"code": Code.UNAVAILABLE, "message": f"rusd: not serving: {reason}"}
+            response = HttpResponse(503, json.dumps(error).encode(), "application/json")
+        elif request.path == "/livez" or "serializable=true" in request.query:
+            response = HttpResponse(200, b"ok\n")
+        else:
+            body = {"health": "false", "reason": f"STARTING: {reason}" if reason else "STARTING"}
+            response = HttpResponse(503, json.dumps(body, separators=(",", ":")).encode() + b"\n")
+        exchange.respond(response)
+
+    return dict.fromkeys(("/health", "/livez", "/readyz", "/metrics"), get_only(handle)) | {
+        "/v3/": handle
+    }
 
 
 def _report(reasons: dict[str, str], request: HttpRequest) -> HttpResponse:

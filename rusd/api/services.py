@@ -96,7 +96,7 @@ class Services:
         self._past = PastService(searcher, keyspace, headers, identities)
         self.passwords = Passwords(_bcrypt_cost(config, log))
         self._locks, self._elections, self._health = Lock(), Election(), Health()
-        self.checks = Checks(applier, replica, reads, member.damage)
+        self.checks = Checks(applier, replica, reads, member.damage, lambda: member.monitor.problem)
         self._gate = Gate(replica, reads, member.membership, identities, config.election_timeout)
         replica.on_divergence.append(self._diverged)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [

@@ -25,7 +25,7 @@ from rusd.mvcc.hashing import hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import run
 from rusd.mvcc.tables import rows_under
-from rusd.node.bootstrap import founder
+from rusd.node.identity import founder
 from rusd.storage.engine import tables_of
 from rusd.storage.folders import current
 from rusd.storage.objects import Store, StoreError, opened

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 from google.protobuf.message import DecodeError
 
-from rusd.node.bootstrap import Identity
+from rusd.node.identity import Identity
 from rusd.pb.etcd_log_pb2 import ConfChange, Entry, Metadata, Record, Snapshot
 from rusd.pb.rpc_pb2 import Member
 

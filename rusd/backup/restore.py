@@ -6,6 +6,7 @@ import os
 import secrets
 import shutil
 from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
@@ -18,12 +19,13 @@ from rusd.lease.lessor import Lessor
 from rusd.levels import LEVEL
 from rusd.mvcc.marks import LogExtent, Marks
 from rusd.mvcc.records import U64
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, new_batch
-from rusd.node.bootstrap import Identity, founded_by
+from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, new_batch, rows
+from rusd.node.identity import Identity, founded_by
 from rusd.node.recovery import FIRST
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.raft.message import HardState
 from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.epochs import epoch_row, initial_epoch
 from rusd.statemachine.level import level_row
 from rusd.statemachine.membership import Rows
 from rusd.storage import folders
@@ -110,13 +112,13 @@ def fill(
                 engine.take(table, path)
         files.rmdir()
         marks, batch = _marks(backup, last, bump), new_batch()
+        content = (*marks.rows(), *_lease_rows(lessor), *_alarm_rows(backup), *_auth_rows(backup))
+        state = sorted((name, row) for name, row in content if row is not None)
         for name, row in (
             *founded_by(identity).rows(),
             level_row(LEVEL),
-            *marks.rows(),
-            *_lease_rows(lessor),
-            *_alarm_rows(backup),
-            *_auth_rows(backup),
+            *state,
+            epoch_row(initial_epoch(chain(state, rows(engine.tables.events, b"", None)))),
             *backup.more_rows(),
         ):
             if row is not None:

@@ -90,8 +90,8 @@ def _apply(log: ReadableLog, commit: int, tables: Tables, lost: Mapping[bytes, b
             return "they are not known to be committed (see --include-uncommitted)"
         if entry.term < keyspace.log_extent.term:
             return "they do not continue the tables"
-        if entry.kind == EntryKind.CONF_CHANGE:  # a restore replaces the membership
-            is_only_voter = False
+        if entry.kind != EntryKind.NORMAL:  # a restore replaces the membership and the epochs
+            is_only_voter &= entry.kind != EntryKind.CONF_CHANGE
             applier.finish(entry.term, index)
             continue
         if any(_reads_lost_value(each, keyspace, lost) for each in _operations(entry)):

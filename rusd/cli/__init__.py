@@ -17,6 +17,7 @@ COMMANDS: Final = {
     "check": "rusd.cli.ctl",
     "upgrade": "rusd.cli.ctl.upgrade",
     "doctor": "rusd.cli.ctl.doctor",
+    "conflict": "rusd.cli.conflict",
 }
 """The subcommands, and the modules that have them."""
 COMPLETION: Final = "_RUSD_COMPLETE"

@@ -201,11 +201,24 @@ class Config(NamedTuple):
     initial_cluster_token: str = _cluster(
         TEXT, "etcd-cluster", "any text; clusters with different ones never mix"
     )
+    initial_cluster_bootstrap: str = _cluster(
+        choice("all", "quorum"),
+        "all",
+        "how many initial members must report an empty data directory, or the same restored "
+        "snapshot, before a new cluster starts; quorum is etcd's behaviour, and can start an empty "
+        "cluster while the only member with data is down",
+    )
     join: tuple[Url, ...] = _cluster(
         URLS,
         "",
         "instead of --initial-cluster: URLs of members that run. This one is added, and gets its "
         "vote by itself; it needs no flags for its name and URLs",
+    )
+    join_credentials_file: str = _cluster(
+        TEXT,
+        "",
+        "file with user:password of a root user, for --join to a cluster with authentication; "
+        "without it, ETCDCTL_USER and ETCDCTL_PASSWORD are used",
     )
     auto_rejoin: bool = _cluster(
         BOOL,

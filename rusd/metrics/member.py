@@ -5,6 +5,8 @@ from typing import Final
 
 import rusd
 from rusd.config.feature_gates import MEANINGFUL
+from rusd.membership.conflicts import Verdict
+from rusd.membership.monitor import HistoryMonitor
 from rusd.metrics.family import Family, counter, gauge, histogram
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads
@@ -226,4 +228,20 @@ def _reads(reads: Reads) -> list[Family]:
             lambda: reads.rounds,
         ),
         gauge("rusd_waiting_reads", "Reads that wait for a round.", lambda: reads.waiting),
+    ]
+
+
+def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[Family]:
+    """Returns the metrics of history conflicts."""
+    return [
+        gauge(
+            "rusd_history_conflict",
+            "Whether this member knows of a member with a conflicting history: 1, or 0.",
+            lambda: monitor.verdict in (Verdict.PEER_CONFLICTS, Verdict.STOP),
+        ),
+        gauge(
+            "rusd_blocked",
+            "Whether this member has stopped serving to protect data: 1, or 0. /health says why.",
+            lambda: bool(monitor.problem) or replica.divergence is not None,
+        ),
     ]

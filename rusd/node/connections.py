@@ -34,6 +34,10 @@ class Connections:
 
         self.send = send_others if kinds else send
 
+    def disconnect(self, member: int) -> None:
+        """Closes the connections with a member whose history has forked since the handshake."""
+        self._peers.disconnect(member, "the members have conflicting histories")
+
     def is_reachable(self, member: int) -> bool:
         """Whether messages pass both ways."""
         return self._peers.active_since(member) is not None

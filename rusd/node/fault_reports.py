@@ -13,13 +13,13 @@ from google.protobuf.message import Message
 from rusd.environment import REAL
 from rusd.log import Logger
 from rusd.mvcc.tables import DamagedTableError
-from rusd.node.errors import DamagedDataError
+from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.statemachine.apply import PARSE
 from rusd.statemachine.entry import Kind
 from rusd.storage.errors import DamagedLogError
 
-ADVICE: Final = "replace this member: see 'Damaged data' in docs/operations.md"
+ADVICE: Final = "replace this member unless it is repaired automatically: see docs/corruption.md"
 
 MAKE_ROOM: Final = (
     "make room on the disk, and start the member again: what was acknowledged is not lost"
@@ -40,7 +40,9 @@ _OUTLINE: Final = 2000
 def is_damage(error: Exception) -> bool:
     """Whether a member stopped because its data is damaged: no restart mends that."""
     kinds = DamagedTableError, DamagedLogError, DamagedDataError
-    return isinstance(error, kinds) or "Corruption" in str(error)
+    # RocksDB's errors have no classes. A BootstrapError only quotes an earlier error.
+    is_rocksdbs = "Corruption" in str(error) and not isinstance(error, BootstrapError)
+    return isinstance(error, kinds) or is_rocksdbs
 
 
 def advice(error: Exception) -> dict[str, str]:

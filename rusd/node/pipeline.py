@@ -33,9 +33,11 @@ from rusd.node.proposal import Proposal
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChange, ConfChangeError
+from rusd.raft.history import decode_epoch
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
 from rusd.statemachine.apply import Applier, DefectError, Request, Work, without_frames
 from rusd.statemachine.entry import MEMBER, Kind, batch_of, encode, encode_identity
+from rusd.statemachine.epochs import epoch_row
 from rusd.statemachine.membership import MemberChange
 from rusd.wire.grpc import Status
 
@@ -98,6 +100,8 @@ class Pipeline:
         self._now = environment.now
         self.after_entry: list[Callable[[], None]] = []
         """Called in this order after every entry, when its callers are answered."""
+        self.on_epoch: list[Callable[[], None]] = []
+        """Called when an EPOCH entry is applied."""
         self.batches = Histogram(SIZES)
         """Requests in the entries that this member proposed."""
         self.applying = Histogram(_APPLYING)
@@ -351,6 +355,11 @@ class Pipeline:
             keyspace.note_logged(Logged(logged, entry.term))
         elif keyspace.content.logged is not None:
             keyspace.note_logged(None)
+        if entry.kind == EntryKind.EPOCH:
+            keyspace.set_state(*epoch_row(decode_epoch(entry.index, data)))
+            data = b""  # it has no requests
+            for callback in self.on_epoch:
+                callback()
         origin, sequence = batch_of(data)
         batch = self._pending.pop(sequence, None) if origin == self._replica.id else None
         # The next entry is on its way to the disk while this one is applied.

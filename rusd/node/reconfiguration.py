@@ -5,6 +5,7 @@
 import asyncio
 import struct
 from collections.abc import Callable, Iterable, Sequence
+from random import Random
 from typing import Final
 
 from rusd.config.url import parse_url
@@ -17,7 +18,7 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
-from rusd.statemachine.identity import Origin, member_id, successor_id
+from rusd.statemachine.identity import Origin, generated_id, member_id
 from rusd.statemachine.membership import (
     Action,
     LastVoterError,
@@ -39,6 +40,9 @@ JOINS: Final = b"rusd-joins"
 """Metadata of a call MemberAdd: nobody will promote the member."""
 _JOINING: Final = 2
 """Most learners at a time that nobody has to promote: two get their votes one after the other."""
+
+_DEAD_LEARNER_S: Final = 15.0
+"""A joining learner that is unreachable for this long gives up its slot to one that waits."""
 
 _ID: Final = struct.Struct(">Q")
 
@@ -75,16 +79,19 @@ class Reconfiguration:
         strict: bool,
         max_learners: int,
         time: Callable[[], float] = REAL.time,
+        random: Random = REAL.random,
     ) -> None:
         """Registers the methods MEMBERS and PROMOTE. `timeout` is in seconds; `strict` is
         --strict-reconfig-check; `time` returns seconds since 1970.
         """
         self._pipeline, self._replica, self._peers = pipeline, replica, peers
         self._membership, self._loop = membership, asyncio.get_running_loop()
-        self._timeout, self._time = timeout, time
+        self._timeout, self._time, self._random = timeout, time, random
         self._strict, self._max_learners = strict, max_learners
         # Raft takes one change at a time, and would drop a second one.
         self._turn = asyncio.Lock()
+        self._unreachable_since: dict[int, float] = {}
+        """By joining learner: loop time of the first rejected join at which it was unreachable."""
         self.promoted = 0
         """Learners that this member, as leader, has made voters."""
         peers.serve(Method.MEMBERS, self._serve_members, public=True)
@@ -119,11 +126,41 @@ class Reconfiguration:
             self._check_addition()
         joining = [each for each in membership.learners if membership.origin(each) == Origin.JOINS]
         if len(joining) >= _JOINING:
-            raise TooManyLearnersError
-        taken = membership.removed.union(membership.members)
-        member = Member(ID=successor_id(urls, Origin.JOINS, taken), peerURLs=urls, isLearner=True)
+            await self._evict_dead_learner(joining)
+        member = Member(ID=self._generate_id(urls, Origin.JOINS), peerURLs=urls, isLearner=True)
         most = len(membership.learners) + 1
         return member, await self._change(Action.ADD_LEARNER, member, most)
+
+    async def _evict_dead_learner(self, joining: Sequence[Member]) -> None:
+        """Removes a joining learner that stays unreachable, or raises TooManyLearnersError.
+
+        It has no vote and no data of its own, so nothing is lost.
+        """
+        now, before = self._loop.time(), self._unreachable_since
+        self._unreachable_since = {
+            each.ID: before.get(each.ID, now)
+            for each in joining
+            if self._replica.id != each.ID and self._peers.active_since(each.ID) is None
+        }
+        for id_, since in self._unreachable_since.items():
+            if now - since >= _DEAD_LEARNER_S:
+                await self._change(Action.REMOVE, Member(ID=id_))
+                return
+        raise TooManyLearnersError
+
+    def is_healthy(self, id_: int) -> bool:
+        """Whether a member is connected and, if this one is the leader, replicates its log."""
+        replica = self._replica
+        if id_ == replica.id:
+            return True
+        if self._peers.active_since(id_) is None or id_ in replica.raw.diverged:
+            return False
+        progress = replica.raw.progress()
+        return not progress or (id_ in progress and self._has_caught_up(id_))
+
+    def _has_caught_up(self, id_: int) -> bool:
+        progress = self._replica.raw.progress()
+        return progress[id_].match >= _READY * progress[self._replica.id].match
 
     async def replace(self, lost: Member) -> list[Member]:
         """Removes a member that has lost its data, and adds a learner at the same URLs. After a
@@ -134,8 +171,7 @@ class Reconfiguration:
         if lost.ID in membership.members:
             row = Member(ID=lost.ID, peerURLs=urls, isLearner=lost.isLearner)
             await self._change(Action.REMOVE, row)
-        taken = membership.removed.union(membership.members)
-        id_ = self._free_id(urls) if origin is None else successor_id(urls, origin, taken)
+        id_ = self._free_id(urls) if origin is None else self._generate_id(urls, origin)
         # It was a member before, so --max-learners does not count it.
         most = len(membership.learners) + 1
         return await self._change(
@@ -167,7 +203,7 @@ class Reconfiguration:
         progress = self._replica.raw.progress()
         if self._replica.id not in progress:
             raise _NotLeaderError
-        if id_ in progress and progress[id_].match < _READY * progress[self._replica.id].match:
+        if id_ in progress and not self._has_caught_up(id_):
             raise errors.LearnerNotReadyError
         if self._strict and not _enough_started([*self._voters(), Member(name="promoted")]):
             raise errors.NotEnoughStartedError
@@ -190,6 +226,9 @@ class Reconfiguration:
                 return self.members()
         except TimeoutError:
             raise errors.TimedOutError from None
+
+    def _generate_id(self, urls: Sequence[str], origin: Origin) -> int:
+        return generated_id(urls, origin, self._random.getrandbits(32))
 
     def _free_id(self, urls: Iterable[str]) -> int:
         membership, now = self._membership, int(self._time())
@@ -238,22 +277,22 @@ class Reconfiguration:
     # Calls from other members, and from processes that are about to join.
 
     async def _serve_members(self, _member: int, _body: bytes) -> bytes:
-        return self.listing(self.members())
+        return self.listing(self.members()).SerializeToString()
 
     async def _serve_promote(self, _member: int, body: bytes) -> bytes:
         if len(body) != _ID.size:
             raise PeerCallError("not the id of a member")
         try:
-            return self.listing(await self._promote(_ID.unpack(body)[0]))
+            return self.listing(await self._promote(_ID.unpack(body)[0])).SerializeToString()
         except (errors.ReconfigurationError, MembershipError, errors.TimedOutError) as error:
             raise PeerCallError(type(error).__name__) from None
 
-    def listing(self, members: list[Member]) -> bytes:
-        """The answer to a process that is about to join: a MemberListResponse."""
+    def listing(self, members: list[Member]) -> MemberListResponse:
+        """Returns a member list with the cluster's ID, for a process that is about to join."""
         header = ResponseHeader(
             cluster_id=self._membership.cluster_id, member_id=self._membership.local_id
         )
-        return MemberListResponse(header=header, members=members).SerializeToString()
+        return MemberListResponse(header=header, members=members)
 
 
 def _enough_started(voters: Sequence[Member], *, joining: bool = False) -> bool:

@@ -2,23 +2,26 @@
 
 from collections import deque
 from collections.abc import Callable, Iterable
+from random import Random
 from typing import Final, NamedTuple
 
 from rusd.environment import REAL
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.levels import LEVEL
+from rusd.levels import LEVEL, SINCE
 from rusd.log import Logger
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.marks import LogExtent
 from rusd.mvcc.tables import rows_under
-from rusd.node.bootstrap import Identity, founded_by
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.node.fault_reports import Defects
+from rusd.node.identity import Identity, founded_by
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, changed, is_joint
+from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, EntryKind, HardState, Persisted, Snapshot
 from rusd.statemachine import timeline
 from rusd.statemachine.apply import Applier
+from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
 from rusd.statemachine.level import level_row
 from rusd.statemachine.membership import Action, MemberChange, Membership, MembershipError
 from rusd.storage.engine import Engine
@@ -50,6 +53,7 @@ def recover(
     *,
     force_new_cluster: bool = False,
     level: int = LEVEL,
+    random: Random = REAL.random,
 ) -> Recovered:
     """Reads a member's state from its tables and its log. `identity` and `level` are for the first
     start. Raises DamagedDataError, and BootstrapError when `force_new_cluster` is not possible.
@@ -82,7 +86,7 @@ def recover(
         _do_without(wal, keyspace, engine)
     applier = Applier(keyspace, lessor, membership, Defects(log, now).report)
     if force_new_cluster:
-        _stay_alone(wal, applier, log)
+        _stay_alone(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
     persisted = _persisted(wal, applier)
     lessor.extend(0)
     _log_recovery(applier, persisted, log)
@@ -101,6 +105,8 @@ def _found(
         wal.append((), HardState(term=FIRST.term, commit=FIRST.index))
         wal.note_snapshot(FIRST.index, FIRST.term)
         keyspace.set_state(*level_row(level))
+        if level >= SINCE["row epoch/"]:
+            keyspace.set_state(*epoch_row(EMPTY_EPOCH))
     for name, row in membership.rows():
         keyspace.set_state(name, row)
     keyspace.write()
@@ -159,7 +165,12 @@ def _persisted(wal: Wal, applier: Applier) -> Persisted:
     began = requests and position < wal.last_index
     commit = max(min(state.commit, wal.last_index), position + (1 if began else 0))
     return Persisted(
-        Snapshot(position, term, applier.membership.conf_state),
+        Snapshot(
+            position,
+            term,
+            applier.membership.conf_state,
+            load_epochs(applier.keyspace.tables.state),
+        ),
         HardState(state.term, state.vote, commit),
         tuple(_entries(wal, position, applier.membership.is_alone)),
     )
@@ -178,9 +189,9 @@ def _entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
     return entries
 
 
-def _stay_alone(wal: Wal, applier: Applier, log: Logger) -> None:
-    """--force-new-cluster: appends committed entries that remove all other members. All of the log
-    counts as committed: its last entries may have been acknowledged.
+def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> None:
+    """--force-new-cluster: appends committed entries that start a new incarnation and remove all
+    other members. All of the log counts as committed: its last entries may have been acknowledged.
     """
     membership = applier.membership
     local = membership.local_id
@@ -192,7 +203,9 @@ def _stay_alone(wal: Wal, applier: Applier, log: Logger) -> None:
         membership.conf_state,
     )
     applied = applier.keyspace.log_extent.position
+    has_epochs = applier.level.has("raft entry EPOCH")
     for entry in wal.entries(applied):
+        has_epochs |= entry.kind == EntryKind.EPOCH
         if entry.kind == EntryKind.CONF_CHANGE:
             _follow(then, ConfChange.decode(entry.data))
     if local not in then.members:
@@ -205,10 +218,10 @@ def _stay_alone(wal: Wal, applier: Applier, log: Logger) -> None:
     applier.keyspace.set_state(timeline.ROW, timeline.id_of(applier.last_timeline).encode() or None)
     applier.keyspace.write()
     term, index = max(wal.hard_state.term, FIRST.term), wal.last_index
-    entries = [
-        Entry(term, index + number, change.encode(), EntryKind.CONF_CHANGE)
-        for number, change in enumerate(changes, 1)
-    ]
+    added = [(change.encode(), EntryKind.CONF_CHANGE) for change in changes]
+    if has_epochs:
+        added.insert(0, (Epoch(index + 1, incarnation, is_root=True).encode(), EntryKind.EPOCH))
+    entries = [Entry(term, index + number, *each) for number, each in enumerate(added, 1)]
     wal.append(entries, HardState(term, wal.hard_state.vote, index + len(entries)))
     log.warn(
         "forced a new cluster of this member alone",

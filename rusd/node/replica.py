@@ -63,6 +63,9 @@ class Network(Protocol):
     def send_snapshot(self, message: Message, /) -> None:
         """Sends a snapshot's content, then its message."""
 
+    def disconnect(self, member: int, /) -> None:
+        """Closes the connections with a member whose history conflicts with this one's."""
+
 
 class Replica:
     """One member's Raft core with its log, its clock and its connection to the other members."""
@@ -334,6 +337,8 @@ class Replica:
             return
         finally:
             self._running = False
+        for member in raw.take_conflicts():
+            self._network.disconnect(member)
         if raw.diverged:
             self._note_divergence()
         if (raw.term, raw.leader, raw.role) != self._seen:

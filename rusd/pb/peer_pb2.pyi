@@ -7,7 +7,7 @@ from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
 DESCRIPTOR: _descriptor.FileDescriptor
 
 class Hello(_message.Message):
-    __slots__ = ("magic", "protocol", "version", "cluster", "sender", "to", "purpose", "peer_urls", "level")
+    __slots__ = ("magic", "protocol", "version", "cluster", "sender", "to", "purpose", "peer_urls", "level", "position")
     MAGIC_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -17,6 +17,7 @@ class Hello(_message.Message):
     PURPOSE_FIELD_NUMBER: _ClassVar[int]
     PEER_URLS_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
     magic: int
     protocol: int
     version: str
@@ -26,21 +27,34 @@ class Hello(_message.Message):
     purpose: int
     peer_urls: _containers.RepeatedScalarFieldContainer[str]
     level: int
-    def __init__(self, magic: _Optional[int] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ..., cluster: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., purpose: _Optional[int] = ..., peer_urls: _Optional[_Iterable[str]] = ..., level: _Optional[int] = ...) -> None: ...
+    position: Position
+    def __init__(self, magic: _Optional[int] = ..., protocol: _Optional[int] = ..., version: _Optional[str] = ..., cluster: _Optional[int] = ..., sender: _Optional[int] = ..., to: _Optional[int] = ..., purpose: _Optional[int] = ..., peer_urls: _Optional[_Iterable[str]] = ..., level: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("protocol", "version", "cluster", "member", "level")
+    __slots__ = ("protocol", "version", "cluster", "member", "level", "position")
     PROTOCOL_FIELD_NUMBER: _ClassVar[int]
     VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_FIELD_NUMBER: _ClassVar[int]
     MEMBER_FIELD_NUMBER: _ClassVar[int]
     LEVEL_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
     protocol: int
     version: str
     cluster: int
     member: int
     level: int
-    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., cluster: _Optional[int] = ..., member: _Optional[int] = ..., level: _Optional[int] = ...) -> None: ...
+    position: Position
+    def __init__(self, protocol: _Optional[int] = ..., version: _Optional[str] = ..., cluster: _Optional[int] = ..., member: _Optional[int] = ..., level: _Optional[int] = ..., position: _Optional[_Union[Position, _Mapping]] = ...) -> None: ...
+
+class Position(_message.Message):
+    __slots__ = ("index", "epoch", "incarnation")
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    index: int
+    epoch: bytes
+    incarnation: bytes
+    def __init__(self, index: _Optional[int] = ..., epoch: _Optional[bytes] = ..., incarnation: _Optional[bytes] = ...) -> None: ...
 
 class Refusal(_message.Message):
     __slots__ = ("reason", "text")
@@ -81,7 +95,7 @@ class Snapshot(_message.Message):
     def __init__(self, index: _Optional[int] = ..., term: _Optional[int] = ..., voters: _Optional[_Iterable[int]] = ..., learners: _Optional[_Iterable[int]] = ..., outgoing: _Optional[_Iterable[int]] = ..., learners_next: _Optional[_Iterable[int]] = ..., auto_leave: _Optional[bool] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("kind", "to", "sender", "term", "log_term", "index", "commit", "reject", "hint", "context", "snapshot", "entries")
+    __slots__ = ("kind", "to", "sender", "term", "log_term", "index", "commit", "reject", "hint", "context", "snapshot", "entries", "epoch")
     KIND_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
     SENDER_FIELD_NUMBER: _ClassVar[int]
@@ -94,6 +108,7 @@ class Message(_message.Message):
     CONTEXT_FIELD_NUMBER: _ClassVar[int]
     SNAPSHOT_FIELD_NUMBER: _ClassVar[int]
     ENTRIES_FIELD_NUMBER: _ClassVar[int]
+    EPOCH_FIELD_NUMBER: _ClassVar[int]
     kind: int
     to: int
     sender: int
@@ -106,7 +121,8 @@ class Message(_message.Message):
     context: bytes
     snapshot: Snapshot
     entries: _containers.RepeatedCompositeFieldContainer[Entry]
-    def __init__(self, kind: _Optional[int] = ..., to: _Optional[int] = ..., sender: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., commit: _Optional[int] = ..., reject: _Optional[bool] = ..., hint: _Optional[int] = ..., context: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ...) -> None: ...
+    epoch: bytes
+    def __init__(self, kind: _Optional[int] = ..., to: _Optional[int] = ..., sender: _Optional[int] = ..., term: _Optional[int] = ..., log_term: _Optional[int] = ..., index: _Optional[int] = ..., commit: _Optional[int] = ..., reject: _Optional[bool] = ..., hint: _Optional[int] = ..., context: _Optional[bytes] = ..., snapshot: _Optional[_Union[Snapshot, _Mapping]] = ..., entries: _Optional[_Iterable[_Union[Entry, _Mapping]]] = ..., epoch: _Optional[bytes] = ...) -> None: ...
 
 class Call(_message.Message):
     __slots__ = ("number", "method", "timeout_ms", "body")

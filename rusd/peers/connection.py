@@ -25,9 +25,18 @@ from rusd.levels import LEVEL
 from rusd.log import Logger
 from rusd.peers.errors import PeerProtocolError
 from rusd.peers.limits import PeerLimits
-from rusd.peers.protocol import HEAD_BYTES, MAX_HELLO_BYTES, PING, FrameReader, Frames, Hello
+from rusd.peers.protocol import (
+    HEAD_BYTES,
+    MAX_HELLO_BYTES,
+    PING,
+    CommittedHistory,
+    FrameReader,
+    Frames,
+    Hello,
+)
 from rusd.peers.shares import Arrivals, TimeShare, Turns
 from rusd.peers.traffic import Traffic
+from rusd.raft.history import Position
 from rusd.wire.address import remote_address
 
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16
@@ -108,6 +117,10 @@ class Local:
     """The own IP address to dial from; empty for the system's choice."""
     level: int = LEVEL
     """The highest feature level that this member knows."""
+    history: CommittedHistory | None = None
+    """None in a process that is not a member."""
+    contacted: Callable[[tuple[str, ...]], None] = lambda _: None
+    """Called with the peer URLs of a member whose hello was rejected."""
     needed: int = 1
     """The cluster's feature level. Members that do not know it are refused."""
     levels: dict[int, int] = field(default_factory=dict)
@@ -127,7 +140,12 @@ class Local:
             self.version,
             self.peer_urls,
             level=self.level,
+            position=self.position(),
         )
+
+    def position(self) -> Position:
+        """Returns the position of this member's last committed entry."""
+        return Position() if self.history is None else self.history.position()
 
 
 class Connection(asyncio.Protocol):

@@ -13,6 +13,7 @@ from rusd.peers.protocol import (
     Purpose,
     Reason,
     Welcome,
+    check_history,
     check_peer,
     decode_welcome,
     encode_hello,
@@ -84,6 +85,7 @@ def _check(local: Local, hello: Hello, welcome: Welcome) -> None:
     if hello.purpose != Purpose.ASK and welcome.member != hello.to:
         text = f"this is member {welcome.member:x}, not {hello.to:x}"
         raise RefusedError(Reason.WRONG_MEMBER, text)
+    check_history(local.history, welcome.position)
     local.levels[welcome.member] = welcome.level
 
 

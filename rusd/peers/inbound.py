@@ -23,6 +23,7 @@ from rusd.peers.protocol import (
     Purpose,
     Reason,
     Welcome,
+    check_history,
     check_peer,
     decode_call,
     decode_hello,
@@ -152,6 +153,14 @@ class Acceptor:
             for task in self._open_streams[member]:
                 task.cancel()
 
+    def disconnect(self, member: int, reason: str) -> None:
+        """Closes the member's lanes and streams to this one, so that it repeats the handshake."""
+        for (sender, _), lane in list(self._lanes.items()):
+            if sender == member:
+                lane.connection.abort(reason)
+        for task in self._open_streams.get(member, ()):
+            task.cancel()
+
     async def stop(self) -> None:
         """End all calls and streams, and refuse new connections."""
         self._stopping = True
@@ -200,6 +209,7 @@ class Acceptor:
         if hello.to != local.member_id:
             text = f"this is member {local.member_id:x}, not {hello.to:x}"
             raise RefusedError(Reason.WRONG_MEMBER, text)
+        check_history(local.history, hello.position)
         if hello.sender not in self.members and not self._may_visit(hello):
             text = f"member {hello.sender:x} is not known to member {local.member_id:x}"
             raise RefusedError(Reason.UNKNOWN_MEMBER, text)
@@ -258,12 +268,19 @@ class Acceptor:
                 remote_peer_id=f"{hello.sender:x}",
                 error=error,
             )
+        self.local.contacted(hello.peer_urls[:_VISITOR_URLS])
         connection.put(encode_refusal(error))
         connection.close(str(error))
 
     def _accept(self, connection: Connection, hello: Hello) -> None:
         local, member, purpose = self.local, hello.sender, hello.purpose
-        welcome = Welcome(local.cluster_id, local.member_id, local.version, level=local.level)
+        welcome = Welcome(
+            local.cluster_id,
+            local.member_id,
+            local.version,
+            level=local.level,
+            position=local.position(),
+        )
         connection.put(encode_welcome(welcome))
         connection.flush()
         if purpose == Purpose.ASK:

@@ -8,12 +8,12 @@ after it.
 """
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 from math import inf
 from struct import Struct
 from time import monotonic
-from typing import Final, TypeVar
+from typing import Final, Protocol, TypeVar
 
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtobufMessage
@@ -21,6 +21,7 @@ from google.protobuf.message import Message as ProtobufMessage
 from rusd.levels import LEVEL, release_for
 from rusd.pb import peer_pb2 as pb
 from rusd.peers.errors import PeerProtocolError, RefusedError
+from rusd.raft.history import Position, Relation
 from rusd.raft.message import (
     MAX_MESSAGE_ENTRIES,
     ConfState,
@@ -104,6 +105,10 @@ class Method(IntEnum):
     """Public: a process that has lost its member's data asks for a new place at the same URLs."""
     TOKEN = 11
     """Public, and answered by such a process alone: proves that it listens at these URLs."""
+    PROBE = 12
+    """Public: returns the state of the process and compares histories (`membership.proto`)."""
+    REPLACE = 13
+    """A member with corrupt data requests that the leader replace it with a learner."""
 
 
 class Reason(IntEnum):
@@ -122,6 +127,8 @@ class Reason(IntEnum):
     """The other member has reached a limit, or stops."""
     CERTIFICATE = 8
     """The other member does not accept the certificate of the one that dials."""
+    HISTORY_CONFLICT = 9
+    """The two members have committed different entries (`rusd.raft.history`)."""
 
 
 BULK_KINDS: Final = frozenset((MessageKind.APPEND, MessageKind.SNAPSHOT, MessageKind.PROPOSE))
@@ -143,6 +150,8 @@ class Hello:
     protocol: int = PROTOCOL
     level: int = LEVEL
     """The highest feature level that the member knows."""
+    position: Position = field(default_factory=Position)
+    """The member's last committed entry."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -154,6 +163,17 @@ class Welcome:
     version: str = ""
     protocol: int = PROTOCOL
     level: int = LEVEL
+    position: Position = field(default_factory=Position)
+
+
+class CommittedHistory(Protocol):
+    """A member's committed log, as the handshake compares it. `RawNode` implements this."""
+
+    def position(self) -> Position:
+        """Returns the position of the last committed entry."""
+
+    def compare(self, other: Position) -> Relation:
+        """Compares the committed log with another member's position."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -297,6 +317,16 @@ class FrameReader:
 # Hellos
 
 
+def encode_position(position: Position) -> pb.Position:
+    """Returns the protobuf form of a position."""
+    return pb.Position(index=position.index, epoch=position.epoch, incarnation=position.incarnation)
+
+
+def decode_position(message: pb.Position) -> Position:
+    """Reverses `encode_position`."""
+    return Position(message.index, message.epoch, message.incarnation)
+
+
 def encode_hello(hello: Hello) -> bytes:
     """The frame of a hello."""
     message = pb.Hello(
@@ -309,6 +339,7 @@ def encode_hello(hello: Hello) -> bytes:
         purpose=hello.purpose,
         peer_urls=hello.peer_urls,
         level=hello.level,
+        position=encode_position(hello.position) if hello.position.index else None,
     )
     return frame(FrameKind.HELLO, message.SerializeToString())
 
@@ -330,6 +361,7 @@ def decode_hello(kind: int, payload: memoryview) -> Hello:
         tuple(message.peer_urls),
         message.protocol,
         message.level or 1,
+        decode_position(message.position),
     )
 
 
@@ -341,6 +373,7 @@ def encode_welcome(welcome: Welcome) -> bytes:
         cluster=welcome.cluster,
         member=welcome.member,
         level=welcome.level,
+        position=encode_position(welcome.position) if welcome.position.index else None,
     )
     return frame(FrameKind.WELCOME, message.SerializeToString())
 
@@ -374,6 +407,16 @@ def check_peer(other: Hello | Welcome, purpose: int, expected: int, level: int) 
         raise RefusedError(Reason.CLUSTER_MISMATCH, text)
 
 
+def check_history(history: CommittedHistory | None, other: Position) -> None:
+    """Raises RefusedError if the other member's position conflicts with the committed log.
+
+    Both sides of a connection call this, so the one with the longer history detects any conflict.
+    """
+    if history is not None and history.compare(other) is Relation.CONFLICTS:
+        text = "the members have conflicting histories: run `rusd conflict show`"
+        raise RefusedError(Reason.HISTORY_CONFLICT, text)
+
+
 def decode_refusal(payload: memoryview) -> RefusedError:
     """Read the payload of a REFUSED frame."""
     message = _decoded(pb.Refusal, payload)
@@ -388,7 +431,12 @@ def decode_welcome(kind: int, payload: memoryview) -> Welcome:
         raise PeerProtocolError("no answer of a member")
     message = _decoded(pb.Welcome, payload)
     return Welcome(
-        message.cluster, message.member, message.version, message.protocol, message.level or 1
+        message.cluster,
+        message.member,
+        message.version,
+        message.protocol,
+        message.level or 1,
+        decode_position(message.position),
     )
 
 
@@ -408,6 +456,7 @@ def encode_message(message: Message) -> list[bytes]:
         reject=message.reject,
         hint=message.hint,
         context=message.context,
+        epoch=message.epoch,
     )
     total = 0
     for entry in message.entries:
@@ -473,6 +522,7 @@ def decode_message(payload: memoryview) -> Message:
         _decode_entries(entries, data) if entries or data else (),
         encoded.context,
         _decode_snapshot(encoded.snapshot) if encoded.HasField("snapshot") else None,
+        encoded.epoch,
     )
 
 

@@ -6,7 +6,8 @@ The transport promises:
 
 * The messages of one lane to one member arrive in order, or are lost.
 * A member that cannot be reached costs bounded memory and no time.
-* A connection is used only after its hello has shown the right cluster, ids and version.
+* A connection is used only after its hello has shown the right cluster, ids and version, and a
+  history that does not conflict with this member's.
 * A connection that carries invalid bytes, or nothing, is closed, and harms no other one.
 
 A member that cannot be dialed, but dials, opens connections for the others to use when they ask for
@@ -26,7 +27,7 @@ from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.inbound import Acceptor, StreamHandler
 from rusd.peers.limits import PeerLimits
 from rusd.peers.outbound import Peer
-from rusd.peers.protocol import BULK_KINDS, encode_message
+from rusd.peers.protocol import BULK_KINDS, CommittedHistory, encode_message
 from rusd.peers.traffic import Traffic
 from rusd.raft.message import Message
 from rusd.tasks import Tasks
@@ -53,6 +54,8 @@ class Peers:
         secure: Secure | None = None,
         source: str = "",
         level: int = LEVEL,
+        history: CommittedHistory | None = None,
+        on_contact: Callable[[tuple[str, ...]], None] = lambda _: None,
     ) -> None:
         """`receive` gets all messages that arrived together on a connection. `unreachable` gets the
         id of a member to which messages were dropped or may be lost, at most once in each turn of
@@ -60,7 +63,8 @@ class Peers:
         cluster, `on_connect` with a member that can be reached now, `on_end` with one whose process
         has ended. `peer_urls` are this member's own; `secure` dials https URLs.
         `source` is the own IP address to dial from; `level` the highest feature level that this
-        member knows.
+        member knows. The handshake compares other members' positions with `history`. `on_contact`
+        gets the peer URLs of each member whose hello is rejected.
         """
         self._unreachable = unreachable
         self._on_removed = on_removed
@@ -80,6 +84,8 @@ class Peers:
             on_end,
             source,
             level,
+            history,
+            on_contact,
         )
         self._acceptor = Acceptor(self._local, receive, self._arrived, self._left)
         self._peers: dict[int, Peer] = {}
@@ -138,6 +144,15 @@ class Peers:
         for member in removed:
             self._forget(member)
         self._acceptor.update(frozenset(members), frozenset(removed))
+
+    def disconnect(self, member: int, reason: str) -> None:
+        """Closes all connections with a member. Both sides reconnect, and repeat the handshake."""
+        self._acceptor.disconnect(member, reason)
+        peer = self._peers.get(member)
+        if peer is not None:
+            for lane in (peer.control, peer.bulk):
+                if lane.connection is not None:
+                    lane.connection.abort(reason)
 
     def need(self, level: int) -> None:
         """Set the cluster's feature level: members that do not know it are refused."""

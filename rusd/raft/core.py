@@ -8,6 +8,7 @@ from typing import Final
 
 from rusd.raft import confchange, quorum
 from rusd.raft.confchange import ConfChange
+from rusd.raft.history import History, decode_epoch
 from rusd.raft.leader import Leader
 from rusd.raft.log import Log
 from rusd.raft.message import (
@@ -18,6 +19,7 @@ from rusd.raft.message import (
     ConfState,
     Divergence,
     Entry,
+    EntryKind,
     HardState,
     Message,
     MessageKind,
@@ -78,6 +80,10 @@ class Core:
         """A leader's state, while this member is one."""
         self.divergence = persisted.divergence
         """Why this member takes no part any more; None while it does."""
+        self.new_epoch_id: Callable[[], bytes] | None = None
+        """Returns a random epoch ID. None while a member may not know EPOCH entries."""
+        self.conflicts: list[int] = []
+        """Senders of messages that contradict the committed log, until the node takes them."""
         self.messages: list[Message] = []
         self.promises: list[Message] = []
         self.reads: list[ReadState] = []
@@ -293,6 +299,7 @@ class Core:
                 log.commit,
                 hint=log.term(log.commit),
                 context=context,
+                epoch=log.history.epoch_at(log.commit),
             )
             for member in sorted(self.members - {self.id})
         ]
@@ -316,8 +323,21 @@ class Core:
         elif outcome is Outcome.WON:
             self.become_leader()
 
+    def _is_granted(self, message: Message) -> bool:
+        """Whether a reply grants a vote that may be counted.
+
+        A voter compares only terms and indexes, which a log of another history can also exceed. So
+        the candidate must have the voter's last committed entry. Within one history this costs no
+        valid election, because a leader has all committed entries (paper, 5.4).
+        """
+        log = self.log
+        is_unidentified = not message.epoch and not log.history.epoch_at(message.commit)
+        return not message.reject and (
+            is_unidentified or log.has_epoch(message.commit, message.epoch)
+        )
+
     def _on_vote_reply(self, message: Message) -> None:
-        self._count_vote(message.sender, not message.reject)
+        self._count_vote(message.sender, self._is_granted(message))
         if message.reject and self.leading is None:
             self.hasten_election()
         self._learn_commit(message)
@@ -325,7 +345,7 @@ class Core:
     def _on_pre_vote_reply(self, message: Message) -> None:
         # A pre-vote that was granted for this term, not the next, was for an earlier candidacy.
         if message.reject or message.term == self.term + 1:
-            self._count_vote(message.sender, not message.reject)
+            self._count_vote(message.sender, self._is_granted(message))
         if self.role is not Role.CANDIDATE:
             self._learn_commit(message)
 
@@ -343,9 +363,16 @@ class Core:
         self._learn_commit(message)
 
     def _vote_reply(self, kind: int, to: int, term: int, granted: bool) -> Message:
-        commit = self.log.commit
+        log = self.log
         return Message(
-            kind, to, self.id, term, commit=commit, reject=not granted, hint=self.log.term(commit)
+            kind,
+            to,
+            self.id,
+            term,
+            commit=log.commit,
+            reject=not granted,
+            hint=log.term(log.commit),
+            epoch=log.history.epoch_at(log.commit),
         )
 
     def _learn_commit(self, message: Message) -> None:
@@ -355,6 +382,10 @@ class Core:
         configuration is committed goes by the old configuration, and may need the vote of a removed
         member. The members that know the change cannot be elected if its log is longer than theirs.
         """
+        if not self.log.has_epoch(message.commit, message.epoch):
+            if message.commit <= self.log.commit:
+                self.conflicts.append(message.sender)
+            return
         if self.leading is not None or not self.log.matches(message.commit, message.hint):
             return
         if not self.log.commit_to(message.commit):
@@ -409,14 +440,21 @@ class Core:
         log, previous, term, entries = self.log, message.index, message.log_term, message.entries
         if not _is_sequence(entries, message):
             return
+        epoch = message.epoch
         if previous < log.compacted and entries:
             compacted = entries[: log.compacted - previous]
+            for entry in compacted:
+                if entry.kind == EntryKind.EPOCH:
+                    epoch = decode_epoch(entry.index, entry.data).id
             previous, term = compacted[-1].index, compacted[-1].term
             entries = entries[len(compacted) :]
-        if log.contradicts(previous, term):
-            self._diverge(message, min(previous, log.commit), is_loss=False)
+        if log.contradicts(previous, term, epoch):
+            self._on_conflict(message, min(previous, log.commit))
         elif previous > log.commit and not log.matches(previous, term):
-            self._reject_append(message)
+            self._reject_append(message, message.index)
+        elif not log.has_epoch(previous, epoch):
+            # The term number was used twice. Only the committed entries are known to match.
+            self._reject_append(message, log.commit)
         elif log.merge(entries):
             last = previous + len(entries)
             log.commit_to(min(message.commit, last))
@@ -424,7 +462,20 @@ class Core:
             self._acknowledge(message, last)
         else:
             conflicts = [entry.index for entry in entries if not log.has(entry)]
-            self._diverge(message, conflicts[0], is_loss=False)
+            self._on_conflict(message, conflicts[0])
+
+    def _on_conflict(self, message: Message, index: int) -> None:
+        """Rejects a leader whose log contradicts the committed entry at `index`.
+
+        The sender may be a single stray member that elected itself, and that must not stop an
+        intact quorum. So the node compares the members' histories and decides which side stops.
+        A history without epochs cannot be compared; then the leader is trusted, as in 0.1.0.
+        """
+        if self.log.history.epoch_at(self.log.commit):
+            self.become_follower(self.term, NOBODY)
+            self.conflicts.append(message.sender)
+        else:
+            self._diverge(message, index, is_loss=False)
 
     def _diverge(self, message: Message, index: int, is_loss: bool) -> None:
         """Takes no part any more: the leader's message proves that this log is not the cluster's.
@@ -432,12 +483,16 @@ class Core:
         The leader was elected by a majority, and Raft promises that it has all committed entries. A
         disk was lost, here or elsewhere. This member must not vote, and has nothing right to say.
         """
+        self.stop(Divergence(self.id, message.sender, index, is_loss))
+        self._tell_divergence(message)
+
+    def stop(self, divergence: Divergence) -> None:
+        """Stops leading, voting and accepting entries until the member is restarted."""
         self.become_follower(self.term, NOBODY)
-        self.divergence = Divergence(self.id, message.sender, index, is_loss)
+        self.divergence = divergence
         self._held_snapshot = None
         for waiting in (self.messages, self.promises, self.reads):
             waiting.clear()
-        self._tell_divergence(message)
 
     def _tell_divergence(self, message: Message) -> None:
         assert self.divergence is not None
@@ -465,8 +520,8 @@ class Core:
             )
         )
 
-    def _reject_append(self, message: Message) -> None:
-        hint, hint_term = self.log.conflict_hint(message.index, message.log_term)
+    def _reject_append(self, message: Message, may_match: int) -> None:
+        hint, hint_term = self.log.conflict_hint(may_match, message.log_term)
         self.promises.append(
             Message(
                 MessageKind.APPEND_REPLY,
@@ -491,7 +546,7 @@ class Core:
         if commit > log.last_index and not self.config.may_forget:
             self._diverge(message, commit, is_loss=True)
             return
-        if log.term(commit) == message.term:
+        if log.term(commit) == message.term and log.has_epoch(commit, message.epoch):
             log.commit_to(commit)
         self.messages.append(
             Message(
@@ -510,13 +565,18 @@ class Core:
         snapshot, log = message.snapshot, self.log
         if snapshot is None or snapshot.term > message.term:
             return
-        if log.contradicts(snapshot.index, snapshot.term):
-            self._diverge(message, min(snapshot.index, log.commit), is_loss=False)
+        if log.contradicts(snapshot.index, snapshot.term, message.epoch):
+            self._on_conflict(message, min(snapshot.index, log.commit))
         elif snapshot.index <= log.commit:
             self._acknowledge(message, snapshot.index)
-        elif log.matches(snapshot.index, snapshot.term):
+        elif log.matches(snapshot.index, snapshot.term) and log.has_epoch(
+            snapshot.index, message.epoch
+        ):
             log.commit_to(snapshot.index)
             self._acknowledge(message, snapshot.index)
+        elif not log.has_epoch(log.commit, History(snapshot.epochs).epoch_at(log.commit)):
+            # A snapshot may replace only a history that it extends.
+            self._on_conflict(message, log.commit)
         elif self.id not in confchange.members(snapshot.conf_state):
             # No leader sends this: it sends snapshots only to members of its configuration.
             return
@@ -538,8 +598,8 @@ class Core:
     def _on_read_index_reply(self, message: Message) -> None:
         """A leader answers once it has committed an entry of its own term."""
         self._follow(message)
-        if self.log.contradicts(message.index, message.term):
-            self._diverge(message, min(message.index, self.log.commit), is_loss=False)
+        if self.log.contradicts(message.index, message.term, message.epoch):
+            self._on_conflict(message, min(message.index, self.log.commit))
         else:
             self.reads.append(ReadState(message.index, message.context))
 

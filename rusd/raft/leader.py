@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.raft import quorum
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, ConfChangeError, changed, is_joint
+from rusd.raft.history import Epoch
 from rusd.raft.message import (
     LOSS,
     NOBODY,
@@ -70,11 +71,20 @@ class Leader:
         }
 
     def begin(self) -> None:
-        """Begins the term with an empty entry: earlier entries can be committed only together with
-        one of this term (paper, 5.4.2, and section 8).
+        """Begins the term with an entry without requests: earlier entries can be committed only
+        together with one of this term (paper, 5.4.2, and section 8).
         """
-        self._append((b"",), _NORMAL)
+        if self.core.new_epoch_id is None:
+            self._append((b"",), _NORMAL)
+        else:
+            self.begin_epoch(self.core.new_epoch_id())
         self.own_log_written()
+
+    def begin_epoch(self, epoch_id: bytes) -> None:
+        """Appends an EPOCH entry. The first one in a history starts its incarnation."""
+        log = self.log
+        is_root = not log.history.position(log.last_index).incarnation
+        self._append((Epoch(log.last_index + 1, epoch_id, is_root).encode(),), EntryKind.EPOCH)
 
     def _configure(self, next_index: int, recent_active: bool) -> None:
         """Begins the progress of new members, and drops that of removed ones."""
@@ -251,7 +261,7 @@ class Leader:
             return
         entries = message.entries
         kinds = {entry.kind for entry in entries}
-        if len(kinds) != 1:
+        if len(kinds) != 1 or EntryKind.EPOCH in kinds:
             return
         try:
             self.propose([entry.data for entry in entries], kinds.pop())
@@ -305,6 +315,7 @@ class Leader:
                     previous,
                     commit,
                     entries=entries,
+                    epoch=log.history.epoch_at(previous),
                 )
             )
             progress.sent(end, size, commit)
@@ -317,8 +328,11 @@ class Leader:
             return
         core, log = self.core, self.log
         snapshot = Snapshot(log.applied, log.term(log.applied), core.conf_state)
+        epoch = log.history.epoch_at(log.applied)
         core.messages.append(
-            Message(MessageKind.SNAPSHOT, member, core.id, self.term, snapshot=snapshot)
+            Message(
+                MessageKind.SNAPSHOT, member, core.id, self.term, snapshot=snapshot, epoch=epoch
+            )
         )
         progress.become_snapshot(snapshot.index)
 
@@ -326,14 +340,16 @@ class Leader:
         self._heartbeat_due, self._heartbeat_elapsed = False, 0
         core, commit, context = self.core, self.log.commit, self.reads.heartbeat_context()
         for member, progress in self._peers:
+            known = min(progress.match, commit)
             core.messages.append(
                 Message(
                     MessageKind.HEARTBEAT,
                     member,
                     core.id,
                     self.term,
-                    commit=min(progress.match, commit),
+                    commit=known,
                     context=context,
+                    epoch=self.log.history.epoch_at(known),
                 )
             )
 
@@ -418,6 +434,7 @@ class Leader:
                 self.term,
                 index=read.commit,
                 context=read.context,
+                epoch=self.log.history.epoch_at(read.commit),
             )
         )
 

@@ -15,9 +15,11 @@ from collections import deque
 from collections.abc import Sequence
 from typing import Final
 
+from rusd.raft.history import History, decode_epoch
 from rusd.raft.message import MAX_MESSAGE_ENTRIES, Entry, EntryKind, Persisted, Snapshot
 
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
+_EPOCH: Final = EntryKind.EPOCH
 
 
 class LogError(Exception):
@@ -39,6 +41,7 @@ class Log:
         "compacted_term",
         "durable_commit",
         "handed",
+        "history",
         "last_index",
         "persisted",
         "snapshot",
@@ -58,6 +61,9 @@ class Log:
         if any(entry.index != index for entry, index in zip(entries, expected, strict=True)):
             raise LogError(f"the entries do not follow index {self.compacted} without a gap")
         self.last_index = self.compacted + len(entries)
+        self.history = History(state.epochs)
+        """The epochs of all entries up to `last_index`, including the compacted ones."""
+        self._note_epochs([entry for entry in entries if entry.index > state.index])
         if not self.matches(state.index, state.term):
             raise LogError(f"the log has not what is applied: index {state.index}, {state.term}")
         self.commit = max(persisted.hard_state.commit, state.index)
@@ -103,12 +109,18 @@ class Log:
         """Whether the log has an entry of this index and term (figure 2, AppendEntries 2)."""
         return self.compacted <= index <= self.last_index and self.term(index) == term
 
-    def contradicts(self, index: int, term: int) -> bool:
-        """Whether the committed entries rule out that a leader's entry at `index` is of `term`. The
-        terms in a log never fall: that is all that is known of compacted entries.
+    def has_epoch(self, index: int, epoch: bytes) -> bool:
+        """Whether the log reaches `index`, and its entry there belongs to the given epoch."""
+        return index <= self.last_index and self.history.epoch_at(index) == epoch
+
+    def contradicts(self, index: int, term: int, epoch: bytes) -> bool:
+        """Whether the committed entries rule out that a leader's entry at `index` is of `term` and
+        `epoch`. Of compacted entries, the epoch is known, and that terms in a log never fall.
         """
         if index > self.commit:
             return term < self.term(self.commit)
+        if not self.has_epoch(index, epoch):
+            return True
         if index < self.compacted:
             return term > self.compacted_term
         return term != self.term(index)
@@ -163,6 +175,12 @@ class Log:
         """A leader only ever appends (figure 3, Leader Append-Only)."""
         self._entries.extend(entries)
         self.last_index += len(entries)
+        self._note_epochs(entries)
+
+    def _note_epochs(self, entries: Sequence[Entry]) -> None:
+        for entry in entries:
+            if entry.kind == _EPOCH:
+                self.history.append(decode_epoch(entry.index, entry.data))
 
     def merge(self, entries: Sequence[Entry]) -> bool:
         """Takes entries that follow a matching one: deletes the log from the first conflict on, and
@@ -197,6 +215,7 @@ class Log:
         """
         del self._entries[last - self.compacted :]
         self.last_index = last
+        self.history.truncate(last)
         self.handed = min(self.handed, last)
         self.persisted = min(self.persisted, last)
         for write in self._writes:
@@ -205,6 +224,7 @@ class Log:
     def restore(self, snapshot: Snapshot) -> None:
         """Takes a snapshot in place of all entries."""
         self._entries.clear()
+        self.history = History(snapshot.epochs)
         self.compacted, self.compacted_term = snapshot.index, snapshot.term
         self.last_index = self.handed = self.commit = snapshot.index
         self.applied = self.applying = snapshot.index

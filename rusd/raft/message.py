@@ -5,6 +5,8 @@ from dataclasses import dataclass, field
 from enum import IntEnum
 from typing import Final, NamedTuple
 
+from rusd.raft.history import Epoch
+
 NOBODY: Final = 0
 """In place of a member's id: no vote given, or no leader known."""
 
@@ -15,6 +17,8 @@ class EntryKind(IntEnum):
     NORMAL = 0
     CONF_CHANGE = 1
     """`data` is an encoded `ConfChange`; empty for one that leaves a joint configuration."""
+    EPOCH = 2
+    """`data` is an encoded `rusd.raft.history.Epoch`. A leader's first entry."""
 
 
 @dataclass(slots=True)
@@ -54,6 +58,8 @@ class Snapshot:
     index: int = 0
     term: int = 0
     conf_state: ConfState = field(default_factory=ConfState)
+    epochs: tuple[Epoch, ...] = ()
+    """All epochs up to `index`. They are part of the content, and not of a message on the wire."""
 
 
 class MessageKind(IntEnum):
@@ -95,6 +101,8 @@ class Message:
     sender knows to be committed; `hint` is the entry's term.
     `context`: READ_INDEX and its reply, and heartbeats that confirm reads: opaque. VOTE, PRE_VOTE:
     not empty when leadership is being transferred, which overrides the lease of check-quorum.
+    `epoch`: ID of the sender's epoch at `index` (APPEND, READ_INDEX_REPLY), at `commit` (HEARTBEAT,
+    votes and their replies) or at the snapshot's index.
     """
 
     kind: int
@@ -109,6 +117,7 @@ class Message:
     entries: tuple[Entry, ...] = ()
     context: bytes = b""
     snapshot: Snapshot | None = None
+    epoch: bytes = b""
 
 
 @dataclass(frozen=True, slots=True)
@@ -130,7 +139,7 @@ class Divergence:
 
     member: int
     leader: int
-    """The leader whose message is the proof."""
+    """The member whose message or history is the proof."""
     index: int
     """Of an entry that the member had committed, and of which the leader has another; or the last
     index that the member is known to have acknowledged."""

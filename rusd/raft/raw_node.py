@@ -3,11 +3,12 @@ The node does the work that `ready()` names, and reports back.
 """
 
 from collections import deque
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from rusd.raft.confchange import ConfChange
 from rusd.raft.core import Core
+from rusd.raft.history import Position, Relation
 from rusd.raft.message import (
     NOBODY,
     Config,
@@ -182,6 +183,26 @@ class RawNode:
         """From now on, hands out committed entries that are not on this member's disk yet, too."""
         self._core.log.applies_unwritten = True
 
+    def enable_epochs(self, new_epoch_id: Callable[[], bytes]) -> None:
+        """Starts each term that this member leads with an EPOCH entry, and the current one now.
+
+        Call it once all members know such entries. `new_epoch_id` returns `EPOCH_ID_BYTES` random
+        bytes. Further calls do nothing.
+        """
+        core = self._core
+        if core.new_epoch_id is None:
+            core.new_epoch_id = new_epoch_id
+            if core.leading is not None:
+                core.leading.begin_epoch(new_epoch_id())
+
+    def stop(self, divergence: Divergence) -> None:
+        """Stops leading, voting and accepting entries, because this history is not the quorum's."""
+        self._core.stop(divergence)
+
+    def take_conflicts(self) -> tuple[int, ...]:
+        """Returns the members whose messages contradicted the committed log since the last call."""
+        return _taken(self._core.conflicts)
+
     def compact(self, index: int) -> None:
         """Forgets entries up to `index`, if on disk. Raises LogError for more than is applied."""
         self._core.log.compact(index)
@@ -267,6 +288,21 @@ class RawNode:
     def holds_snapshot(self) -> bool:
         """Whether a snapshot from the leader waits until the entries handed out are applied."""
         return self._core.holds_snapshot
+
+    def position(self) -> Position:
+        """Returns the position of the last committed entry."""
+        log = self._core.log
+        return log.history.position(log.commit)
+
+    def log_end(self) -> tuple[int, int]:
+        """Returns term and index of the last entry, which may not be committed."""
+        log = self._core.log
+        return log.last_term, log.last_index
+
+    def compare(self, other: Position) -> Relation:
+        """Compares the committed log with another member's position."""
+        log = self._core.log
+        return log.history.compare(log.commit, other)
 
     def log_term(self, index: int) -> int:
         """The term of an entry, or 0 for one that is not in the log or compacted."""

@@ -3,6 +3,7 @@
 import asyncio
 from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
@@ -141,13 +142,15 @@ class SnapshotReceiver:
                 "took": self._loop.time() - began,
             },
         )
+        # The core installs the snapshot only if these epochs extend its committed history.
+        snapshot = replace(snapshot, epochs=prepared.epochs)
         staged = Staged(
             snapshot,
             staging.folder,
             partial(self._swap, prepared),
             partial(self._retire, prepared, staging.folder),
         )
-        self._received(message, staged)
+        self._received(replace(message, snapshot=snapshot), staged)
         writer.write(protocol.frame(protocol.SnapshotFrame.DONE))
         await writer.drain()
 

@@ -21,12 +21,14 @@ from rusd.log import Logger
 from rusd.mvcc.marks import extent_in
 from rusd.mvcc.tables import DamagedTableError
 from rusd.peers.errors import PeerProtocolError
+from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
 from rusd.snapshots import protocol
 from rusd.snapshots.channel import CUT_OFF, Channel
 from rusd.snapshots.limits import Pace, SnapshotLimits
 from rusd.snapshots.transfers import Transfers
 from rusd.statemachine.apply import Applier
+from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine, prune, state_table
 from rusd.storage.folders import checkpoint_folder
@@ -167,7 +169,10 @@ class SnapshotSender:
             raise
         index = content.snapshot.index
         self._needed.append(index)
-        offer = protocol.Offer(replace(message, snapshot=content.snapshot), content.files)
+        epoch = History(content.snapshot.epochs).epoch_at(index)
+        offer = protocol.Offer(
+            replace(message, snapshot=content.snapshot, epoch=epoch), content.files
+        )
         fields = {
             "remote-peer-id": f"{message.to:x}",
             "snapshot-index": content.snapshot.index,
@@ -196,6 +201,7 @@ class SnapshotSender:
                 try:
                     with state_table(path) as state:
                         applied, membership = extent_in(state), Membership.load(state)
+                        epochs = load_epochs(state)
                         prune(path, state)
                 except Exception as error:  # rocksdict has no error classes
                     raise _checkpoint_error(path, str(error)) from None
@@ -206,7 +212,9 @@ class SnapshotSender:
                 )
                 # A checkpoint between two requests of one entry matches no index: try again.
                 if membership is not None and not applied.requests:
-                    snapshot = Snapshot(applied.position, applied.term, membership.conf_state)
+                    snapshot = Snapshot(
+                        applied.position, applied.term, membership.conf_state, epochs
+                    )
                     return _Content(path, snapshot, files, made.pop_all().close)
         raise protocol.SnapshotError("every checkpoint was in the middle of an entry")
 

@@ -21,6 +21,7 @@ from rusd.mvcc.tables import new_batch, rows_under
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
 from rusd.snapshots.protocol import FileInfo, SnapshotError
+from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.level import Level
 from rusd.storage.engine import Engine, destroy
 from rusd.storage.folders import KEYSPACE, make_current, sync_directory
@@ -173,6 +174,7 @@ class Prepared:
         self.lessor = Lessor(lambda: 0.0)
         self.lessor.load(rows_under(state, ROW_PREFIX))
         self.keyspace = Keyspace(engine.tables, self.lessor)
+        self.epochs = load_epochs(state)
 
     def close(self) -> None:
         """Closes the database and frees the memory. Blocks; for a worker thread."""

@@ -1,13 +1,13 @@
 """Ids of members and clusters, computed as etcd computes them."""
 
 import hashlib
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 from enum import StrEnum
 
 
 class Origin(StrEnum):
     """How a learner has come that nobody has to promote. Its id tells, so that all members know it,
-    also those of older releases: it is a hash of its URLs, this word and a small number.
+    also those of older releases: see `generated_id`.
     """
 
     REPLACES = "replaces"
@@ -26,22 +26,19 @@ def member_id(peer_urls: Iterable[str], cluster_token: str, added_at: int | None
     return int.from_bytes(hashlib.sha1(text.encode()).digest()[:8], "big")
 
 
-def successor_id(peer_urls: Iterable[str], origin: Origin, taken: Container[int]) -> int:
-    """The first id for a learner of that origin that is not taken."""
-    urls, number = tuple(peer_urls), 0
-    while member_id(urls, origin, number) in taken:
-        number += 1
-    return member_id(urls, origin, number)
+def generated_id(peer_urls: Iterable[str], origin: Origin, random_bits: int) -> int:
+    """Returns the ID of a learner of that origin: 32 random bits, and 32 bits that prove it.
+
+    The ID must not follow from the URLs. Two histories would give it to different members, and an
+    empty learner of one could then vote as a member of the other.
+    """
+    return random_bits << 32 | member_id(peer_urls, origin, random_bits) >> 32
 
 
-def origin_of(id_: int, peer_urls: Iterable[str], removed: int) -> Origin | None:
-    """The origin of a learner; None when a person has added it. So many members were `removed`."""
+def origin_of(id_: int, peer_urls: Iterable[str]) -> Origin | None:
+    """Returns the origin of a learner; None if an operator has added it."""
     urls = tuple(peer_urls)
-    for origin in Origin:
-        for number in range(removed + 1):
-            if id_ == member_id(urls, origin, number):
-                return origin
-    return None
+    return next((each for each in Origin if id_ == generated_id(urls, each, id_ >> 32)), None)
 
 
 def cluster_id(member_ids: Iterable[int]) -> int:

@@ -202,7 +202,7 @@ class Membership:
 
     def origin(self, learner: Member) -> Origin | None:
         """How a learner has come that nobody has to promote; None for any other one."""
-        return origin_of(learner.ID, learner.peerURLs, len(self.removed))
+        return origin_of(learner.ID, learner.peerURLs)
 
     def check(self, change: MemberChange) -> None:
         """Raises a MembershipError when the change is not allowed."""

@@ -1,6 +1,6 @@
 """The file DIVERGED in a data directory: the member takes no part in the cluster, also after a
 restart. It may have acknowledged writes that the cluster has lost, or lack promises that it made.
-Such data is never deleted: it is put aside when the member begins anew.
+Such data is never deleted: `rusd.membership.startup` moves it to quarantine, `aside-<time>`.
 """
 
 import json
@@ -13,7 +13,10 @@ from typing import Final
 
 from rusd.raft.message import Divergence
 from rusd.storage.folders import KEYSPACE, make_current, replace_file, sync_directory
+from rusd.storage.log_place import WAL_ID_FILE
 
+IDENTITY_FILE: Final = "IDENTITY"
+"""Identifies the data beside it, for when that is unreadable (`rusd.membership.local`)."""
 _FILE: Final = "DIVERGED"
 _ASIDE: Final = "aside-"
 _NAME: Final = f"{_ASIDE}%Y%m%dT%H%M%SZ"
@@ -38,19 +41,20 @@ def keep_divergence(data: Path, divergence: Divergence) -> None:
     replace_file(data / _FILE, json.dumps(asdict(divergence)) + "\n")
 
 
-def put_aside(data: Path, wal: str) -> Path:
+def put_aside(data: Path, wal: str, now: float) -> Path:
     """Moves a member's files into a new folder in its data directory, with those of --wal-dir, and
-    returns that. No process may use them; after a crash it goes on. Raises OSError.
+    returns that. No process may use them; `now` is in seconds since 1970. Raises OSError.
     """
-    aside = data / time.strftime(_NAME, time.gmtime())
-    aside.mkdir(0o700, exist_ok=True)
+    while (aside := data / time.strftime(_NAME, time.gmtime(now))).exists():
+        now += 1
+    aside.mkdir(0o700)
     if (data / "FORMAT").exists():
         shutil.copy2(data / "FORMAT", aside)
     if (data / "member").exists():
         (data / "member").rename(aside / "member")
     if logs := has_log(wal):
         (Path(wal) / aside.name).mkdir(0o700, exist_ok=True)
-        for path in logs:
+        for path in (*logs, *Path(wal).glob(IDENTITY_FILE), *Path(wal).glob(WAL_ID_FILE)):
             path.rename(path.parent / aside.name / path.name)
         sync_directory(Path(wal))
     with suppress(FileNotFoundError):
@@ -69,13 +73,13 @@ def was_put_aside(data: Path) -> bool:
     return any(data.glob(f"{_ASIDE}*"))
 
 
-def blocking_aside(data: Path) -> Path | None:
+def blocking_aside(data: Path, now: float) -> Path | None:
     """The folder that keeps damaged data from being put aside again, if any: it has damaged data of
     the last day, or is the oldest of three. So a disk that damages more is noticed, and not filled
-    with copies.
+    with copies. `now` is in seconds since 1970.
     """
     asides = sorted(data.glob(f"{_ASIDE}*"))
-    yesterday = time.strftime(_NAME, time.gmtime(time.time() - _DAY))
+    yesterday = time.strftime(_NAME, time.gmtime(now - _DAY))
     for aside in asides:
         if aside.name > yesterday and not (aside / _FILE).exists():
             return aside

@@ -339,6 +339,11 @@ def _opened_to_read(path: Path, options: Options) -> Iterator[Rdict]:
         db.close()
 
 
+def has_database(path: Path) -> bool:
+    """Whether RocksDB has created a database in a directory."""
+    return (path / _POINTER).exists()
+
+
 def destroy(path: Path) -> bool:
     """Removes a database that is not open in this process. Returns whether it is gone."""
     try:

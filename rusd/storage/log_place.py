@@ -1,5 +1,6 @@
-"""The directory of a member's log, and whether the log is still in the one of the last start."""
+"""Locates a member's WAL, and checks that a separate WAL directory belongs to the database."""
 
+import secrets
 from pathlib import Path
 from typing import Final
 
@@ -8,6 +9,8 @@ from rusd.storage.wal import is_unused
 
 _NOTE: Final = "LOG"
 """A file in the data directory: the path of --wal-dir at the last start, if it was ever set."""
+WAL_ID_FILE: Final = "WAL-ID"
+"""With --wal-dir, the same random ID is stored beside the database and beside the WAL."""
 
 
 def last_log(data: Path, wal: str) -> Path:
@@ -42,3 +45,32 @@ def find_log(data: Path, wal: str) -> Path:
             )
         replace_file(note, f"{folder}\n" if wal else "")
     return folder
+
+
+def is_foreign_log(data: Path, wal: str) -> bool:
+    """Whether --wal-dir has a WAL that was written for another database. Raises OSError.
+
+    Entries name no database, so replaying them would silently merge two histories. A WAL without
+    an ID was written by 0.1.0, or was moved here without it, and cannot be checked.
+    """
+    if not wal or not any(Path(wal).glob("*.log")):
+        return False
+    return _read_id(Path(wal)) not in ("", _read_id(data / "member"))
+
+
+def pair_log(data: Path, wal: str) -> None:
+    """Marks --wal-dir, if it is set, as the WAL of the database in `data`. Raises OSError."""
+    if not wal:
+        return
+    id_ = _read_id(data / "member") or secrets.token_hex(16)
+    for folder in (data / "member", Path(wal)):  # in this order, a crash leaves no mismatch
+        if _read_id(folder) != id_:
+            folder.mkdir(0o700, parents=True, exist_ok=True)
+            replace_file(folder / WAL_ID_FILE, f"{id_}\n")
+
+
+def _read_id(folder: Path) -> str:
+    try:
+        return (folder / WAL_ID_FILE).read_text(encoding="ascii", errors="replace").strip()
+    except FileNotFoundError:
+        return ""

@@ -499,6 +499,28 @@ def is_unused(directory: Path) -> bool:
     return all(len(list(_frames(path, lambda *_: None))) <= 1 for path in paths)
 
 
+def read_intact(directory: Path) -> Iterator[tuple[list[Entry], HardState]]:
+    """Yields the entries and hard state of each intact frame, in the order of writing.
+
+    Skips corrupt frames and changes nothing. A frame without a hard state yields an empty one.
+    Raises OSError.
+    """
+    for path in sorted(directory.glob("*.log")):
+        data = _contents(path)
+        offset = data.find(_MAGIC)
+        while offset >= 0:
+            end = _frame_end(data, offset)
+            if end is not None:
+                entries, state = list[Entry](), HardState()
+                for kind, body in _records(data, offset, end):
+                    if kind in (_KIND_ENTRY, _KIND_MARKED_ENTRY):
+                        entries.append(_entry(kind, body))
+                    elif kind == _KIND_HARD_STATE:
+                        state = HardState(*_HARD_STATE.unpack(body))
+                yield entries, state
+            offset = data.find(_MAGIC, end or offset + 1)
+
+
 def _frame(records: list[bytes]) -> bytes:
     body = b"".join(records)
     length = _LENGTH.pack(len(body))

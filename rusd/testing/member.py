@@ -83,6 +83,8 @@ class Member(Launched):
         return [
             *self._place(),
             *("--initial-cluster-state", self.initial_cluster_state),
+            # A test's ports are new, so no existing cluster can have this member.
+            *(() if "," in self.initial_cluster else ("--initial-cluster-bootstrap=quorum",)),
             *(() if self.fsync else ("--unsafe-no-fsync",)),
             *self.flags,
         ]

@@ -170,7 +170,7 @@ def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
         Severity.CRITICAL,
         f"the endpoints report different cluster IDs or member lists: {described}",
         "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
-        f"the cluster has split: stop client writes. {_KEEP_DATA}",
+        f"the cluster has split: stop client writes, and run `rusd conflict show`. {_KEEP_DATA}",
     )
 
 

@@ -21,6 +21,7 @@ from rusd.raft.raw_node import RawNode
 from rusd.statemachine.membership import Membership
 from rusd.upkeep.diagnostics import Check, Finding, Severity, display_name
 from rusd.upkeep.divergence import reason
+from rusd.upkeep.divergence import remedy as divergence_remedy
 from rusd.upkeep.quota import NEAR, Quota
 from rusd.upkeep.revision_times import RevisionTimes
 
@@ -39,8 +40,7 @@ def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
             Check.HISTORY,
             Severity.CRITICAL,
             f"stopped serving because of a history conflict: {reason(divergence)}",
-            "Keep its data directory, which may hold the only copy of acknowledged writes, and see "
-            "docs/operations.md",
+            divergence_remedy(divergence),
             f"{member_id:x}" if member is None else display_name(member),
         )
 

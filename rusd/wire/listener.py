@@ -8,6 +8,7 @@ import sys
 from collections.abc import Callable
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
@@ -51,14 +52,23 @@ class Share:
 class Listener:
     """Takes the connections of one address."""
 
-    def __init__(self, host: str, port: int, make: Factory, share: Share | None = None) -> None:
+    def __init__(
+        self,
+        host: str,
+        port: int,
+        make: Factory,
+        share: Share | None = None,
+        bound: socket.socket | None = None,
+    ) -> None:
         """`host` is an IP address, or the path of a Unix socket; `make` gives the protocol of a
-        connection. Port 0 takes a free one. Raises OSError when the address cannot be bound.
+        connection. Port 0 takes a free one. `bound` is a socket that already listens there; it is
+        duplicated. Raises OSError when the address cannot be bound.
         """
         self._make = make
         self._share = share or Share()
         self._path = host if is_path(host) else ""
-        self._socket = _bound_to_path(host) if self._path else _bound(host, port)
+        bind = partial(_bound_to_path, host) if self._path else partial(bind_tcp, host, port)
+        self._socket = bind() if bound is None else bound.dup()
         """Stays open, so that connections can wait in its queue while the loop takes none. The loop
         gets duplicates of it."""
         self._server: asyncio.Server | None = None
@@ -150,7 +160,7 @@ class Listener:
             self._look_later()
 
 
-def _bound(host: str, port: int) -> socket.socket:
+def bind_tcp(host: str, port: int) -> socket.socket:
     """A listening socket. Raises OSError, with the address in its text."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listening = socket.socket(family, socket.SOCK_STREAM)

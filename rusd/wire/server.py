@@ -5,6 +5,7 @@ import logging
 from collections.abc import Sequence
 from enum import Flag, auto
 from functools import partial
+from socket import socket
 from time import monotonic
 from typing import Final, cast
 
@@ -90,13 +91,14 @@ class Server:
         plain: bool = False,
         protocols: Protocols = Protocols.ALL,
         share: Share | None = None,
+        bound: socket | None = None,
     ) -> None:
         """Serve on an IP address; port 0 takes a free one. With `secure`, connections have TLS,
-        with `plain` as well they may. Raises OSError.
+        with `plain` as well they may. `bound` is as in `Listener`. Raises OSError.
         """
         make: Factory = partial(_Arrival, self, protocols)
         make = accepting(make, secure, plain, self.limits.handshake_timeout)
-        listener = Listener(host, port, make, share)
+        listener = Listener(host, port, make, share, bound)
         await listener.start()
         self._listeners.append(listener)
         if self._check_timer is None:

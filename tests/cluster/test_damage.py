@@ -125,7 +125,7 @@ def _readiness(member: Member) -> str:
 def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_other_member(
     tmp_path: Path,
 ) -> None:
-    """Ranges, hashes and watches end with an error. The member begins anew when it cannot go on."""
+    """Ranges, hashes and watches end with an error. The member is then replaced."""
     with running_cluster(rusd_command(), tmp_path) as cluster:
         leader = cluster.leader()
         _put_all(leader)
@@ -151,13 +151,9 @@ def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_ot
         assert str(file) in lines[0]
         assert "replace this member" in lines[0]
 
-        # RocksDB's own compaction may find it first, and takes no write then.
         ask(leader, rpc.PutRequest(key=b"more", value=b"1"), rpc.PutResponse, 30)
         ask(leader, rpc.CompactionRequest(revision=revision), rpc.CompactionResponse, 30)
-        wait_for(lambda: "begins anew" in damaged.log, 60, "a compaction, which reads all")
-        last = [line for line in damaged.log.splitlines() if "the member stops" in line][-1]
-        assert str(file) in last
-        assert "replace this member" in last
+        wait_for(lambda: "to quarantine" in damaged.log, 60, "the corrupt member is replaced")
         wait_for(
             lambda: any("has a vote" in member.log for member in cluster.members),
             60,

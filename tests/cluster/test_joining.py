@@ -60,7 +60,7 @@ def test_a_machine_that_joins_says_which_dead_member_to_remove_first(tmp_path: P
         new = Member(rusd_command(), tmp_path / "new", (f"--join={first.client_url}",), name="new")
         cluster.members.append(new)
         new.launch()
-        advice = f"{dead.peer_url} does not answer: start it, or `etcdctl member remove {id_:x}`"
+        advice = f"{dead.peer_url} does not respond: start it, or `etcdctl member remove {id_:x}`"
         wait_for(lambda: advice in new.log, 30, "the advice")
         ask(first, rpc.MemberRemoveRequest(ID=id_), rpc.MemberRemoveResponse)
         new.wait_ready()

@@ -39,10 +39,11 @@ def test_members_keep_their_data_when_all_logs_are_missing_until_a_disk_is_mount
         for member in cluster.members:
             (member.folder / "log-disk").rename(member.folder / "unmounted")
             member.launch()
+        reason = "the end of the log is missing. The data stays in place"
+        wait_for(lambda: all(reason in each.log for each in cluster.members), 30, "the reason")
         for member in cluster.members:
-            assert member.wait_exit() == 1
-            assert "bring back the disk of the log; the other members give" in member.log
-            (member.folder / "log-disk").rmdir()
+            (member.folder / "log-disk").rename(member.folder / "mount-point")
             (member.folder / "unmounted").rename(member.folder / "log-disk")
-        cluster.start()
+        cluster.start()  # the waiting processes notice the mount
+        assert not list(tmp_path.glob("*/data/aside-*"))
         assert [_value(member) for member in cluster.members] == [b"v"] * 3

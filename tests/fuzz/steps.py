@@ -195,7 +195,7 @@ def measured(directory: Path) -> Iterator[Steps]:
         member.start()
         await ports.listen_to_others()
         await member.join()
-        await ports.listen_to_clients()
+        await ports.listen_to_clients({})
         serving[:] = stop, member, ports.pages
         ready.set()
         await stop.wait()

@@ -30,6 +30,9 @@ class Mutation:
 
 _STARTUP: Final = "tests/unit/node/test_startup_guards.py"
 _STARTUP_SLOW: Final = "tests/cluster/test_startup_guards.py"
+_DECISION: Final = "tests/unit/membership/test_decision.py"
+_CONFLICTS: Final = "tests/unit/membership/test_conflicts.py"
+_HISTORY: Final = "tests/unit/raft/test_history.py"
 _RETENTION: Final = "tests/unit/archive/test_retention.py"
 _FINALIZATION: Final = "tests/unit/upkeep/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/upkeep/test_alarm_guards.py"
@@ -37,153 +40,189 @@ _ALARMS: Final = "tests/unit/upkeep/test_alarm_guards.py"
 MUTATIONS: Final = {
     # Bootstrap.
     "wiped-bootstrap": Mutation(
-        "node/newcomer.py",
-        "if not self.was_member and 2 *",
-        "if 2 *",
-        (f"{_STARTUP}::test_corrupt_member_and_an_empty_one_do_not_bootstrap",),
+        "membership/decision.py", "if local.disk is Disk.QUARANTINED:", "if False:", (_DECISION,)
     ),
     "half-bootstraps": Mutation(
-        "node/newcomer.py",
-        "answers.count(_NO_DATA)) > 1",
-        "answers.count(_NO_DATA)) >= 1",
-        (f"{_STARTUP}::test_half_of_the_members_do_not_bootstrap",),
+        "membership/decision.py",
+        "2 * len(missing) < 1 + len(initial)",
+        "2 * len(missing) <= 1 + len(initial)",
+        (_DECISION,),
+    ),
+    "quorum-bootstraps": Mutation(
+        "membership/decision.py", "    if missing:\n", "    if False:\n", (_DECISION,)
     ),
     "silence-counts-as-empty": Mutation(
-        "node/newcomer.py",
-        "1 + answers.count(_NO_DATA)",
-        "1 + len(answers)",
+        "membership/decision.py",
+        "empty = [reply for reply in replies if reply.phase == pb.EMPTY]",
+        "empty = list(replies)",
         (f"{_STARTUP}::test_half_of_the_members_do_not_bootstrap",),
     ),
     "quarantined-counts-as-empty": Mutation(
-        "node/newcomer.py",
-        "_PUT_ASIDE if self.was_member else _NO_DATA",
-        "_NO_DATA",
+        "membership/startup.py",
+        "_PHASES.get(disk, pb.RETIRED)",
+        "_PHASES.get(disk, pb.EMPTY)",
         (f"{_STARTUP}::test_corrupt_member_and_an_empty_one_do_not_bootstrap",),
     ),
-    "quarantined-bootstraps-alone": Mutation(
-        "node/bootstrap.py",
-        "newcomer.was_member and not others",
-        "False",
-        (f"{_STARTUP}::test_members_with_corrupt_data_do_not_bootstrap_an_empty_cluster",),
+    "bootstraps-beside-data": Mutation(
+        "membership/decision.py",
+        "if reply.phase in (pb.RESTORED, pb.RETIRED)]",
+        "if False]",
+        (_DECISION,),
     ),
     "quarantine-forgotten": Mutation(
-        "member.py",
-        "identified(divergence.was_put_aside(data))",
-        "identified(False)",
-        (f"{_STARTUP}::test_members_with_corrupt_data_do_not_bootstrap_an_empty_cluster",),
+        "membership/local.py",
+        "Disk.QUARANTINED if divergence.was_put_aside(data) else Disk.EMPTY",
+        "Disk.EMPTY",
+        ("tests/unit/membership/test_startup.py",),
     ),
     "wal-without-data-bootstraps": Mutation(
-        "member.py",
-        "identified(was_member=True)",
-        "identified(was_member=False)",
+        "membership/local.py",
+        "        if _has_voted_or_logged(log):\n            return Disk.CORRUPT",
+        "        if False:\n            return Disk.CORRUPT",
         (
             f"{_STARTUP_SLOW}::test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing",
         ),
     ),
     "existing-bootstraps": Mutation(
-        "node/bootstrap.py",
-        '    if config.initial_cluster_state == "existing":\n',
-        '    if config.initial_cluster_state == "existing" and running:\n',
-        (f"{_STARTUP_SLOW}::test_member_does_not_bootstrap_if_the_cluster_to_join_is_unreachable",),
+        "membership/decision.py",
+        "    if not is_new:\n        timed_out",
+        "    if False:\n        timed_out",
+        (_DECISION,),
     ),
-    "removed-bootstraps": Mutation(
-        "node/bootstrap.py",
-        "local is None and not _is_of(running, founder(config))",
-        "local is None",
-        (f"{_STARTUP_SLOW}::test_removed_member_neither_rejoins_nor_bootstraps",),
+    "no-contact-window": Mutation(
+        "membership/decision.py", "is_reachable and elapsed < window", "False", (_DECISION,)
+    ),
+    "contact-is-forgotten": Mutation(
+        "membership/decision.py", "    if silent:\n", "    if False:\n", (_DECISION,)
     ),
     "removed-starts-as-founder": Mutation(
-        "node/bootstrap.py",
-        "if identity.cluster_id != running.header.cluster_id or local is None:",
-        "if False:",
+        "membership/decision.py",
+        "    if not slots:\n        return Refuse(",
+        "    if not slots:\n        return Bootstrap(founder(config)) or Refuse(",
         (f"{_STARTUP_SLOW}::test_removed_member_neither_rejoins_nor_bootstraps",),
     ),
     "bootstraps-beside-restored": Mutation(
-        "node/bootstrap.py",
-        "if identity.cluster_id == running.header.cluster_id and (",
-        "if (",
-        (
-            "tests/unit/node/test_bootstrap.py::test_only_a_majority_knows_that_a_founder_was_never_started",
-        ),
+        "membership/decision.py",
+        "        reply.comparison is Comparison.COVERS\n        and reply.slot is not None\n",
+        "        reply.slot is not None\n",
+        (_DECISION,),
+    ),
+    "restored-starts-beside-other-data": Mutation(
+        "membership/decision.py",
+        "holders = [reply for reply in others if reply.phase != pb.EMPTY]",
+        "holders = others[:0]",
+        (_DECISION,),
+    ),
+    "join-ignores-foreign-data": Mutation(
+        "membership/decision.py",
+        "if is_other and all(is_other)",
+        "if False and all(is_other)",
+        (_DECISION,),
     ),
     "forces-new-cluster-again": Mutation(
         "member.py",
-        "identity is None and not forced.exists()",
-        "identity is None",
+        "config.force_new_cluster and not forced.exists()",
+        "config.force_new_cluster",
         (
             f"{_STARTUP_SLOW}::test_force_new_cluster_left_in_the_flags_does_not_remove_members_again",
         ),
     ),
     # Rejoin and promotion.
     "rejoin-token": Mutation(
-        "upkeep/replacement.py",
+        "membership/rejoin.py",
         "if found != token:",
         "if not found:",
         (f"{_STARTUP}::test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url",),
     ),
     "rejoin-token-not-fetched": Mutation(
-        "upkeep/replacement.py",
-        "            await self._check_token(token, lost)\n",
-        "",
-        (f"{_STARTUP}::test_rejoin_is_rejected_unless_the_requester_listens_at_the_peer_url",),
+        "membership/rejoin.py",
+        "await self._check_token(request.token, urls)",
+        "None",
+        ("tests/unit/membership/test_rejoin.py",),
     ),
     "rejoin-no-quorum": Mutation(
-        "upkeep/replacement.py",
-        "            await self._confirm_majority()\n",
-        "",
-        (
-            f"{_STARTUP}::test_member_without_its_wal_keeps_its_data_unless_the_others_have_a_quorum",
-        ),
+        "membership/rejoin.py",
+        "if not await self._confirm_quorum():",
+        "if False:",
+        ("tests/unit/membership/test_rejoin.py",),
+    ),
+    "rejoin-other-history": Mutation(
+        "membership/rejoin.py",
+        "if request.incarnation not in (",
+        "if False and request.incarnation not in (",
+        ("tests/unit/membership/test_rejoin.py",),
     ),
     "rejoin-while-connected": Mutation(
-        "upkeep/replacement.py",
+        "membership/rejoin.py",
         " or self._peers.active_since(id_) is not None",
         "",
-        (f"{_STARTUP_SLOW}::test_connected_member_is_not_replaced_by_a_process_at_its_peer_url",),
+        ("tests/unit/membership/test_rejoin.py",),
     ),
     "rejoin-replaces-unstarted": Mutation(
-        "upkeep/replacement.py",
+        "membership/rejoin.py",
         "if id_ in self._membership.members and not lost.clientURLs:",
         "if False:",
         (f"{_STARTUP_SLOW}::test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted",),
     ),
+    "rejoin-uninvited": Mutation(
+        "membership/rejoin.py",
+        "if lost is None and not self._is_invited(urls):",
+        "if False:",
+        (f"{_STARTUP_SLOW}::test_removed_member_neither_rejoins_nor_bootstraps",),
+    ),
     "rejoin-served-when-disabled": Mutation(
-        "member.py",
-        "if config.auto_rejoin:\n            self._replacement",
-        "if True:\n            self._replacement",
+        "membership/rejoin.py",
+        "if not self._is_enabled and not self._is_invited(urls):",
+        "if False:",
         (f"{_STARTUP_SLOW}::test_cluster_with_auto_rejoin_disabled_replaces_no_member",),
     ),
     "rejoin-asked-when-disabled": Mutation(
-        "member.py",
-        "newcomer if config.auto_rejoin else None",
-        "newcomer",
-        (f"{_STARTUP_SLOW}::test_wiped_member_with_auto_rejoin_disabled_exits",),
+        "membership/decision.py", "    if config.auto_rejoin:\n", "    if True:\n", (_DECISION,)
     ),
     "join-rejoins-when-disabled": Mutation(
-        "node/joining.py",
-        "if not self._config.auto_rejoin:",
-        "if False:",
-        (f"{_STARTUP_SLOW}::test_wiped_member_with_auto_rejoin_disabled_exits",),
+        "membership/decision.py",
+        "    if not config.auto_rejoin:\n        return _take_slot",
+        "    if False:\n        return _take_slot",
+        (_DECISION,),
     ),
     "wiped-keeps-its-id": Mutation(
-        "node/bootstrap.py",
-        "    if member.clientURLs:\n",
-        "    if False:\n",
-        (f"{_STARTUP_SLOW}::test_wiped_member_with_auto_rejoin_disabled_exits",),
+        "membership/decision.py", "    if slot.clientURLs:\n", "    if False:\n", (_DECISION,)
     ),
     "lagging-peer-is-trusted": Mutation(
-        "node/bootstrap.py",
-        "is_founding or len(running.members) == 2",
-        "True",
-        (
-            "tests/unit/node/test_bootstrap.py::test_only_a_majority_knows_that_a_founder_was_never_started",
-        ),
+        "membership/decision.py",
+        "if {reply.urls for reply in ready}.issuperset(initial):",
+        "if True:",
+        (_DECISION,),
     ),
     "removed-rejoins": Mutation(
-        "member.py",
-        "if begin_anew and await has_successor(own, self.peers.urls, self._environment.ask):",
-        "if begin_anew:",
+        "membership/monitor.py",
+        "if is_successor and summary.member_id != member.ID:",
+        "if True:",
         (f"{_STARTUP_SLOW}::test_removed_member_neither_rejoins_nor_bootstraps",),
+    ),
+    "even-voters": Mutation(
+        "membership/promotion.py",
+        "needed = 2 if (",
+        "needed = 2 if not (",
+        ("tests/unit/membership/test_promotion.py",),
+    ),
+    "promotes-beside-replacement": Mutation(
+        "membership/promotion.py",
+        " + len(replacing) + vacant",
+        "",
+        ("tests/unit/membership/test_promotion.py",),
+    ),
+    "promotes-operators-learner": Mutation(
+        "membership/promotion.py",
+        "origin is Origin.JOINS and is_ready(each)",
+        "is_ready(each)",
+        ("tests/unit/membership/test_promotion.py",),
+    ),
+    "evicts-learner-at-once": Mutation(
+        "node/reconfiguration.py",
+        "if now - since >= _DEAD_LEARNER_S:",
+        "if True:",
+        ("tests/unit/membership/test_rejoin.py",),
     ),
     "one-peer-removes": Mutation(
         "member.py",
@@ -191,56 +230,144 @@ MUTATIONS: Final = {
         "True",
         (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
     ),
-    "even-voters": Mutation(
-        "upkeep/replacement.py",
-        "% 2 == 0 or len(joining) > 1",
-        "% 2 == 1 or len(joining) > 1",
-        (f"{_STARTUP}::test_joining_member_is_not_promoted_to_an_even_number_of_voters",),
+    # History conflicts.
+    "append-ignores-epoch": Mutation(
+        "raft/log.py",
+        "        if not self.has_epoch(index, epoch):\n",
+        "        if False:\n",
+        (_HISTORY,),
     ),
-    "promotes-at-any-count": Mutation(
-        "upkeep/replacement.py",
-        "if joining and (len(membership.voters) % 2 == 0 or len(joining) > 1):",
-        "if joining:",
-        (f"{_STARTUP}::test_joining_member_is_not_promoted_to_an_even_number_of_voters",),
+    "reused-term-matches": Mutation(
+        "raft/core.py", "elif not log.has_epoch(previous, epoch):", "elif False:", (_HISTORY,)
     ),
-    "promotes-operators-learner": Mutation(
-        "upkeep/replacement.py",
-        "membership.origin(learner), []",
-        "membership.origin(learner) or Origin.JOINS, []",
-        (f"{_STARTUP_SLOW}::test_learner_added_by_an_operator_keeps_its_id_and_is_not_promoted",),
+    "heartbeat-ignores-epoch": Mutation(
+        "raft/core.py", " and log.has_epoch(commit, message.epoch)", "", (_HISTORY,)
+    ),
+    "snapshot-ignores-history": Mutation(
+        "raft/core.py",
+        "elif not log.has_epoch(log.commit, History(snapshot.epochs).epoch_at(log.commit)):",
+        "elif False:",
+        (_HISTORY,),
+    ),
+    "foreign-vote-counts": Mutation(
+        "raft/core.py",
+        "is_unidentified or log.has_epoch(message.commit, message.epoch)",
+        "True",
+        (_HISTORY,),
+    ),
+    "handshake-ignores-history": Mutation(
+        "peers/protocol.py",
+        "if history is not None and history.compare(other) is Relation.CONFLICTS:",
+        "if False:",
+        ("tests/sim/test_safety.py",),
+    ),
+    "stray-stops-quorum": Mutation(
+        "membership/conflicts.py", "        and theirs > 1\n", "", (_CONFLICTS,)
+    ),
+    "leaderless-rival-stops": Mutation(
+        "membership/conflicts.py",
+        "        rival.state.has_leader\n        and theirs",
+        "        theirs",
+        (_CONFLICTS,),
+    ),
+    "resumes-on-silence": Mutation(
+        "membership/conflicts.py",
+        "        and _has_live_quorum(view)\n        and assess",
+        "        and assess",
+        (_CONFLICTS,),
+    ),
+    "only-voter-resumes": Mutation(
+        "membership/conflicts.py", "        and len(_voters(view.own)) > 1\n", "", (_CONFLICTS,)
+    ),
+    "resolves-with-corrupt-copy": Mutation(
+        "membership/conflicts.py", "    if own.is_corrupt:\n", "    if False:\n", (_CONFLICTS,)
+    ),
+    "resolves-with-shorter-copy": Mutation(
+        "membership/conflicts.py", "if force and ahead:", "if False:", (_CONFLICTS,)
+    ),
+    "choice-hits-other-data": Mutation(
+        "membership/probe.py",
+        "and compare(decode_position(entry.position)) is Relation.CONTAINS",
+        "",
+        (_CONFLICTS,),
+    ),
+    "old-request-resolves": Mutation(
+        "membership/control.py",
+        'if abs(now - stored["time"]) <= _MAX_REQUEST_AGE_S:',
+        "if True:",
+        (_CONFLICTS,),
+    ),
+    "resolves-unconfirmed": Mutation(
+        "membership/monitor.py",
+        " and request.confirmed_steps == plan.steps",
+        "",
+        (
+            "tests/cluster/test_conflicts.py::test_operator_chooses_the_only_good_copy_over_a_serving_quorum",
+        ),
     ),
     # Quarantine.
     "quarantine-on-any-error": Mutation(
-        "server.py",
-        "        and is_damage(damage_in(error) or error)\n",
+        "membership/local.py",
+        " if is_damage(error) else None",
         "",
-        (f"{_STARTUP_SLOW}::test_startup_failure_other_than_corruption_does_not_quarantine",),
-    ),
-    "quarantine-without-rejoin": Mutation(
-        "server.py",
-        "        and can_rejoin(config)\n",
-        "",
-        (f"{_STARTUP_SLOW}::test_corrupt_member_that_cannot_rejoin_leaves_its_data_in_place",),
+        ("tests/unit/membership/test_startup.py",),
     ),
     "quarantine-when-disabled": Mutation(
-        "node/newcomer.py",
-        "return config.auto_rejoin and (",
-        "return (",
-        (f"{_STARTUP_SLOW}::test_corrupt_member_that_cannot_rejoin_leaves_its_data_in_place",),
+        "membership/decision.py",
+        "    if not config.auto_rejoin:\n        return f",
+        "    if False:\n        return f",
+        (_DECISION,),
     ),
     "quarantine-only-member": Mutation(
-        "node/newcomer.py",
-        "len(config.initial_cluster) > 1 or",
-        "len(config.initial_cluster) > 0 or",
-        (f"{_STARTUP_SLOW}::test_corrupt_member_that_cannot_rejoin_leaves_its_data_in_place",),
+        "membership/decision.py", "if not summary.peers:", "if False:", (_DECISION,)
+    ),
+    "quarantine-without-identity": Mutation(
+        "membership/decision.py", "if not summary.is_identified:", "if False:", (_DECISION,)
     ),
     "quarantine-repeated": Mutation(
-        "server.py",
-        "        and blocking_aside(Path(config.data_dir)) is None\n",
-        "",
-        (
-            f"{_STARTUP_SLOW}::test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day",
-        ),
+        "membership/decision.py",
+        "if local.blocking_quarantine is not None:",
+        "if False:",
+        (_DECISION,),
+    ),
+    "quarantine-uncovered": Mutation(
+        "membership/decision.py",
+        "if reply.comparison is Comparison.COVERS and reply.state.is_verified",
+        "if reply.state.is_verified",
+        (_DECISION,),
+    ),
+    "quarantine-unverified": Mutation(
+        "membership/decision.py", " and reply.state.is_verified", "", (_DECISION,)
+    ),
+    "quarantine-on-any-response": Mutation(
+        "membership/decision.py",
+        "reply.rejoin is not None and reply.rejoin.code == pb.GRANTED",
+        "reply.rejoin is not None",
+        (_DECISION,),
+    ),
+    "quarantine-ignores-log": Mutation(
+        "membership/local.py",
+        "commit = max(commit, state.commit)",
+        "pass",
+        ("tests/unit/membership/test_startup.py",),
+    ),
+    "repair-costs-quorum": Mutation(
+        "membership/repair.py",
+        "if 2 * sum(map(self._reconfiguration.is_healthy, others)) <= len(others):",
+        "if False:",
+        ("tests/unit/membership/test_repair.py",),
+    ),
+    "repair-from-unverified-leader": Mutation(
+        "membership/repair.py",
+        "if not scrubber.covers(0, MAX_VERIFICATION_AGE_S):",
+        "if False:",
+        ("tests/unit/membership/test_repair.py",),
+    ),
+    "repairs-two-at-once": Mutation(
+        "membership/repair.py",
+        "if any(membership.origin(each) is Origin.REPLACES for each in membership.learners):",
+        "if False:",
+        ("tests/unit/membership/test_repair.py",),
     ),
     "quarantine-unbounded": Mutation(
         "storage/divergence.py",
@@ -254,30 +381,6 @@ MUTATIONS: Final = {
         'shutil.rmtree(data / "member")',
         (
             f"{_STARTUP_SLOW}::test_quarantine_keeps_the_corrupt_data_and_is_not_repeated_on_the_same_day",
-        ),
-    ),
-    "quarantine-without-quorum": Mutation(
-        "member.py",
-        "await check_replaceable(damage, membership, own.ask)",
-        "pass",
-        (
-            f"{_STARTUP}::test_member_without_its_wal_keeps_its_data_unless_the_others_have_a_quorum",
-        ),
-    ),
-    "quarantine-on-any-response": Mutation(
-        "node/newcomer.py",
-        "if str(error) == UNKNOWN:",
-        "if True:",
-        (
-            f"{_STARTUP}::test_member_without_its_wal_keeps_its_data_unless_the_others_have_a_quorum",
-        ),
-    ),
-    "quarantine-diverged-when-disabled": Mutation(
-        "member.py",
-        "ends.diverged if config.auto_rejoin else None",
-        "ends.diverged",
-        (
-            f"{_STARTUP_SLOW}::test_member_on_an_old_disk_copy_is_not_quarantined_with_auto_rejoin_disabled",
         ),
     ),
     "divergence-forgotten": Mutation(
@@ -527,7 +630,7 @@ MUTATIONS: Final = {
         ),
     ),
     "disarm-present-member": Mutation(
-        "upkeep/replacement.py",
+        "membership/promotion.py",
         "if member in self._membership.removed:",
         "if True:",
         (f"{_ALARMS}::test_alarms_raised_by_an_operator_are_not_cleared",),

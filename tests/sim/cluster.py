@@ -29,7 +29,6 @@ from rusd.member import Member
 from rusd.mvcc import deletion, long_txn
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.tables import rows
-from rusd.node.errors import DivergedError
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
 from rusd.statemachine import apply
@@ -80,6 +79,8 @@ _EXPECTED: Final = ("the disk has no room for the log",)
 """Beginnings of errors that a member may log."""
 _DIVERGED: Final = "member's data is not the cluster's"
 """In the errors of one that has old data, and of its leader."""
+_EXCLUDED: Final = "another member has a conflicting history"
+"""The others' error while a member's old data has no identity, and so waits for the operator."""
 
 
 @dataclass(frozen=True)
@@ -220,6 +221,8 @@ class Cluster:
         """The last entry that it may have acknowledged before."""
         self._emptied = 0
         """Its id before, if it has no data."""
+        self._is_unidentified = False
+        """Whether its old data is from before the finalization of the upgrade from 0.1.0."""
         self._upgraded: SimulatedMember | None = None
         """The member that was upgraded last, unless it went back."""
         self.holders: dict[bytes, Holder] = {}
@@ -356,7 +359,8 @@ class Cluster:
                     self.count("elections", candidate == leader)
             if level in ("error", "panic", "fatal") and not text.startswith(_EXPECTED):
                 is_told = text.startswith("a member's") or (self._lost and self._lost.name == name)
-                if not (self._lost and _DIVERGED in text and is_told):
+                is_excluded = self._is_unidentified and text.startswith(_EXCLUDED)
+                if not (self._lost and ((_DIVERGED in text and is_told) or is_excluded)):
                     raise ViolationError(f"{name} logs: {text}")
                 self.count("diverged")
 
@@ -391,6 +395,9 @@ class Cluster:
         assert member is not None
         if simulated is self._lost:
             require(member.replica.id != self._emptied, simulated, "votes again without its data")
+            if not self._emptied and member.raw.commit and not member.raw.position().epoch:
+                self._is_unidentified = True
+                self._empty_when_stopped(simulated, member.replica.id)
         self._seen[simulated.name] = max(1, member.keyspace.compacted)
         member.pipeline.after_entry.insert(0, partial(self.observe, simulated))
         self.observe(simulated)
@@ -400,6 +407,22 @@ class Cluster:
 
         note_leadership()  # the only voter is the leader already
         member.replica.on_lead.append(note_leadership)
+
+    def _empty_when_stopped(self, simulated: SimulatedMember, id_: int) -> None:
+        """Old data without an identity is never quarantined automatically. The operator moves it
+        away once the member has stopped, as its log says.
+        """
+        member = simulated.member
+        if simulated is not self._lost or self._emptied:
+            return
+        if simulated.was_removed or (member is not None and member.replica.divergence is not None):
+            self.trace("operator", "empties", simulated)
+            self._end(simulated)
+            shutil.rmtree(simulated.directory)
+            self._emptied, simulated.was_removed = id_, False
+            self._restart(simulated)
+        else:
+            self.world.after(1, self._empty_when_stopped, simulated, id_)
 
     def check_overdue_leases(self, simulated: SimulatedMember, began: float) -> None:
         """Checks for overdue leases after a member has acknowledged a write sent at `began`."""
@@ -655,7 +678,7 @@ class Cluster:
             self.url(name) in " ".join(member.flags) for name in {*self.members} - {member.name}
         ):
             return False  # its command names none of those who could tell where the cluster is
-        self._lost, self._emptied = member, 0
+        self._lost, self._emptied, self._is_unidentified = member, 0, False
         self._promised = max(
             each.member.raw.last_index for each in self.members.values() if each.member
         )
@@ -872,7 +895,7 @@ def _look(simulated: SimulatedMember) -> str:
     member = simulated.member
     if member is None:
         return f"{simulated} is down"
-    if isinstance(simulated.failure, DivergedError):
+    if member.replica.divergence is not None:
         return f"{simulated} has diverged"
     raw, applied = member.raw, member.replica.applied_index
     serves = "serves" if simulated.serving else "does not serve"

@@ -3,26 +3,29 @@
 from __future__ import annotations
 
 import re
-import shutil
 import sys
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import Executor
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
+from queue import Empty
 from typing import Any, Final, cast
 
 from rusd.api.errors import status_of
 from rusd.api.services import Services
-from rusd.config import Config, load
+from rusd.config import load
 from rusd.environment import Environment, Thread
 from rusd.levels import LEVEL
 from rusd.log import Logger
 from rusd.log.bridge import log_loop_exceptions
 from rusd.member import Ends, Member
-from rusd.node.bootstrap import anew
-from rusd.storage.divergence import put_aside
+from rusd.membership.decision import Wait
+from rusd.membership.local import Restart, restart_after
+from rusd.membership.startup import StartupHooks
+from rusd.node.errors import DivergedError
+from rusd.wire.client import CallError
 from rusd.wire.grpc import Code, Status
 from rusd.wire.loopback import Origin, Receiver
 from rusd.wire.service import RequestHead
@@ -30,11 +33,13 @@ from tests.files import copy_at_one_moment
 from tests.sim.archive import Reached
 from tests.sim.machines import Machine
 from tests.sim.network import Network, SimulatedPeers
+from tests.sim.violation import require
 from tests.unit.running import called_inside
 
 START: Final = 1.75e9
 """Seconds since 1970 when a simulation begins."""
 
+_MAX_LIVES: Final = 200
 _VARYING: Final = ("bytes", "path", "size")
 """Fields that differ from run to run: RocksDB's files have a few bytes more or less."""
 _SIZE: Final = re.compile(r"\d+ bytes|[\d.]+ MiB")
@@ -70,12 +75,40 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
         disk_space=machine.disk.space,
         peers=cast(Any, partial(SimulatedPeers, network, machine)),
         ask=partial(network.ask, machine),
+        connect_client=lambda _host, port, *_: _ClientConnection(network, machine, port),
         queue=machine.queue,
         hand_over=lambda queue, item: queue.put(item),
         store=lambda _: Reached(network.store, machine),
         level=level,
         machine=machine,
     )
+
+
+class _ClientConnection:
+    """In place of `rusd.wire.client.Connection`, for a thread of a process that joins."""
+
+    def __init__(self, network: Network, machine: Machine, port: int) -> None:
+        member: SimulatedMember | None = network.client_ports.get(port)
+        if member is None or not member.serving or not network.reaches(machine, member.machine):
+            raise ConnectionRefusedError("connection refused")
+        self._member, self._machine = member, machine
+
+    def call(
+        self, path: str, message: bytes, seconds: float, metadata: Iterable[tuple[str, str]] = ()
+    ) -> bytes:
+        responses = self._machine.queue()
+        encoded = {name.encode(): value.encode() for name, value in metadata}
+        self._member.call(path, message, responses.put, seconds, metadata=encoded)
+        try:
+            response: bytes | Status = responses.get(seconds)
+        except Empty:
+            raise CallError(Code.DEADLINE_EXCEEDED, "timeout") from None
+        if isinstance(response, Status):
+            raise CallError(*response)
+        return response
+
+    def close(self) -> None:
+        pass
 
 
 class SimulatedLog(Logger):
@@ -119,6 +152,8 @@ class SimulatedMember:
         self.up = False
         self.failure: Exception | None = None
         self.was_removed = False
+        self.waiting: Wait | None = None
+        """Why its process has not opened the member yet."""
         self.on_open: list[Callable[[SimulatedMember], None]] = []
         """Called when its data is open, before it takes part."""
         self.on_answer: list[Callable[[SimulatedMember], None]] = []
@@ -138,38 +173,45 @@ class SimulatedMember:
     def directory(self) -> Path:
         return self.folder / f"{self.name}.{self.lives}"
 
-    def start(self, config: Config | None = None) -> None:
-        """Starts the process, with its flags or as `config` says."""
+    def start(self, restart: Restart | None = None) -> None:
+        """Starts the process. With `restart`, the same process opens the member again."""
         self.machine = Machine(self.network.world, self.name)
         self.machine.turn, self.machine.rate = self.turn, self.rate
         self.machine.wall = self.wall
-        self.up, self.serving, self.failure = True, False, None
-        self.machine.post(self._begin, config)
+        self.up, self.serving, self.failure, self.waiting = True, False, None, None
+        require(self.lives < _MAX_LIVES, self, "restarts in a loop")
+        self.machine.post(self._begin, restart)
 
-    def _begin(self, config: Config | None) -> None:
+    def _begin(self, restart: Restart | None) -> None:
         loop = self.machine.loop
         log_loop_exceptions(loop, self.log.of(self.machine))
-        self._task = loop.create_task(self._run(self.machine, config))
+        self._task = loop.create_task(self._run(self.machine, restart))
 
-    async def _run(self, machine: Machine, config: Config | None) -> None:
+    async def _run(self, machine: Machine, restart: Restart | None) -> None:
         """As `rusd.server` does it."""
         log = self.log.of(machine)
+
+        async def waiting(wait: Wait) -> None:
+            self.waiting = wait
+
         try:
-            if config is None:
-                config = load([f"--data-dir={self.directory}", "--bcrypt-cost=4", *self.flags], {})
-            begin_anew = partial(self.network.world.after, 0.0, self._begin_anew, machine, config)
-            ends = Ends(partial(self._failed, machine), partial(self._removed, machine), begin_anew)
+            config = load([f"--data-dir={self.directory}", "--bcrypt-cost=4", *self.flags], {})
+            reopen = partial(self.network.world.after, 0.0, self._reopen, machine)
+            ends = Ends(partial(self._failed, machine), partial(self._removed, machine), reopen)
             environment = environment_of(machine, self.network, self.level)
+            hooks = StartupHooks(waiting=waiting)
             self.member = member = await Member.open(
-                config, log, ends, status_of, environment=environment
+                config, log, ends, status_of, environment=environment, hooks=hooks, restart=restart
             )
+            self.waiting = None
             services = Services(member, config, log)
             self.server = called_inside(services, log)
             for follow_up in self.on_open:
                 follow_up(self)
             member.start()
-            await member.join()
-            self.serving = True
+            with suppress(DivergedError):  # the process stays, to report why it does not serve
+                await member.join()
+                self.serving = True
         except Exception as error:
             self._failed(machine, error)
 
@@ -177,25 +219,22 @@ class SimulatedMember:
         if machine is self.machine and self.failure is None:
             self.failure = error
             self.log.write("warn", f"ends: {type(error).__name__}: {error}", {}, "", 0)
-            self.network.world.after(0.0, self._exit, machine)
+            restart = restart_after(error, self.member.monitor.summary() if self.member else None)
+            if restart is None:
+                self.network.world.after(0.0, self._exit, machine)
+            else:
+                self.network.world.after(0.0, self._reopen, machine, restart)
 
     def _removed(self, machine: Machine) -> None:
         if machine is self.machine:
             self.was_removed = True
             self.network.world.after(0.0, self._exit, machine)
 
-    def _begin_anew(self, machine: Machine, config: Config) -> None:
-        """The member goes on without its data, which is not the cluster's."""
-        if machine is not self.machine or not self.up:
-            return
-        assert self.member is not None
-        config = anew(config, self.member.membership, self.member.peers.urls)
-        self.kill()
-        # The folder has the time in its name, and no time passes here.
-        aside = put_aside(self.directory, "")
-        shutil.rmtree(aside)
-        aside.mkdir()
-        self.start(config._replace(data_dir=str(self.directory)))
+    def _reopen(self, machine: Machine, restart: Restart) -> None:
+        """Closes the member and opens it again. Closing is simulated as a crash."""
+        if machine is self.machine and self.up:
+            self.kill()
+            self.start(restart)
 
     def _exit(self, machine: Machine) -> None:
         if machine is self.machine and self.up:
@@ -208,9 +247,9 @@ class SimulatedMember:
         machine, member = self.machine, self.member
         machine.kill()
         self.up = self.serving = False
-        peers = getattr(member, "peers", None)
-        if isinstance(peers, SimulatedPeers):
-            peers.leave()
+        for peers in list(self.network.members.values()):
+            if peers.machine is machine:
+                peers.leave()
         before = self.directory
         self.lives += 1
         if before.exists():  # it may have ended before it made its directory
@@ -239,6 +278,7 @@ class SimulatedMember:
         answered: Answered,
         timeout: float = 7.0,
         user: str = "root",
+        metadata: dict[bytes, bytes] | None = None,
     ) -> None:
         """A unary call with a user's certificate. `answered` gets the answer or the error."""
         world = self.network.world
@@ -254,7 +294,7 @@ class SimulatedMember:
                 world.after(self.network.way(), take, answer)
 
         def begin() -> None:
-            head = RequestHead(path.encode(), {}, timeout)
+            head = RequestHead(path.encode(), metadata or {}, timeout)
             self.server.loopback.call(head, message, finish, Origin(user))
 
         def arrive(machine: Machine) -> None:

@@ -16,8 +16,14 @@ from greenlet import getcurrent
 
 from rusd.levels import LEVEL
 from rusd.log import Logger
-from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import BULK_KINDS, decode_message, encode_message
+from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
+from rusd.peers.protocol import (
+    BULK_KINDS,
+    CommittedHistory,
+    check_history,
+    decode_message,
+    encode_message,
+)
 from rusd.peers.traffic import Traffic
 from rusd.raft.message import Message, MessageKind
 from tests.sim.archive import ObjectStore
@@ -38,12 +44,18 @@ class Network:
     def __init__(self, world: World) -> None:
         self.world = world
         self.store = ObjectStore(world)
+        self.client_ports: dict[int, Any] = {}
+        """The `SimulatedMember` at each client port, for `--join`."""
         self.members: dict[int, SimulatedPeers] = {}
         """Those that run now."""
         self.hosts: dict[str, int] = {}
         """Members by peer URL."""
         self.cut: set[tuple[int, int]] = set()
         """Sender and receiver between which nothing arrives."""
+        self.partitions: set[frozenset[str]] = set()
+        """Pairs of machine names between which nothing arrives, whatever runs on them."""
+        self.shaken: set[frozenset[SimulatedPeers]] = set()
+        """Pairs of processes that have passed the handshake, and have been connected since."""
         self.undialed: set[str] = set()
         """Peer URLs that lead nowhere. Their members dial the others, and lend them connections."""
         self.delay, self.lost, self.repeated, self.late = 0.0005, 0.0, 0.0, 0.0
@@ -56,7 +68,34 @@ class Network:
         if (sender, receiver) in self.cut or receiver not in self.members:
             return False
         one, other = self.members.get(sender), self.members[receiver]
-        return one is None or (one.level >= other.needed and other.level >= one.needed)
+        if one is None:
+            # The message was sent on a connection, so only a restarted receiver could conflict.
+            return any(other in pair and sender in {p.id for p in pair} for pair in self.shaken)
+        return one.level >= other.needed and other.level >= one.needed and self._shakes(one, other)
+
+    def reaches(self, one: Machine, other: Machine) -> bool:
+        """Whether no partition separates two machines."""
+        return not self.partitions or frozenset((one.name, other.name)) not in self.partitions
+
+    def _shakes(self, one: SimulatedPeers, other: SimulatedPeers) -> bool:
+        """Whether two processes have a connection. As in `Peers`, histories are compared only when
+        one is opened.
+        """
+        pair = frozenset((one, other))
+        if not self.reaches(one.machine, other.machine):
+            self.shaken.discard(pair)
+            return False
+        if pair in self.shaken:
+            return True
+        if one.cluster_id != other.cluster_id or one.history is None or other.history is None:
+            return False
+        try:
+            check_history(one.history, other.history.position())
+            check_history(other.history, one.history.position())
+        except RefusedError:
+            return False
+        self.shaken.add(pair)
+        return True
 
     def connected(self, one: int, other: int) -> bool:
         return self.passes(one, other) and self.passes(other, one)
@@ -151,7 +190,9 @@ class Network:
         for url in urls:
             member = self.hosts.get(url.rstrip("/"))
             if member in self.members and url not in self.undialed:
-                return await self.call(machine, 0, member, method, body, timeout)
+                if self.reaches(machine, self.members[member].machine):
+                    return await self.call(machine, 0, member, method, body, timeout)
+                await asyncio.sleep(_NOTICED)
         raise PeerUnreachableError(f"{urls}: nobody is there")
 
 
@@ -162,7 +203,7 @@ class SimulatedPeers:
         self,
         network: Network,
         machine: Machine,
-        cluster_id: int,  # noqa: ARG002
+        cluster_id: int,
         local_id: int,
         receive: Callable[[Sequence[Message]], None],
         unreachable: Callable[[int], None],
@@ -173,8 +214,12 @@ class SimulatedPeers:
         on_end: Callable[[int], None] = lambda _: None,
         peer_urls: Sequence[str] = (),
         level: int = LEVEL,
+        history: CommittedHistory | None = None,
+        on_contact: Callable[[tuple[str, ...]], None] = lambda _: None,
         **_: Any,
     ) -> None:
+        self.cluster_id, self.history, self.on_contact = cluster_id, history, on_contact
+        self._own_urls = tuple(peer_urls)
         self.level, self.needed = level, 1
         self.network, self.machine, self.id = network, machine, local_id
         self.receive, self._unreachable, self.log = receive, unreachable, log
@@ -202,11 +247,17 @@ class SimulatedPeers:
                 self._on_connect(other)
         for url in self.urls:
             # Another member than this one knows may be there now.
-            there = self.network.hosts[url]
-            is_there = self.network.connected(self.id, there)
-            if is_there and self.id in self.network.members[there].refused:
-                self.tell_removed(there)
-        self.machine.loop.call_later(_NOTICED, self._look)
+            there = self.network.members.get(self.network.hosts[url])
+            if there is None or not self.network.reaches(self.machine, there.machine):
+                continue
+            if not self.network.cut.isdisjoint(((self.id, there.id), (there.id, self.id))):
+                continue
+            if not there.cluster_id:
+                there.machine.post(there.on_contact, self._own_urls)
+            elif there.cluster_id == self.cluster_id and self.id in there.refused:
+                self.tell_removed(there.id)
+        if self.cluster_id:
+            self.machine.loop.call_later(_NOTICED, self._look)
 
     def tell_removed(self, member: int) -> None:
         self.machine.post(self._on_removed, member)
@@ -257,6 +308,11 @@ class SimulatedPeers:
                 stream.close()
 
         self.machine.loop.create_task(handle())
+
+    def disconnect(self, member: int, _reason: str) -> None:
+        other = self.network.members.get(member)
+        if other is not None:
+            self.network.shaken.discard(frozenset((self, other)))
 
     def need(self, level: int) -> None:
         self.needed = level

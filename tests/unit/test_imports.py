@@ -17,6 +17,7 @@ ROOMS: Final = """
     metrics gateway console tracing
     api
     member
+    membership
     archive
     upkeep backup
     node
@@ -35,7 +36,7 @@ ROOMS: Final = """
 LEVELS: Final = {
     room: level for level, line in enumerate(ROOMS.strip().splitlines()) for room in line.split()
 }
-SIMULATED: Final = {"node", "upkeep", "lease", "mvcc", "snapshots"}
+SIMULATED: Final = {"membership", "node", "upkeep", "lease", "mvcc", "snapshots"}
 """Rooms that take clocks, chance and threads from their caller, so that a simulation can give them
 its own.
 """

@@ -8,13 +8,14 @@ from typing import Any
 
 import pytest
 
-from rusd.node.errors import BootstrapError
+from rusd.membership.local import restart_after
+from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.pb.rpc_pb2 import MemberAddRequest, PutRequest
 from rusd.storage.folders import wal_directory
 from rusd.storage.wal import Wal
 from tests.unit.running import running
 
-STEPS = ("lock_directory", "claim", "Engine", "Wal", "identify", "recover", "Replica")
+STEPS = ("lock_directory", "claim", "Engine", "Wal", "inspect", "Startup", "recover", "Replica")
 """The steps of `Member.open`, in order."""
 
 
@@ -85,14 +86,20 @@ async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_p
     async with running(tmp_path / "data", f"--wal-dir={log}") as member:
         await member.ask(PutRequest(key=b"k"))
     kept = log.rename(tmp_path / "kept")
-    with pytest.raises(BootstrapError, match="disk of the log, or start once with --force-new"):
+    with pytest.raises(DamagedDataError) as damage:
         async with running(tmp_path / "data", f"--wal-dir={log}"):
+            pass
+    restart = restart_after(damage.value, None)
+    del damage  # its traceback keeps the database open
+    gc.collect()
+    with pytest.raises(BootstrapError, match="only the WAL is lost, start once with --force-new"):
+        async with running(tmp_path / "data", f"--wal-dir={log}", restart=restart):
             pass
     log.rmdir()  # nothing is in the way of the files that come back
     kept.rename(log)
     # Now the disk of the data is there too late.
     away = (tmp_path / "data").rename(tmp_path / "away")
-    with pytest.raises(BootstrapError, match="bring back the disk of the data"):
+    with pytest.raises(BootstrapError, match=r"no database in .* mount it"):
         async with running(tmp_path / "data", f"--wal-dir={log}"):
             pass
     shutil.rmtree(tmp_path / "data")

@@ -35,7 +35,7 @@ class Running:
     """A server in this process, which stops when it is told to."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-        self.stops: list[Callable[[int], None]] = []
+        self.stops: list[Callable[[int | Exception], None]] = []
         self.steps: list[str] = []
         client, self.peer_port = free_ports(2)
         self.config = load(
@@ -84,7 +84,7 @@ def test_a_server_stops_from_its_clients_to_its_disk(
         monkeypatch.setattr(server, "tell", ready.append)
         served = asyncio.ensure_future(running.serve())
         await until(lambda: ready or served.done(), "it is ready")
-        running.stops[0](code)
+        running.stops[0](OSError("a failed write") if code else 0)
         assert await asyncio.wait_for(served, SECONDS) == code
 
     asyncio.run(test())

@@ -20,7 +20,8 @@ import uvloop
 
 from rusd.environment import Environment
 from rusd.levels import LEVEL
-from rusd.node.bootstrap import Identity
+from rusd.membership.startup import Startup, StartupHooks
+from rusd.node.identity import Identity
 from rusd.node.pipeline import PipelineLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
 from rusd.pb.rpc_pb2 import Member as MemberRow
@@ -233,7 +234,9 @@ class Trio:
             await peers.listen("127.0.0.1", port)
 
         environment = Environment(ticks=False, random=_Never(), peers=partial(Link, self))
-        member = await Member.at(directory, *flags, environment=environment, listen=listen)
+        member = await Member.at(
+            directory, *flags, environment=environment, hooks=StartupHooks(listen)
+        )
         member.disk = Disk(member.wal)
         self.members[id_] = member
         await listen(member.peers)
@@ -330,7 +333,8 @@ async def _start(
 ) -> Member:
     local = trio.rows[id_]
     others = tuple(row for row in trio.rows.values() if row is not local)
-    with patch("rusd.member.identify", AsyncMock(return_value=Identity(CLUSTER_ID, local, others))):
+    identity = None if (directory / "member").exists() else Identity(CLUSTER_ID, local, others)
+    with patch.object(Startup, "run", AsyncMock(return_value=identity)):
         member = await Member.at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",

@@ -46,7 +46,8 @@ def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
         yield f"Call {method.name}", call, encode_call(call)
     for answer in (Answer(2**40, b"body"), Answer(2**40, b"", "an error")):
         yield f"Answer {answer.error}", answer, encode_answer(answer)
-    entries = tuple(Entry(6, 7 + kind, b"data %d" % kind, kind) for kind in EntryKind)
+    kinds = EntryKind.NORMAL, EntryKind.CONF_CHANGE  # those that every release knows
+    entries = tuple(Entry(6, 7 + kind, b"data %d" % kind, kind) for kind in kinds)
     snapshot = Snapshot(8, 5, ConfState((1, 2), (3,), (1, 4), (4,), True))
     for kind in MessageKind:
         message = Message(kind, 1, 2, 6, 5, 8, 7, True, 3, entries, b"context", snapshot)

@@ -16,6 +16,7 @@ import pytest
 
 from rusd.environment import REAL
 from rusd.levels import RELEASES as LEVELS
+from rusd.membership.local import Disk, Local
 from rusd.mvcc.tables import Tables, rows
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
@@ -82,8 +83,12 @@ def content(tables: Tables) -> set[tuple[str, bytes, bytes]]:
     return {row for row in found if row[:2] != ("state", _POSITION)}
 
 
-def test_the_log_gives_the_same_rows_again(release: Release, tmp_path: Path) -> None:
+def test_the_log_gives_the_same_rows_again(
+    release: Release, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """All members must have the same state, whichever release has applied an entry."""
+    # A WAL without a database is otherwise refused as corrupt.
+    monkeypatch.setattr("rusd.member.inspect", lambda *_: Local(Disk.EMPTY))
     kept = data_of(release, tmp_path)
     level = level_of(release)
     with tables_of(current(kept / "member")) as tables:

@@ -19,6 +19,7 @@ from rusd.snapshots.protocol import RefusalCode, SnapshotFrame
 from rusd.statemachine import timeline
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.statemachine.level import Level
 from rusd.statemachine.membership import CLUSTER_ROW, Action
 
@@ -69,6 +70,7 @@ ROWS: Final = (
         Alarms.ROW,
         b"downgrade",
         timeline.ROW,
+        EPOCH_PREFIX,
     ),
     *(ROW_PREFIX, ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),
 )

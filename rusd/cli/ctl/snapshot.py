@@ -23,7 +23,7 @@ from rusd.pb.rpc_pb2 import SnapshotRequest
 # The packages that do the work are imported inside the commands: `--help` does not need them.
 if TYPE_CHECKING:
     from rusd.backup.reading import Advance, Backup, Status
-    from rusd.node.bootstrap import Identity
+    from rusd.node.identity import Identity
 
 _COMPRESSED: Final = {
     b"\x1f\x8b": "gunzip",
@@ -181,7 +181,7 @@ def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]
     """Return the data directory and the identity that such flags name; raise Exit."""
     from rusd.config import ConfigError, load
     from rusd.config.checks import check_bootstrap
-    from rusd.node.bootstrap import founder
+    from rusd.node.identity import founder
 
     flags = {"name": name, "data-dir": data_dir or f"{name}.etcd", **cluster}
     try:

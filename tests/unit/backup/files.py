@@ -16,7 +16,7 @@ from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.marks import Marks
 from rusd.mvcc.ranges import read_range, run
-from rusd.node.bootstrap import Identity
+from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import (

@@ -18,7 +18,7 @@ from rusd.backup.reading import Backup
 from rusd.backup.restore import Bump, restore
 from rusd.config import load
 from rusd.log import Logger
-from rusd.node.bootstrap import founder
+from rusd.node.identity import founder
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import Engine
 from rusd.storage.format import EtcdDataError, is_etcds

@@ -23,7 +23,7 @@ from rusd.log import Logger
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, rows_under
-from rusd.node.bootstrap import Identity
+from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import User
@@ -306,7 +306,7 @@ def test_salvage_command_reads_quarantined_data_and_exits_7_after_a_loss(
     source.log(_put(b"new", b"1"))
     wal = str((source.data / "member" / "wal").rename(tmp_path / "wal"))
     find_log(source.data, wal)
-    aside = put_aside(source.data, wal)
+    aside = put_aside(source.data, wal, 0)
     command = [*rusd_command(), "snapshot", "salvage", f"--data-dir={aside}", str(tmp_path / "db")]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done

@@ -62,7 +62,7 @@ async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> No
         await caller.answer(35)
         assert list(caller.answers) == list(range(36))
         await member.pipeline.idle()
-        entries = [len(list(decode(entry.data))) for entry in member.wal.entries(0)]
+        entries = [len(list(decode(entry.data))) for entry in member.wal.entries(2)]
         assert entries[-7:] == [1, 10, 10, 8, 3, 3, 1]
 
 

@@ -11,14 +11,15 @@ from rusd.lease.lessor import Lessor
 from rusd.log import SILENT
 from rusd.mvcc.marks import LogExtent, Logged
 from rusd.node import recovery
-from rusd.node.bootstrap import Identity
 from rusd.node.errors import BootstrapError, DamagedDataError
+from rusd.node.identity import Identity
 from rusd.node.recovery import Recovered, recover
 from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind, encode
+from rusd.statemachine.epochs import EMPTY_EPOCH
 from rusd.statemachine.membership import Action, MemberChange
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
@@ -93,7 +94,7 @@ def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
     membership = applier.membership
     for entry in entries:
         if entry.kind != EntryKind.CONF_CHANGE:
-            applier.replay(entry.term, entry.index, entry.data)
+            applier.replay(entry.term, entry.index, b"" if entry.kind else entry.data)
             continue
         of_members = MemberChange.of(ConfChange.decode(entry.data))
         assert of_members is not None
@@ -108,7 +109,7 @@ def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
 
 
 FIRST_STATE = HardState(1, 0, 1)
-FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)))
+FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_EPOCH,))
 
 
 @pytest.mark.parametrize("own", [FOUNDER, JOINER], ids=["founder", "joiner"])
@@ -195,12 +196,15 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(directory: Dire
         put(5),
     ]
     directory.append(tail, HardState(2, 1, 3))
-    for force in (True, True, False):
+    epoch, removal = EntryKind.EPOCH, EntryKind.CONF_CHANGE
+    forced = [epoch, removal, removal, epoch]  # each forced start is a new incarnation
+    for force, last in ((True, 8), (True, 9), (False, 9)):
         with directory.recovered(force_new_cluster=force) as (applier, persisted):
             assert list(persisted.entries[:4]) == tail
-            assert [entry.index for entry in persisted.entries] == list(range(2, 8))
-            assert [entry.term for entry in persisted.entries[4:]] == [2, 2]
-            assert persisted.hard_state == HardState(2, 1, 7)
+            assert [entry.index for entry in persisted.entries] == list(range(2, last + 1))
+            added = [(entry.term, entry.kind) for entry in persisted.entries[4:]]
+            assert added == [(2, kind) for kind in forced[: last - 5]]
+            assert persisted.hard_state == HardState(2, 1, last)
             assert persisted.snapshot.conf_state == ConfState(voters=(1, 2, 3))
             if force:
                 continue
@@ -225,11 +229,15 @@ def test_a_member_that_is_forced_without_its_log_has_the_keys_of_its_tables(
     shutil.rmtree(directory.path / "wal")
     for force in (True, False):
         with directory.recovered(force_new_cluster=force) as (applier, persisted):
-            assert [(each.term, each.index) for each in persisted.entries] == [(7, 5), (7, 6)]
-            assert persisted.hard_state == HardState(7, 0, 6)
+            assert [(each.term, each.index) for each in persisted.entries] == [
+                (7, 5),
+                (7, 6),
+                (7, 7),
+            ]
+            assert persisted.hard_state == HardState(7, 0, 7)
             assert len(applier.keyspace.content) == 2
     with directory.recovered() as (applier, persisted):
-        apply(applier, (*persisted.entries, put(7, 7)))
+        apply(applier, (*persisted.entries, put(8, 7)))
         assert applier.membership.members == {2: member(2)}
         assert len(applier.keyspace.content) == 3
 

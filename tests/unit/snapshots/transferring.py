@@ -9,7 +9,7 @@ from random import Random
 
 from rusd.lease.lessor import Lessor
 from rusd.log import Logger
-from rusd.node.bootstrap import Identity
+from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot

@@ -1,5 +1,6 @@
 """rusd/storage/divergence.py: a member puts damaged data aside again, but not again and again."""
 
+import time
 from pathlib import Path
 
 import pytest
@@ -15,13 +16,13 @@ def test_three_folders_are_enough(
 ) -> None:
     for name in old:
         (tmp_path / name).mkdir()
-    assert blocking_aside(tmp_path) == (blocking and tmp_path / blocking)
+    assert blocking_aside(tmp_path, time.time()) == (blocking and tmp_path / blocking)
 
 
 def test_one_repair_a_day_is_enough_but_an_old_copy_is_no_damage(tmp_path: Path) -> None:
     (tmp_path / "DIVERGED").touch()
     (tmp_path / OLD[0]).mkdir()
-    aside = put_aside(tmp_path, "")
-    assert blocking_aside(tmp_path) is None
+    aside = put_aside(tmp_path, "", time.time())
+    assert blocking_aside(tmp_path, time.time()) is None
     (aside / "DIVERGED").unlink()
-    assert blocking_aside(tmp_path) == aside
+    assert blocking_aside(tmp_path, time.time()) == aside

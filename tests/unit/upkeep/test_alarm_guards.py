@@ -6,6 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api.errors import NO_SPACE
+from rusd.membership import promotion
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
     NOSPACE,
@@ -15,7 +16,7 @@ from rusd.pb.rpc_pb2 import (
     RangeResponse,
 )
 from rusd.statemachine.entry import Kind
-from rusd.upkeep import reclaiming, replacement
+from rusd.upkeep import reclaiming
 from tests.unit.running import MEMBER_ID, Running, running, until
 from tests.unit.trio import joined, stop, three
 from tests.unit.upkeep.test_reclaiming import QUOTA, overwritten
@@ -26,7 +27,7 @@ POLL_S = 0.01
 @pytest.fixture(autouse=True)
 def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(reclaiming, "_LOOK", POLL_S)
-    monkeypatch.setattr(replacement, "_LOOK", POLL_S)
+    monkeypatch.setattr(promotion, "_POLL_S", POLL_S)
 
 
 async def alarms_after_polls(member: Running) -> set[tuple[int, int]]:

@@ -4,6 +4,7 @@ takes no part, serves no clients and says why; also after a restart.
 
 import json
 from pathlib import Path
+from unittest.mock import ANY
 
 from rusd.api import errors
 from rusd.node.errors import DivergedError
@@ -61,7 +62,7 @@ async def check_refuses(member: Member) -> None:
     assert (health.status, ready.status) == (503, 503)
     assert json.loads(health.body)["health"] == "false"
     for answer in (health, ready):
-        assert errors.DIVERGED.message in answer.body.decode()
+        assert "rusd conflict show" in answer.body.decode()
     assert (await get(member, "/livez")).status == 200, "a restart would not help"
 
 
@@ -99,7 +100,14 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
         assert not trio[3].has(b"lost-1")
 
         trio.heal()
-        assert not (await divergence_of(trio[1], trio[3])).is_loss
+        trio[1].monitor.start()
+
+        def has_stopped() -> bool:
+            trio[3].tick()
+            return trio[1].replica.divergence is not None
+
+        await until(has_stopped, "it finds the others' history")
+        assert trio[1].replica.divergence == Divergence(1, ANY, trio[1].raw.commit, is_loss=False)
         assert watching.ended == [errors.STOPPED]
         await check_refuses(trio[1])
         await put(trio[2], b"the others go on")

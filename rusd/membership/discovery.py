@@ -154,16 +154,16 @@ class _Registry:
         """The size, and the members in order of creation. Raises BootstrapError without a size."""
         if self._config.discovery_user and self._login is None:
             self._log_in()
-        folder = self.members.encode()
+        directory = self.members.encode()
         of_size = rpc.RangeRequest(key=f"{self._folder}_config/size".encode())
-        of_members = rpc.RangeRequest(key=folder, range_end=prefix_end(folder))
+        of_members = rpc.RangeRequest(key=directory, range_end=prefix_end(directory))
         of_members.sort_target = rpc.RangeRequest.CREATE
         of_members.sort_order = rpc.RangeRequest.ASCEND
         both = [rpc.RequestOp(request_range=each) for each in (of_size, of_members)]
-        answer = self._call("KV/Txn", rpc.TxnRequest(success=both), rpc.TxnResponse)
+        response = self._call("KV/Txn", rpc.TxnRequest(success=both), rpc.TxnResponse)
         sizes, members = (
             {each.key.decode(): each.value.decode(errors="replace") for each in found.kvs}
-            for found in (each.response_range for each in answer.responses)
+            for found in (each.response_range for each in response.responses)
         )
         if not sizes:
             raise _refusal("discovery: size key not found")
@@ -184,8 +184,8 @@ class _Registry:
         request = rpc.AuthenticateRequest(name=name)
         request.password = self._config.discovery_password or password
         try:
-            answer = self._call("Auth/Authenticate", request, rpc.AuthenticateResponse)
-            self._login = answer.token
+            response = self._call("Auth/Authenticate", request, rpc.AuthenticateResponse)
+            self._login = response.token
         except CallError as error:
             if "authentication failed" in str(error):
                 raise _refusal(str(error)) from None

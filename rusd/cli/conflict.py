@@ -1,0 +1,88 @@
+"""`rusd conflict`: shows conflicting histories, and chooses the one that survives."""
+
+import time
+from dataclasses import astuple
+from pathlib import Path
+from typing import Final
+
+import click
+
+from rusd.cli.ctl.clicked import Program
+from rusd.cli.table import Table
+from rusd.membership import control
+
+_RESPONSE_TIMEOUT_S: Final = 8.0
+_POLL_S: Final = 0.05
+_HEADER: Final = ("MEMBER", "HISTORY", "RELATION", "REVISION", "KEYS", "LAST WRITE", "STATUS")
+
+_DATA_DIR: Final = click.option(
+    "--data-dir",
+    required=True,
+    envvar="ETCD_DATA_DIR",
+    type=click.Path(exists=True, file_okay=False, path_type=Path),
+    help="Data directory of a member that is running on this machine.",
+)
+
+
+@click.group(cls=Program)
+def conflict() -> None:
+    """Show conflicting histories, and choose the one that survives."""
+
+
+@conflict.command()
+@_DATA_DIR
+def show(data_dir: Path) -> None:
+    """Show each member's history, as the member with this data directory sees it."""
+    _show(_exchange(data_dir, None))
+    click.echo("To keep a history, run `rusd conflict resolve` on a member that has it.")
+
+
+@conflict.command()
+@_DATA_DIR
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
+def resolve(data_dir: Path, yes: bool) -> None:
+    """Keep the history in this data directory.
+
+    The members with other histories move their data to quarantine and rejoin. Nothing is deleted.
+    """
+    plan = _exchange(data_dir, None)
+    if plan.is_verifying:
+        click.echo("Verifying the checksums of this member's data...", err=True)
+    while plan.is_verifying:
+        plan = _exchange(data_dir, None)
+    _show(plan)
+    if plan.obstacle:
+        raise click.ClickException(plan.obstacle)
+    click.echo(f"\nKeeping the history of {plan.histories[0].member}:")
+    for number, step in enumerate(plan.steps, 1):
+        click.echo(f"  {number}. {step}")
+    if not yes:
+        click.confirm("Proceed?", abort=True)
+    if not _exchange(data_dir, plan.steps).is_applied:
+        raise click.ClickException("the situation has changed and nothing was done; run this again")
+    click.echo("Started. Follow the progress with `rusd doctor`.")
+
+
+def _show(response: control.Response) -> None:
+    click.echo(Table(_HEADER, [astuple(row) for row in response.histories]).drawn(), nl=False)
+
+
+def _exchange(data: Path, confirmed_steps: tuple[str, ...] | None) -> control.Response:
+    """Sends a request to the member and waits for its response. Raises ClickException."""
+    request = control.Request(time.time(), confirmed_steps)
+    deadline = time.monotonic() + _RESPONSE_TIMEOUT_S
+    try:
+        try:
+            control.send_request(data, request)
+            while time.monotonic() < deadline:
+                if (response := control.take_response(data, request)) is not None:
+                    return response
+                time.sleep(_POLL_S)
+        finally:
+            control.withdraw_request(data)
+    except OSError as error:
+        raise click.ClickException(f"cannot use {data}: {error}") from None
+    raise click.ClickException(
+        f"no member reports a conflict in {data}. Either there is none, or the member is not "
+        "running, or it is still waiting to start: then run this on a member that has usable data"
+    )

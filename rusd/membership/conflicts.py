@@ -1,0 +1,363 @@
+"""Pure functions that decide which side of a history conflict stops, and what resolves it.
+
+No rule here discards data. A member stops when its side cannot be the serving quorum, and only an
+operator's `rusd conflict resolve` makes the other side give up its data.
+"""
+
+import time
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import Final
+
+from rusd.membership.probe import Comparison, Outcome, Reply, Urls, urls_of
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.rpc_pb2 import Member
+
+_MEMBERSHIP_LAG_S: Final = 5.0
+"""A follower that lags behind its leader may have an outdated member list for a moment."""
+
+
+@dataclass(frozen=True, slots=True)
+class View:
+    """What a running member knows about itself and the processes around it."""
+
+    own: pb.ProcessState
+    peer_urls: Urls
+    """The URLs that this member advertises; without that flag, those that its data has for it."""
+    client_urls: Urls
+    connected: frozenset[int]
+    """IDs of the members that have passed the handshake."""
+    replies: Sequence[Reply]
+    """From all other members, and from processes that have contacted this one."""
+    leaderless_s: float = 0.0
+    """For how long this member has had no leader."""
+
+    @property
+    def is_misplaced(self) -> bool:
+        """Whether the data is that of a member with other peer URLs than the advertised ones."""
+        return not _is_registered_at(self.own, self.peer_urls)
+
+
+class Verdict(Enum):
+    """What the comparison of histories means for the local member."""
+
+    NO_CONFLICT = auto()
+    PEER_CONFLICTS = auto()
+    """Another process has a conflicting history. This member may serve."""
+    QUORUM_LOST = auto()
+    """Too many voters have no usable data. No leader can be elected without an operator."""
+    UNLISTED = auto()
+    """The cluster serves without this member, and will never contact it."""
+    MISPLACED = auto()
+    """The data is another member's, so the cluster does not reach this process."""
+    STOP = auto()
+    """This member's history cannot be the one that a quorum serves."""
+
+
+def assess(view: View) -> Verdict:
+    """Returns whether the local member may serve. One stray disk never stops an intact quorum."""
+    rivals = find_rivals(view)
+    undecided = [reply for reply in rivals if not is_superseded(view.own, reply)]
+    if not _has_quorum_without(view, undecided) or any(_claims(view, each) for each in undecided):
+        return Verdict.STOP
+    is_isolated = view.leaderless_s > _MEMBERSHIP_LAG_S
+    if is_isolated and view.is_misplaced:
+        return Verdict.MISPLACED
+    if not view.own.has_leader and not _has_quorum_without(view, [*rivals, *_dataless(view)]):
+        return Verdict.QUORUM_LOST
+    if is_isolated and any(_excludes(view, reply) for reply in view.replies):
+        return Verdict.UNLISTED
+    return Verdict.PEER_CONFLICTS if rivals else Verdict.NO_CONFLICT
+
+
+def may_resume(view: View) -> bool:
+    """Whether a member that stopped because of a conflict may serve again automatically.
+
+    That needs evidence: a quorum with a compatible history. The mere silence of the other side is
+    none, so a member that is its own quorum waits for the operator.
+    """
+    return (
+        bool(view.own.position.epoch)
+        and len(_voters(view.own)) > 1
+        and _has_live_quorum(view)
+        and assess(view) is not Verdict.STOP
+    )
+
+
+def find_rivals(view: View) -> list[Reply]:
+    """Returns the processes whose history conflicts with the local one."""
+    members = {urls_of(each.peerURLs) for each in view.own.members}
+    return [
+        reply
+        for reply in view.replies
+        if _conflicts(reply)
+        and (
+            reply.urls in members
+            or not reply.is_running  # it has contacted this member, and waits because of it
+            or reply.state.cluster_id == view.own.cluster_id
+            or _lists_local_member(view, reply)
+        )
+    ]
+
+
+def _conflicts(reply: Reply) -> bool:
+    # Without epochs, only the Raft core can prove a conflict, and it has stopped that member.
+    position = reply.state.position
+    is_unidentified = reply.state.is_stopped and position.index > 0 and not position.epoch
+    return reply.comparison is Comparison.CONFLICTS or is_unidentified
+
+
+def _excludes(view: View, reply: Reply) -> bool:
+    """Whether a serving member has everything that this one has, and does not list it."""
+    is_listed = _lists_id(reply.state, view.own.member_id)
+    return reply.state.has_leader and reply.comparison is Comparison.COVERS and not is_listed
+
+
+def _lists_id(state: pb.ProcessState, member_id: int) -> bool:
+    return any(member_id == member.ID for member in state.members)
+
+
+def _is_registered_at(state: pb.ProcessState, urls: Urls) -> bool:
+    """Whether a member's own list has no other peer URLs for it than `urls`."""
+    rows = (each for each in state.members if state.member_id == each.ID)
+    return all(not set(urls).isdisjoint(urls_of(row.peerURLs)) for row in rows)
+
+
+def is_superseded(own: pb.ProcessState, reply: Reply) -> bool:
+    """Whether an operator has chosen the local history over the peer's."""
+    return any(
+        (entry.member_id, urls_of(entry.peer_urls)) == (reply.state.member_id, reply.urls)
+        for entry in own.superseded
+    )
+
+
+def _voters(state: pb.ProcessState) -> list[Member]:
+    return [member for member in state.members if not member.isLearner]
+
+
+def _has_quorum_without(view: View, excluded: Iterable[Reply]) -> bool:
+    voters, urls = _voters(view.own), {reply.urls for reply in excluded}
+    left = sum(urls_of(voter.peerURLs) not in urls for voter in voters)
+    return 2 * left > len(voters) or not voters
+
+
+def _allies(view: View) -> list[Reply]:
+    """Returns the running members whose history is compatible with the local one."""
+    return [
+        reply
+        for reply in view.replies
+        if reply.is_running
+        and reply.comparison in (Comparison.COVERS, Comparison.BEHIND)
+        and not _conflicts(reply)
+        and not _excludes(view, reply)
+    ]
+
+
+def _has_live_quorum(view: View) -> bool:
+    live = {view.own.member_id, *(reply.state.member_id for reply in _allies(view))}
+    # A connected member that does not respond to probes runs 0.1.0, or cannot be dialed.
+    probed = {reply.state.member_id for reply in view.replies if reply.outcome is Outcome.RESPONDED}
+    live |= view.connected - probed
+    voters = _voters(view.own)
+    return 2 * sum(voter.ID in live for voter in voters) > len(voters)
+
+
+def _dataless(view: View) -> list[Reply]:
+    """Returns the processes at the URLs of started members that do not have those members' data.
+
+    They wait to be replaced, or run under another member ID from an old or a foreign disk.
+    """
+    started = {urls_of(each.peerURLs): each.ID for each in view.own.members if each.clientURLs}
+
+    def lacks_data(reply: Reply) -> bool:
+        state = reply.state
+        if reply.phase != pb.RUNNING:
+            return reply.phase in (pb.EMPTY, pb.RETIRED)
+        # A member that is ahead may be a replacement that the local list does not have yet.
+        is_ahead = state.has_leader or state.position.index > view.own.position.index
+        return state.member_id != started[reply.urls] and not is_ahead
+
+    return [reply for reply in view.replies if reply.urls in started and lacks_data(reply)]
+
+
+def _lists_local_member(view: View, reply: Reply) -> bool:
+    """Whether the peer's cluster takes the local process for one of its members.
+
+    An unrelated cluster may still list a peer URL that was reused. Clients can confuse the two only
+    if the client URL is the same as well.
+    """
+    is_same_cluster = reply.state.cluster_id == view.own.cluster_id
+    return any(
+        (is_same_cluster and view.own.member_id == member.ID)
+        or (
+            urls_of(member.peerURLs) == view.peer_urls
+            and (is_same_cluster or not set(member.clientURLs).isdisjoint(view.client_urls))
+        )
+        for member in reply.state.members
+    )
+
+
+def _claims(view: View, rival: Reply) -> bool:
+    """Whether a serving cluster has the better claim to the clients of the local member."""
+    own, other = view.own, rival.state
+    ours, theirs = len(_voters(own)), len(_voters(other))
+    is_same_cluster = other.cluster_id == own.cluster_id
+    if not _lists_local_member(view, rival):
+        # A member of this cluster was forced to form a new one, and that has been grown again.
+        # Its elections are no reason to resume.
+        return (
+            is_same_cluster
+            and (other.has_leader or (own.is_stopped and rival.is_running and not other.is_stopped))
+            and theirs >= max(ours, 2)
+            and _lists_id(own, other.member_id)
+            and _is_registered_at(other, rival.urls)
+        )
+    if not other.has_leader:
+        return False
+    if theirs == 1:  # it may be an old copy that has elected itself, which proves little
+        return ours == 1 and is_same_cluster and not _lists_id(own, other.member_id)
+    return theirs > ours or view.is_misplaced or not _has_live_quorum(view)
+
+
+# Resolution by an operator.
+
+
+@dataclass(frozen=True, slots=True)
+class Plan:
+    """What `rusd conflict resolve` would do to make the local history the cluster's."""
+
+    obstacle: str = ""
+    """Why it refuses; empty if it can proceed."""
+    force_new_cluster: bool = False
+    superseded: tuple[pb.Superseded, ...] = ()
+    steps: tuple[str, ...] = ()
+    """The plan in words."""
+
+
+def plan_resolution(view: View) -> Plan:
+    """Returns how the local history can be made the cluster's."""
+    own, rivals = view.own, find_rivals(view)
+    # Unusable data that this history does not cover can only be given up by an operator.
+    rivals += [
+        reply
+        for reply in _dataless(view)
+        if reply.state.HasField("position")
+        and (reply.is_running or reply.comparison is not Comparison.BEHIND)
+        and reply not in rivals
+    ]
+    force = not _has_quorum_without(view, [*rivals, *_dataless(view)])
+    if not (rivals or force or own.is_stopped):
+        return Plan("no member has a conflicting history, so there is nothing to resolve")
+    if own.is_corrupt:
+        return Plan(
+            "this member's data is corrupt, and cannot be copied to the others. Run the command on "
+            "another member; if every copy is corrupt, see docs/corruption.md"
+        )
+    if not force and not _has_live_quorum(view):
+        return Plan(
+            "a quorum for this history is possible, but too few of its members are running. Start "
+            "them; if they are lost for good, restart this member once with --force-new-cluster"
+        )
+    ahead = [
+        each for each in _allies(view) if _is_ahead(each.state, own) and not each.state.is_corrupt
+    ]
+    if force and ahead:
+        newest = max(ahead, key=lambda reply: (reply.state.last_term, reply.state.last_index))
+        return Plan(f"{newest.label} has a longer copy of this history: run the command there")
+    members = {urls_of(each.peerURLs) for each in own.members}
+    affected = [each for each in view.replies if each in rivals or (force and each.urls in members)]
+    steps = [f"{own.name} restarts as the only voter, keeping its data."] if force else []
+    if own.is_stopped and not force:
+        steps.append(f"{own.name} serves again.")
+    steps += map(_step, affected)
+    return Plan("", force, tuple(map(_supersede, affected)), tuple(steps))
+
+
+def _is_ahead(one: pb.ProcessState, other: pb.ProcessState) -> bool:
+    """Whether one log may have acknowledged entries that another one of that history lacks.
+
+    The commit index on disk lags, so the ends of the logs are compared, as in an election.
+    """
+    if other.position.index > one.last_index:
+        return False
+    is_later = (one.last_term, one.last_index) > (other.last_term, other.last_index)
+    return is_later or one.position.index > other.last_index
+
+
+def _supersede(reply: Reply) -> pb.Superseded:
+    entry = pb.Superseded(peer_urls=reply.urls)
+    if reply.state.HasField("position"):
+        entry.member_id = reply.state.member_id
+        entry.position.CopyFrom(reply.state.position)
+    return entry
+
+
+def _step(reply: Reply) -> str:
+    if reply.state.HasField("position"):
+        return f"{reply.label} moves its data to quarantine and rejoins."
+    if reply.phase in (pb.EMPTY, pb.RETIRED):
+        return f"{reply.label} has no usable data, and rejoins."
+    return f"{reply.label} is removed. Its data could not be inspected and may be newer."
+
+
+@dataclass(frozen=True, slots=True)
+class MemberHistory:
+    """One row of `rusd conflict show`."""
+
+    member: str
+    history: str
+    """The first hexadecimal digits of the incarnation ID and of the last epoch ID."""
+    relation: str
+    revision: str = ""
+    keys: str = ""
+    last_write: str = ""
+    status: str = ""
+
+    def __str__(self) -> str:
+        facts = {"revision": self.revision, "keys": self.keys, "last write": self.last_write}
+        known = [f"{name} {value}" for name, value in facts.items() if value]
+        return f"{self.member} ({', '.join((self.relation, *known, self.status))})"
+
+
+def histories(view: View) -> list[MemberHistory]:
+    """Returns one row for the local member, and one for each process that concerns it."""
+    rivals, allies = find_rivals(view), _allies(view)
+    members = {urls_of(each.peerURLs): each.name for each in view.own.members}
+    rows = [_row(view.own.name, view.own, "this member")]
+    for reply in view.replies:
+        name = reply.state.name or members.get(reply.urls) or reply.label
+        if reply in rivals:
+            rows.append(_row(name, reply.state, "CONFLICTS"))
+        elif reply in allies or reply.comparison in (Comparison.COVERS, Comparison.BEHIND):
+            rows.append(_row(name, reply.state, "same history"))
+        elif reply.outcome is Outcome.RESPONDED and reply.urls in members:
+            rows.append(_row(name, reply.state, "unknown"))
+        elif reply.urls in members:
+            rows.append(MemberHistory(name, "", "unknown", status=reply.error or "runs 0.1.0"))
+    return rows
+
+
+def _row(name: str, state: pb.ProcessState, relation: str) -> MemberHistory:
+    if not state.HasField("position"):
+        return MemberHistory(name, "", "no data", status="waiting")
+    position, written = state.position, state.last_write_time
+    return MemberHistory(
+        name,
+        "/".join(each.hex()[:8] or "-" for each in (position.incarnation, position.epoch)),
+        relation,
+        str(state.revision),
+        str(state.keys) if state.HasField("keys") else "",
+        time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(written)) if written else "",
+        _status(state),
+    )
+
+
+def _status(state: pb.ProcessState) -> str:
+    if state.phase == pb.RESTORED:
+        return "restored, waiting"
+    if state.phase == pb.RETIRED:
+        return "corrupt, waiting" if state.is_corrupt else "stale, waiting"
+    if state.is_stopped:
+        return "stopped"
+    return "serving" if state.has_leader else "no leader"

@@ -1,0 +1,91 @@
+"""The files through which `rusd conflict` talks to the member that owns a data directory.
+
+The client port cannot serve for this. A stopped member cannot authenticate anybody, because a login
+is a log entry, and the two histories may have different users. So the permission to choose a
+history is the permission to write to its data directory.
+"""
+
+import json
+from contextlib import suppress
+from dataclasses import asdict, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+from rusd.membership.conflicts import MemberHistory
+
+_REQUEST_FILE: Final = "CONFLICT.request"
+_RESPONSE_FILE: Final = "CONFLICT.response"
+_MAX_REQUEST_AGE_S: Final = 30.0
+"""An older request was left by a command that was killed, and must not resolve a later conflict."""
+
+
+@dataclass(frozen=True, slots=True)
+class Request:
+    """Requests the member's view of a conflict, and optionally its resolution."""
+
+    time: float
+    """Seconds since 1970. The response repeats it."""
+    confirmed_steps: tuple[str, ...] | None = None
+    """The plan that the operator has confirmed. It is carried out only if it is still the same."""
+
+
+@dataclass(frozen=True, slots=True)
+class Response:
+    """The member's view of a conflict."""
+
+    time: float
+    histories: tuple[MemberHistory, ...]
+    obstacle: str
+    steps: tuple[str, ...]
+    is_verifying: bool
+    """Whether the member is still verifying its checksums. Until then it resolves nothing."""
+    is_applied: bool
+
+
+def send_request(data: Path, request: Request) -> None:
+    """Leaves a request for the member. Raises OSError."""
+    _write(data / _REQUEST_FILE, request)
+
+
+def withdraw_request(data: Path) -> None:
+    """Removes a request that the member has not taken. Raises OSError."""
+    (data / _REQUEST_FILE).unlink(missing_ok=True)
+
+
+def take_request(data: Path, now: float) -> Request | None:
+    """Removes and returns the pending request, if it is valid. `now` is in seconds since 1970."""
+    with suppress(OSError, ValueError, KeyError, TypeError):
+        stored = _take(data / _REQUEST_FILE)
+        steps = stored["confirmed_steps"]
+        if abs(now - stored["time"]) <= _MAX_REQUEST_AGE_S:
+            return Request(stored["time"], None if steps is None else tuple(steps))
+    return None
+
+
+def send_response(data: Path, response: Response) -> None:
+    """Leaves a response for the command. Raises OSError."""
+    _write(data / _RESPONSE_FILE, response)
+
+
+def take_response(data: Path, request: Request) -> Response | None:
+    """Removes and returns the response to `request`; None while there is none."""
+    with suppress(FileNotFoundError):
+        stored = _take(data / _RESPONSE_FILE)
+        if stored["time"] == request.time:
+            rows = tuple(MemberHistory(**row) for row in stored["histories"])
+            return Response(**stored | {"histories": rows, "steps": tuple(stored["steps"])})
+    return None
+
+
+def _write(path: Path, content: Request | Response) -> None:
+    unfinished = path.with_name(f"{path.name}.next")
+    unfinished.write_text(json.dumps(asdict(content)), encoding="utf-8")
+    unfinished.chmod(0o644)  # the command may run as root, and the member as another user
+    unfinished.rename(path)
+
+
+def _take(path: Path) -> dict[str, Any]:
+    text = path.read_text(encoding="utf-8")
+    path.unlink()
+    stored: dict[str, Any] = json.loads(text)
+    return stored

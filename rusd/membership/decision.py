@@ -1,0 +1,505 @@
+"""The startup decision: a pure function from disk, flags and peers' replies to an action.
+
+    disk                 action          condition
+    ACTIVE               Resume          unless --join names another cluster
+    RESTORED             Resume          every initial member has the same snapshot
+                         MarkStale       the cluster has already had this member
+    EMPTY                Bootstrap       every initial member is empty
+    EMPTY, QUARANTINED   Join            a running cluster has a slot that was never started
+                         Rejoin          a cluster is running; it decides with a quorum
+                         AddMember       --join, and the cluster has no slot
+    STALE, CORRUPT       Rejoin, Join    a verified copy covers the local commit index
+    SUPERSEDED           Rejoin, Join    an operator has chosen the peer's history
+    any                  Wait, Refuse    otherwise
+
+A member that lost data never resumes its old member ID: it may have voted, or acknowledged
+entries, and would no longer know. Data is quarantined only after the cluster has granted a slot.
+"""
+
+from collections.abc import Iterable, Sequence
+from dataclasses import dataclass
+from typing import Final
+
+from rusd.config import Config
+from rusd.config.flags import DEFAULTS
+from rusd.config.url import same_urls
+from rusd.membership.local import Disk, Local
+from rusd.membership.probe import Comparison, Outcome, Reply, Urls, urls_of
+from rusd.node.identity import Identity, founder
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.rpc_pb2 import Member, MemberListResponse
+from rusd.statemachine.identity import origin_of
+
+_MEMBER_ADD_LAG_S: Final = 3.0
+"""How long a member may take to apply the `member add` of the local member."""
+_EXISTING_CLUSTER_TIMEOUT_S: Final = 10.0
+"""How long `--initial-cluster-state=existing` waits for a peer that times out, as in etcd."""
+_MAX_CONTACT_WINDOW_S: Final = 5.0
+
+_SEE_RECOVERY: Final = "see docs/disaster-recovery.md"
+_SEE_CORRUPTION: Final = "the data was left in place; replace this member: see docs/corruption.md"
+
+
+@dataclass(frozen=True, slots=True)
+class Resume:
+    """Open the data directory and continue as the member that it describes."""
+
+
+@dataclass(frozen=True, slots=True)
+class Bootstrap:
+    """Start as an initial member of a new cluster."""
+
+    identity: Identity
+
+
+@dataclass(frozen=True, slots=True)
+class Join:
+    """Quarantine any data, take a slot in a running cluster, and wait for a snapshot."""
+
+    identity: Identity
+
+
+@dataclass(frozen=True, slots=True)
+class Rejoin:
+    """Request a slot from a member, and decide again with its response."""
+
+    target: Reply
+
+
+@dataclass(frozen=True, slots=True)
+class AddMember:
+    """Add this member as a learner through the client API of the cluster that `via` describes."""
+
+    via: Reply
+
+
+@dataclass(frozen=True, slots=True)
+class MarkStale:
+    """Treat the data as an old copy, and decide again."""
+
+
+@dataclass(frozen=True, slots=True)
+class Wait:
+    """Probe the peers again."""
+
+    reason: str
+    needs_attention: bool = False
+    """Whether data is at stake, so that clients and monitoring are told the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Refuse:
+    """Exit with an error, and leave the data directory as it is."""
+
+    reason: str
+
+
+Action = Resume | Bootstrap | Join | Rejoin | AddMember | MarkStale | Wait | Refuse
+
+
+def decide(local: Local, config: Config, replies: Sequence[Reply], elapsed: float) -> Action:
+    """Returns what a starting process does next.
+
+    `replies` has one entry for each peer that the flags or the data name, that another reply lists,
+    or that has contacted this process. `elapsed` is the time in seconds for which the process had
+    been listening when it sent the probes.
+    """
+    if local.disk is Disk.ACTIVE:
+        return _decide_active(local, config, replies)
+    for reply in replies:
+        if reply.outcome is Outcome.REJECTED:
+            return Refuse(reply.error)
+    match local.disk:
+        case Disk.RESTORED:
+            return _decide_restored(local, config, replies, elapsed)
+        case Disk.STALE | Disk.CORRUPT | Disk.SUPERSEDED:
+            return _decide_replacement(local, config, replies)
+        case _ if config.join:
+            return _decide_join(local, config, replies)
+        case _:
+            return _decide_empty(local, config, replies, elapsed)
+
+
+def own_urls(local: Local, config: Config) -> Urls:
+    """Returns the peer URLs under which the cluster knows, or will know, this member."""
+    named = [each.peer_urls for each in config.initial_cluster if each.name == config.name]
+    flags = named[0] if named and not config.join else config.initial_advertise_peer_urls
+    return local.summary.own_urls or urls_of(url.text for url in flags)
+
+
+def initial_peers(config: Config) -> list[Urls]:
+    """Returns the peer URLs of the other members in `--initial-cluster`."""
+    others = (each for each in config.initial_cluster if each.name != config.name)
+    return [urls_of(url.text for url in each.peer_urls) for each in others]
+
+
+def must_check_join(local: Local, config: Config) -> bool:
+    """Whether `--join` names a cluster that the existing data is not known to belong to."""
+    summary = local.summary
+    given = {url.text for url in config.join}
+    own = {*summary.own_urls, *(url.text for url in config.advertise_client_urls)}
+    known = {*summary.client_urls, *(url for urls in summary.peers for url in urls)}
+    return bool(summary.cluster_id and given - own) and given.isdisjoint(known)
+
+
+# A member with data.
+
+
+def _decide_active(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
+    if not must_check_join(local, config):
+        return Resume()
+    summary = local.summary
+    running = [reply for reply in replies if reply.is_running]
+    # A member with peers needs their votes to serve, and the handshake compares the histories. A
+    # member that was always alone would serve at once, as a cluster of its own.
+    is_other = [
+        reply.state.cluster_id != summary.cluster_id or not summary.ever_had_peers
+        for reply in running
+    ]
+    if is_other and all(is_other) and not any(each.comparison in _SAME for each in running):
+        return Refuse(
+            f"--join: {config.data_dir} contains the data of another cluster (ID "
+            f"{summary.cluster_id:x}, revision {summary.revision}), which was left untouched. To "
+            "join, move that directory away; to serve its data, start without --join"
+        )
+    if running or summary.ever_had_peers:
+        return Resume()
+    return Wait(
+        f"{config.data_dir} contains a single-member cluster, and the cluster of --join cannot be "
+        "reached to check whether it is the same one; to serve this data, start without --join",
+        needs_attention=True,
+    )
+
+
+_SAME: Final = (Comparison.COVERS, Comparison.BEHIND)
+
+
+def _decide_restored(
+    local: Local, config: Config, replies: Sequence[Reply], elapsed: float
+) -> Action:
+    same = [reply for reply in replies if reply.comparison is Comparison.COVERS]
+    if any(reply.is_running and not _has_unused_slot(local, reply) for reply in same):
+        return MarkStale()  # restored a second time: it has forgotten what it acknowledged
+    if any(reply.state.has_leader for reply in same):
+        return Resume()
+    others = [reply for reply in replies if reply.phase is not None and reply not in same]
+    holders = [reply for reply in others if reply.phase != pb.EMPTY]
+    if holders:
+        return Wait(
+            f"this member was restored from a snapshot, but {_labels(holders)} has other data. "
+            "Restore every member from the same snapshot, or keep the other data by running "
+            f"`rusd conflict resolve` there; {_SEE_RECOVERY}",
+            needs_attention=True,
+        )
+    what = "to be restored from the same snapshot and started"
+    return _await_initial(config, local.summary.peers, replies, same, elapsed, what) or Resume()
+
+
+def _has_unused_slot(local: Local, reply: Reply) -> bool:
+    """Whether the peer lists the local member as one that has never been started."""
+    own = local.summary.member_id
+    return any(own == each.ID and not each.clientURLs for each in reply.state.members)
+
+
+def _decide_replacement(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
+    """Replaces data that cannot be used. Invariant: no good copy is discarded."""
+    problem = local.error or "this member's data is an old copy"
+    targets = [reply for reply in replies if reply.is_running]
+    if local.disk is Disk.SUPERSEDED:
+        problem = "an operator has chosen another history"
+    elif (obstacle := _replacement_obstacle(local, config)) is not None:
+        return Refuse(f"{problem}; {obstacle}")
+    else:
+        targets = [
+            reply
+            for reply in targets
+            if reply.comparison is Comparison.COVERS and reply.state.is_verified
+        ]
+    action = _request_slot(local, config, replies, targets)
+    if action is not None:
+        return action
+    if _has_code(targets, pb.NO_SUCH_MEMBER):
+        return Refuse(f"{problem}; the member was removed from the cluster, its data left in place")
+    return Wait(
+        f"{problem}. The data stays in place until the other members have a quorum and a verified "
+        f"copy of everything that this member has committed; {_SEE_RECOVERY}",
+        needs_attention=True,
+    )
+
+
+def _replacement_obstacle(local: Local, config: Config) -> str | None:
+    summary = local.summary
+    if not config.auto_rejoin:
+        return f"--auto-rejoin is false, so {_SEE_CORRUPTION}"
+    if not summary.is_identified:
+        return (
+            "its history has no identity (the upgrade from 0.1.0 is not finalized, or too little "
+            f"is readable), so {_SEE_CORRUPTION}"
+        )
+    if not summary.peers:
+        return (
+            "no other member has a copy. If a disk is not mounted, mount it. If only the WAL is "
+            f"lost, start once with --force-new-cluster. Otherwise {_SEE_CORRUPTION}"
+        )
+    if local.blocking_quarantine is not None:
+        return (
+            "data was quarantined here before, so check the disk. Then move "
+            f"{local.blocking_quarantine} away and start the member: it gets the others' data"
+        )
+    return None
+
+
+# A process without data.
+
+
+def _decide_join(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
+    running = [reply for reply in replies if reply.is_running]
+    if not running:
+        return Wait("cannot join yet: no member of the cluster is reachable")
+    listing = next((reply for reply in running if reply.slot is not None), None)
+    if listing is None or _has_code(running, pb.NO_SUCH_MEMBER):
+        return AddMember(max(running, key=lambda reply: reply.state.has_leader))
+    if not config.auto_rejoin:
+        return _take_slot(listing)
+    return _request_slot(local, config, replies, running) or _await_slot()
+
+
+def _decide_empty(local: Local, config: Config, replies: Sequence[Reply], elapsed: float) -> Action:
+    initial, is_new = initial_peers(config), config.initial_cluster_state == "new"
+    running = [reply for reply in replies if reply.is_running and _is_own_cluster(config, reply)]
+    if running:
+        return _decide_beside_cluster(local, config, replies, running, elapsed)
+    holders = [reply for reply in replies if reply.phase in (pb.RESTORED, pb.RETIRED)]
+    if holders:
+        return Wait(
+            f"this member has no data, and will not bootstrap a new cluster because "
+            f"{_labels(holders)} has data. If that was restored from a snapshot, restore this "
+            f"member from the same one; {_SEE_RECOVERY}",
+            needs_attention=True,
+        )
+    if local.disk is Disk.QUARANTINED:
+        return Wait(
+            "this member's data was quarantined, so it will not bootstrap a new cluster, and no "
+            "member of its cluster is reachable; if the flags name none, start it with --join",
+            needs_attention=True,
+        )
+    if not is_new:
+        timed_out = any(reply.outcome is Outcome.TIMED_OUT for reply in replies)
+        if timed_out and elapsed < _EXISTING_CLUSTER_TIMEOUT_S:
+            return Wait("waiting for a member of the existing cluster")
+        return Refuse(
+            "cannot fetch cluster info from peer urls: "
+            "could not retrieve cluster information from the given URLs"
+        )
+    empty = [reply for reply in replies if reply.phase == pb.EMPTY]
+    wait = _await_initial(config, initial, replies, empty, elapsed, "to start")
+    return wait or Bootstrap(founder(config))
+
+
+def _is_own_cluster(config: Config, reply: Reply) -> bool:
+    """Whether a running member may belong to the cluster of this process, which has no data."""
+    initial, is_listed = initial_peers(config), reply.slot is not None or reply.has_listed
+    is_new = config.initial_cluster_state == "new"
+    has_same_id = reply.state.cluster_id == founder(config).cluster_id
+    if reply.urls not in initial:
+        # It has contacted this process. Flags that describe another new cluster take precedence.
+        return is_listed and (has_same_id or not is_new or not initial)
+    # A bootstrap by quorum ignores an unrelated cluster at an initial member's URL, as etcd does.
+    return is_listed or has_same_id or not is_new or config.initial_cluster_bootstrap == "all"
+
+
+def _await_initial(
+    config: Config,
+    initial: Sequence[Urls],
+    replies: Sequence[Reply],
+    ready: Sequence[Reply],
+    elapsed: float,
+    what: str,
+) -> Wait | None:
+    """Returns why a new cluster cannot start yet. `ready` have the same initial data as this one.
+
+    A member that does not respond may have the only copy of an existing cluster's data.
+    """
+    silent = [each for each in replies if each.phase is None and each.urls not in initial]
+    if silent:
+        return Wait(
+            f"not starting a new cluster: {_labels(silent)} belongs to an existing cluster that "
+            "has contacted this member, and is now unreachable",
+            needs_attention=True,
+        )
+    missing = [urls for urls in initial if urls not in {reply.urls for reply in ready}]
+    names = ", ".join(",".join(urls) for urls in missing)
+    if config.initial_cluster_bootstrap == "quorum":
+        has_quorum = 2 * len(missing) < 1 + len(initial)
+        return None if has_quorum else Wait(f"waiting for a quorum of the initial members {what}")
+    if missing:
+        return Wait(
+            f"waiting for every initial member {what}; missing: {names}. "
+            "With --initial-cluster-bootstrap=quorum, a quorum is enough, as in etcd"
+        )
+    # No other machine can reach the default URL, so `rusd` without flags starts at once.
+    is_reachable = config.initial_advertise_peer_urls != DEFAULTS.initial_advertise_peer_urls
+    window = min(config.election_timeout, _MAX_CONTACT_WINDOW_S)
+    if not initial and is_reachable and elapsed < window:
+        return Wait("waiting one election timeout in case an existing cluster has this member")
+    return None
+
+
+def _decide_beside_cluster(
+    local: Local, config: Config, replies: Sequence[Reply], running: Sequence[Reply], elapsed: float
+) -> Action:
+    """Decides for a process without data, at least one of whose peers is a running member."""
+    slots = [reply.slot for reply in running if reply.slot is not None]
+    best = next((reply for reply in running if reply.slot is not None), running[0])
+    is_new = config.initial_cluster_state == "new"
+    if not slots and not is_new and elapsed < _MEMBER_ADD_LAG_S:
+        return Wait("waiting for the existing cluster to list this member")
+    is_awaited = bool(slots) and all(map(_is_awaited, slots))
+    if is_awaited and not is_new and (mismatch := _flag_mismatch(config, best)) is not None:
+        return Refuse(mismatch)
+    if is_awaited and is_new and (action := _join_bootstrap(config, replies, running)) is not None:
+        return action
+    # One of two voters is no quorum, so it cannot confirm a rejoin. But it has all committed data.
+    if is_awaited and len(best.state.members) == 2:
+        return _take_slot(best)
+    if config.auto_rejoin:
+        action = _request_slot(local, config, replies, running)
+        if action is not None:
+            return action
+        is_final = all(_cannot_grant(reply) for reply in running) or (
+            not slots and _has_code(running, pb.NO_SUCH_MEMBER)
+        )
+        if not is_final:
+            return _await_slot()
+    # No member will replace this one, so etcd's rules apply.
+    if not is_new and (mismatch := _flag_mismatch(config, best)) is not None:
+        return Refuse(mismatch)
+    if not slots:
+        return Refuse(
+            f"{best.label} belongs to a cluster that has no member at "
+            f"{', '.join(own_urls(local, config))}: start this one with --join, or with the peer "
+            "URL that `etcdctl member list` shows"
+        )
+    return _take_slot(next((each for each in running if each.slot and each.slot.clientURLs), best))
+
+
+def _join_bootstrap(
+    config: Config, replies: Sequence[Reply], running: Sequence[Reply]
+) -> Action | None:
+    """Decides for an initial member that comes after others have bootstrapped the empty cluster.
+
+    Returns None if only a quorum can tell whether this member was started before.
+    """
+    identity = founder(config)
+    if not all(
+        reply.comparison is Comparison.COVERS
+        and reply.slot is not None
+        and (reply.state.cluster_id, reply.slot.ID) == (identity.cluster_id, identity.member.ID)
+        for reply in running
+    ):
+        return None
+    ready = [*running, *(reply for reply in replies if reply.phase == pb.EMPTY)]
+    initial = initial_peers(config)
+    if {reply.urls for reply in ready}.issuperset(initial):
+        return Bootstrap(identity)
+    if any(each.clientURLs for reply in running for each in reply.state.members):
+        return None
+    return _await_initial(config, initial, replies, ready, 0.0, "to start") or Bootstrap(identity)
+
+
+def _is_awaited(slot: Member) -> bool:
+    """Whether a slot was never started, and was created by a bootstrap or by an operator."""
+    return not slot.clientURLs and not is_generated(slot)
+
+
+def is_generated(slot: Member) -> bool:
+    """Whether the cluster has created a slot automatically, for a rejoin or for `--join`."""
+    return origin_of(slot.ID, slot.peerURLs) is not None
+
+
+def _take_slot(reply: Reply) -> Action:
+    slot = reply.slot
+    assert slot is not None
+    if slot.clientURLs:
+        # etcd lets such a member start, and it panics at the first heartbeat.
+        return Refuse(f"member {slot.ID:x} has already been bootstrapped")
+    return Join(_identity(reply.state.cluster_id, slot, reply.state.members))
+
+
+def _request_slot(
+    local: Local, config: Config, replies: Sequence[Reply], targets: Sequence[Reply]
+) -> Action | None:
+    """Returns the next step of a rejoin; None if every target has declined."""
+    for reply in replies:
+        if reply.rejoin is not None and reply.rejoin.code == pb.GRANTED:
+            identity = slot_identity(reply.rejoin.members, own_urls(local, config))
+            if identity is not None:
+                return Join(identity)
+    pending = [reply for reply in targets if reply.rejoin is None]
+    return Rejoin(max(pending, key=lambda reply: reply.state.has_leader)) if pending else None
+
+
+def _await_slot() -> Wait:
+    return Wait(
+        "this member has no data, and the cluster cannot replace it yet. Start the other members. "
+        "If a quorum has lost its data, run `rusd conflict resolve` on a member that still has "
+        f"it; {_SEE_RECOVERY}",
+        needs_attention=True,
+    )
+
+
+def _has_code(replies: Iterable[Reply], code: int) -> bool:
+    return any(reply.rejoin is not None and reply.rejoin.code == code for reply in replies)
+
+
+def _cannot_grant(reply: Reply) -> bool:
+    """Whether a member runs 0.1.0, or with `--auto-rejoin=false`."""
+    return reply.outcome is Outcome.LISTED or _has_code([reply], pb.DISABLED)
+
+
+def find_slot(members: Iterable[Member], urls: Urls) -> Member | None:
+    """Returns the member at `urls`. Resolves host names if the texts differ."""
+    return next((each for each in members if same_urls(urls, each.peerURLs)), None)
+
+
+def slot_identity(listing: MemberListResponse, urls: Urls) -> Identity | None:
+    """Returns the identity of the member that a running cluster lists at `urls`, if any."""
+    slot = find_slot(listing.members, urls)
+    return None if slot is None else _identity(listing.header.cluster_id, slot, listing.members)
+
+
+def _identity(cluster_id: int, slot: Member, members: Iterable[Member]) -> Identity:
+    others = tuple(member for member in members if member.ID != slot.ID)
+    return Identity(cluster_id, slot, others, joins=True)
+
+
+def _flag_mismatch(config: Config, reply: Reply) -> str | None:
+    """Returns etcd's error if `--initial-cluster` is not the running cluster's member list."""
+    members = reply.state.members
+    shown = " ".join(
+        f"&{{ID:{member.ID:x} RaftAttributes:{{PeerURLs:[{' '.join(member.peerURLs)}] "
+        f"IsLearner:{str(member.isLearner).lower()}}} Attributes:{{Name:{member.name} "
+        f"ClientURLs:[{' '.join(member.clientURLs)}]}}}}"
+        for member in members
+    )
+    prefix = (
+        f"error validating peerURLs {{ClusterID:{reply.state.cluster_id:x} "
+        f"Members:[{shown}] RemovedMemberIDs:[]}}"
+    )
+    unmatched = [[url.text for url in each.peer_urls] for each in config.initial_cluster]
+    if len(members) != len(unmatched):
+        return f"{prefix}: member count is unequal"
+    for member in members:
+        matched = next((urls for urls in unmatched if same_urls(urls, member.peerURLs)), None)
+        if matched is None:
+            return (
+                f"{prefix}: PeerURLs: no match found for existing member "
+                f"({member.ID:x}, [{' '.join(member.peerURLs)}]), last resolver error "
+                f'(resolved urls: "{",".join(member.peerURLs)}" != "{",".join(unmatched[-1])}")'
+            )
+        unmatched.remove(matched)
+    return None
+
+
+def _labels(replies: Iterable[Reply]) -> str:
+    return " and ".join(reply.label for reply in replies)

@@ -1,0 +1,206 @@
+"""The client API calls of `--join`.
+
+A member is added through the client API, because that checks permissions. Any host can reach a
+peer port without TLS.
+"""
+
+import asyncio
+import os
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import closing
+from functools import cached_property, partial
+from http.client import HTTPConnection, HTTPException, HTTPSConnection
+from pathlib import Path
+from typing import TYPE_CHECKING, Final, TypeVar
+
+from google.protobuf.message import DecodeError, Message
+
+from rusd.config import Config, ConfigError
+from rusd.config.url import Url, parse_url
+from rusd.environment import Environment
+from rusd.membership.decision import Join, Refuse, Wait, slot_identity
+from rusd.membership.probe import PROBE_TIMEOUT_S, Outcome, Reply, Urls, listed, urls_of
+from rusd.node.reconfiguration import JOINS
+from rusd.pb import rpc_pb2 as rpc
+from rusd.wire.client import CallError, Connection, trust
+from rusd.wire.grpc import Code
+
+if TYPE_CHECKING:
+    from concurrent.futures import Executor
+    from ssl import SSLContext
+
+T = TypeVar("T")
+
+_CALL_TIMEOUT_S: Final = 10.0
+_AUTH_CODES: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
+_RUSD_ONLY_METHOD: Final = "/rusd.Insight/RevisionAt"
+"""A cheap read that every rusd release implements and etcd does not."""
+
+
+class _RejectedError(Exception):
+    """The server has rejected this process, and a retry will not help."""
+
+
+class JoinClient:
+    """Lists the members of the cluster to join, and adds this member to it."""
+
+    def __init__(self, config: Config, environment: Environment) -> None:
+        self._config, self._environment = config, environment
+
+    async def list_members(self, text: str) -> Reply:
+        """Returns the member list at a client URL. Failures are reported in the reply."""
+        url = parse_url(text)
+        try:
+            try:
+                body = await self._call(url, "MemberList", rpc.MemberListRequest(linearizable=True))
+                return listed((text,), rpc.MemberListResponse.FromString(body))
+            except (CallError, OSError, DecodeError) as error:
+                if await self._run(partial(self._is_etcd_peer_url, url)):
+                    raise _not_rusd_error(url) from None
+                return Reply((text,), Outcome.UNREACHABLE, error=_describe(error))
+        except _RejectedError as error:
+            return Reply((text,), Outcome.REJECTED, error=str(error))
+
+    async def add_member(
+        self, via: Reply, replies: Sequence[Reply], own: Urls
+    ) -> Join | Wait | Refuse:
+        """Adds a learner with the peer URLs `own` to the cluster that `via` describes."""
+        given = {url.text for url in self._config.join}
+        urls = [each.urls[0] for each in replies if each.outcome is Outcome.LISTED]
+        urls = [url for url in urls if url in given]
+        urls += [url for each in via.state.members if not each.isLearner for url in each.clientURLs]
+        request = rpc.MemberAddRequest(peerURLs=own, isLearner=True)
+        reason = "no member has client URLs"
+        for url in dict.fromkeys(urls):
+            try:
+                added = rpc.MemberAddResponse.FromString(
+                    await self._call(parse_url(url), "MemberAdd", request)
+                )
+            except _RejectedError as error:
+                return Refuse(str(error))
+            except (OSError, DecodeError, ValueError) as error:
+                reason = f"{url}: {_describe(error)}"
+                continue
+            except CallError as error:
+                reason = "; ".join((error.status.message, *_unreachable_members(via, replies)))
+                break
+            members = rpc.MemberListResponse(header=added.header, members=added.members)
+            if (identity := slot_identity(members, own)) is not None:
+                return Join(identity)
+        return Wait(f"cannot join yet: {reason}")
+
+    @cached_property
+    def _thread(self) -> "Executor":
+        return self._environment.executor(1, "join")
+
+    async def _run(self, work: Callable[[], T]) -> T:
+        return await asyncio.get_running_loop().run_in_executor(self._thread, work)
+
+    async def _call(self, url: Url, method: str, request: Message) -> bytes:
+        """Calls a method of the Cluster service. Raises OSError, CallError and _RejectedError."""
+        try:
+            return await self._run(partial(self._call_blocking, url, method, request))
+        except CallError as error:
+            if error.status.code not in _AUTH_CODES:
+                raise
+            raise _RejectedError(
+                f"--join={url}: {error.status.message}. With authentication, joining needs the "
+                "root role: use --join-credentials-file, or ETCDCTL_USER and ETCDCTL_PASSWORD"
+            ) from None
+
+    def _call_blocking(self, url: Url, method: str, request: Message) -> bytes:
+        """Raises _RejectedError, without sending the request, if the server is not rusd."""
+        path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
+        context = self._context() if url.is_secure else None
+        connect = self._environment.connect_client
+        connection: Connection = connect(url.host, url.port, context, _CALL_TIMEOUT_S)
+        with closing(connection):
+            token = self._authenticate(connection)
+            # etcd would accept MemberAdd and keep a learner that can never start. The check uses
+            # the request's own connection, because a load balancer may have both kinds behind it.
+            try:
+                connection.call(_RUSD_ONLY_METHOD, b"", _CALL_TIMEOUT_S, token)
+            except CallError as error:
+                if error.status.code == Code.UNIMPLEMENTED:
+                    raise _not_rusd_error(url) from None
+                raise
+            metadata = [*token, (JOINS.decode(), "true")]
+            return connection.call(path, message, _CALL_TIMEOUT_S, metadata)
+
+    def _authenticate(self, connection: Connection) -> list[tuple[str, str]]:
+        """Logs in if there are credentials. Returns the metadata that carries the token."""
+        name, password = self._credentials()
+        if not name:
+            return []
+        request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
+        try:
+            body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
+        except CallError as error:
+            if error.status.code == Code.FAILED_PRECONDITION:  # authentication is not enabled
+                return []
+            raise
+        return [("token", rpc.AuthenticateResponse.FromString(body).token)]
+
+    def _credentials(self) -> tuple[str, str]:
+        """Returns user name and password; both are empty if none is given. Raises ConfigError."""
+        path = self._config.join_credentials_file
+        if not path:
+            name, _, password = os.environ.get("ETCDCTL_USER", "").partition(":")
+            return name, os.environ.get("ETCDCTL_PASSWORD", password)
+        try:
+            text = Path(path).read_text(encoding="utf-8").rstrip("\r\n")
+        except (OSError, UnicodeError) as error:
+            raise ConfigError(f"--join-credentials-file: {error}") from None
+        name, separator, password = text.partition(":")
+        if not name or not separator:
+            raise ConfigError(f"--join-credentials-file: {path} must contain user:password")
+        return name, password
+
+    def _is_etcd_peer_url(self, url: Url) -> bool:
+        """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Blocks."""
+        config = self._config
+        try:
+            if url.is_secure:
+                # Unverified, as with --peer-auto-tls: the response only selects an error message.
+                context = trust("", config.peer_cert_file, config.peer_key_file, verify=False)
+                context.set_alpn_protocols(["http/1.1"])
+                connection: HTTPConnection = HTTPSConnection(
+                    url.host, url.port, timeout=PROBE_TIMEOUT_S, context=context
+                )
+            else:
+                connection = HTTPConnection(url.host, url.port, timeout=PROBE_TIMEOUT_S)
+            with closing(connection):
+                connection.request("GET", "/members")
+                with connection.getresponse() as response:
+                    return "X-Etcd-Cluster-ID" in response.headers
+        except (OSError, HTTPException):
+            return False
+
+    def _context(self) -> "SSLContext":
+        """This member's certificate and authorities, for its clients or else for other members."""
+        config = self._config
+        authority = config.trusted_ca_file or config.peer_trusted_ca_file
+        if config.cert_file:
+            return trust(authority, config.cert_file, config.key_file)
+        return trust(authority, config.peer_cert_file, config.peer_key_file)
+
+
+def _not_rusd_error(url: Url) -> _RejectedError:
+    return _RejectedError(
+        f"--join={url}: this server is etcd, or another program that is not rusd. rusd cannot join "
+        "an etcd cluster, because their peer protocols differ. The cluster was not changed. To "
+        "migrate from etcd, see docs/migrate.md"
+    )
+
+
+def _describe(error: Exception) -> str:
+    return error.status.message if isinstance(error, CallError) else str(error) or "timeout"
+
+
+def _unreachable_members(via: Reply, replies: Sequence[Reply]) -> Iterator[str]:
+    """Yields advice on each member that does not respond: such members can block an addition."""
+    silent = {reply.urls for reply in replies if reply.phase is None}
+    for member in via.state.members:
+        if urls_of(member.peerURLs) in silent:
+            urls = ",".join(member.peerURLs)
+            yield f"{urls} does not respond: start it, or `etcdctl member remove {member.ID:x}`"

@@ -1,0 +1,294 @@
+"""The state of the local data directory, as the startup decision needs it."""
+
+import asyncio
+import json
+from collections.abc import Callable, Iterable
+from concurrent.futures import Executor
+from contextlib import suppress
+from dataclasses import asdict, dataclass, field, replace
+from enum import Enum, auto
+from pathlib import Path
+from typing import Final
+
+from rusd.config import Config
+from rusd.log import Logger
+from rusd.membership.probe import Urls, urls_of
+from rusd.mvcc.marks import marks_in
+from rusd.node.errors import BootstrapError
+from rusd.node.fault_reports import is_damage
+from rusd.node.recovery import FIRST
+from rusd.pb import membership_pb2 as pb
+from rusd.raft.history import History, Position, Relation, decode_epoch
+from rusd.raft.message import EntryKind
+from rusd.statemachine.epochs import EMPTY_EPOCH, load_epochs
+from rusd.statemachine.membership import Membership
+from rusd.storage import divergence
+from rusd.storage.engine import has_database, state_table
+from rusd.storage.folders import current, replace_file, wal_directory
+from rusd.storage.log_place import is_foreign_log
+from rusd.storage.wal import is_unused, read_intact
+
+
+class Disk(Enum):
+    """What the data directory contains."""
+
+    EMPTY = auto()
+    QUARANTINED = auto()
+    """No data, but data was quarantined here. Such a member never bootstraps a cluster."""
+    RESTORED = auto()
+    """Restored from a snapshot, and never started."""
+    ACTIVE = auto()
+    """A member's data, with no known problem."""
+    STALE = auto()
+    """An old copy: it lacks entries that the member acknowledged, or the member was replaced."""
+    CORRUPT = auto()
+    """The tables or the log are corrupt or missing."""
+    SUPERSEDED = auto()
+    """An operator has chosen another history over this one."""
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    """Identifies a member's data: its cluster, its committed history and its peers."""
+
+    cluster_id: int = 0
+    member_id: int = 0
+    position: Position = field(default_factory=Position)
+    own_urls: Urls = ()
+    peers: tuple[Urls, ...] = ()
+    """The other members."""
+    client_urls: tuple[str, ...] = ()
+    """Of the other members."""
+    ever_had_peers: bool = False
+    revision: int = 0
+
+    @property
+    def is_identified(self) -> bool:
+        """Whether another history can be proved to extend this one: it has epochs, or is empty."""
+        return bool(self.position.epoch or (self.cluster_id and not self.position.index))
+
+    def compare(self, other: Position) -> Relation:
+        """Compares like `History.compare`, but knows only the last epoch."""
+        own = self.position
+        if own.incarnation and other.incarnation and own.incarnation != other.incarnation:
+            return Relation.CONFLICTS
+        if other.index <= own.index and other.epoch == own.epoch:
+            return Relation.CONTAINS
+        return Relation.CONFLICTS if other.index == own.index else Relation.UNKNOWN
+
+
+@dataclass(frozen=True, slots=True)
+class Local:
+    """The local input of the startup decision."""
+
+    disk: Disk
+    summary: Summary = field(default_factory=Summary)
+    error: str = ""
+    """What is corrupt."""
+    blocking_quarantine: Path | None = None
+    """An earlier quarantine directory that forbids another quarantine of corrupt data."""
+
+
+@dataclass(frozen=True, slots=True)
+class Restart:
+    """Why a member is closed and opened again within its process."""
+
+    disk: Disk | None = None
+    """What the member found out about its data; None to inspect the directory again."""
+    summary: Summary | None = None
+    """None if the member could not be opened."""
+    error: str = ""
+    resume: bool = False
+    """Clears a fail-stop: the conflict is over, or an operator has chosen this history."""
+    force_new_cluster: bool = False
+    superseded: tuple[pb.Superseded, ...] = ()
+    """The members whose data an operator has rejected in favour of this history."""
+
+
+class RestartError(Exception):
+    """Opening a member must start over, because a volume was mounted meanwhile."""
+
+
+def restart_after(error: Exception, summary: Summary | None) -> Restart | None:
+    """Returns how a member continues after `error` has stopped it; None if the process exits."""
+    if isinstance(error, RestartError):
+        return Restart()
+    return Restart(Disk.CORRUPT, summary, str(error)) if is_damage(error) else None
+
+
+def summarize(membership: Membership, position: Position, revision: int) -> Summary:
+    """Returns the summary of a member's data."""
+    own = membership.members.get(membership.local_id)
+    others = [each for each in membership.members.values() if each is not own]
+    return Summary(
+        membership.cluster_id,
+        membership.local_id,
+        position,
+        () if own is None else urls_of(own.peerURLs),
+        tuple(urls_of(each.peerURLs) for each in others),
+        tuple(url for each in others for url in each.clientURLs),
+        bool(others or membership.removed),
+        revision,
+    )
+
+
+def inspect(config: Config, restart: Restart, now: float) -> Local:
+    """Determines the state of the data directory without changing it.
+
+    `now` is in seconds since 1970. The caller holds the directory's lock. Raises OSError, and
+    BootstrapError if --wal-dir has the WAL of another database.
+    """
+    data = Path(config.data_dir)
+    _check_wal_dir(data, config.wal_dir)
+    disk, summary, error = restart.disk, restart.summary, restart.error
+    if disk is None:
+        disk, summary, error = _classify(config)
+    if disk is not Disk.CORRUPT:
+        return Local(disk, summary or Summary())
+    # Without tables only the log is left to move, as after a crash during a quarantine.
+    blocking = divergence.blocking_aside(data, now) if (data / "member").exists() else None
+    return Local(disk, summary or _summary_of_corrupt(config), error, blocking)
+
+
+def _check_wal_dir(data: Path, wal: str) -> None:
+    if not wal or not has_database(current(data / "member")):
+        return
+    inner = wal_directory(data, "")
+    # A restore without --wal-dir writes a WAL of its own, which must be the one that is used.
+    is_restored_elsewhere = (
+        not is_unused(inner) and not _has_voted_or_logged(inner) and _has_voted_or_logged(Path(wal))
+    )
+    if is_restored_elsewhere or is_foreign_log(data, wal):
+        raise BootstrapError(
+            f"the WAL in {wal} belongs to another database than the one in {data}; both were left "
+            "untouched. Check that the right volumes are mounted. To restore a snapshot, move both "
+            "directories away, and pass --wal-dir to the restore command"
+        )
+
+
+def _classify(config: Config) -> tuple[Disk, Summary | None, str]:
+    data = Path(config.data_dir)
+    log = wal_directory(data, config.wal_dir)
+    try:
+        tables = _read_tables(data)
+    except OSError as error:
+        if is_damage(error):
+            return Disk.CORRUPT, None, str(error)
+        if _has_voted_or_logged(log):
+            return Disk.ACTIVE, None, ""  # opening the database reports the error
+        tables = None  # a crash interrupted the creation of the database
+    if tables is None:
+        if _has_voted_or_logged(log):
+            return Disk.CORRUPT, None, f"there is a log in {log}, and no database in {data}"
+        return Disk.QUARANTINED if divergence.was_put_aside(data) else Disk.EMPTY, None, ""
+    position = tables.position
+    is_initial = position.index == FIRST.index and position.epoch not in (b"", EMPTY_EPOCH.id)
+    is_restored = is_initial and not _has_voted_or_logged(log)
+    return Disk.RESTORED if is_restored else Disk.ACTIVE, tables, ""
+
+
+def _read_tables(data: Path) -> Summary | None:
+    """Returns the summary of the applied state; None if there is none. Raises OSError."""
+    directory = current(data / "member")
+    if not has_database(directory):
+        return None
+    with state_table(directory) as state:
+        try:
+            membership, marks, epochs = Membership.load(state), marks_in(state), load_epochs(state)
+        except Exception as error:  # rocksdict has no error classes
+            raise OSError(f"the database in {directory} cannot be read: {error}") from None
+    if membership is None:
+        return None
+    position = History(epochs).position(marks.log_extent.position)
+    return summarize(membership, position, marks.revision)
+
+
+def _has_voted_or_logged(log: Path) -> bool:
+    """Whether the log has more than a bootstrap or a restore writes."""
+    return any(entries or state.term > FIRST.term for entries, state in read_intact(log))
+
+
+def _summary_of_corrupt(config: Config) -> Summary:
+    """Returns the latest committed position that any readable part of the data proves."""
+    data = Path(config.data_dir)
+    summaries = [each for path in _identity_files(config) if (each := _read_identity(path))]
+    with suppress(OSError):
+        if (tables := _read_tables(data)) is not None:
+            summaries.append(tables)
+    summary = max(summaries, key=lambda each: each.position.index, default=Summary())
+    known = summary.position
+    history, commit = History(), known.index
+    for entries, state in read_intact(wal_directory(data, config.wal_dir)):
+        commit = max(commit, state.commit)
+        for entry in entries:
+            history.truncate(entry.index - 1)  # a later record replaces entries from its index on
+            if entry.kind == EntryKind.EPOCH and entry.index > known.index:
+                history.append(decode_epoch(entry.index, entry.data))
+    later = history.position(commit)
+    position = Position(commit, later.epoch or known.epoch, later.incarnation or known.incarnation)
+    return replace(summary, position=position)
+
+
+def _identity_files(config: Config) -> list[Path]:
+    directories = [
+        Path(config.data_dir) / "member",
+        *([Path(config.wal_dir)] if config.wal_dir else []),
+    ]
+    return [directory / divergence.IDENTITY_FILE for directory in directories]
+
+
+class IdentityFile:
+    """Keeps a summary of the data outside the database, for when that is unreadable.
+
+    With `--wal-dir` there is a copy on each disk. A summary that is out of date is safe: it can
+    only make a replacement wait for the operator.
+    """
+
+    def __init__(
+        self, config: Config, summary: Callable[[], Summary], thread: Executor, log: Logger
+    ) -> None:
+        """`thread` has one worker, so that the writes keep their order."""
+        self._paths, self._summary = _identity_files(config), summary
+        self._thread, self._log = thread, log
+
+    def update(self) -> None:
+        """Writes the current summary in the background."""
+        self._thread.submit(self._write, self._summary())
+
+    async def close(self) -> None:
+        """Waits for the pending writes, which must end before the directory is unlocked."""
+        await asyncio.get_running_loop().run_in_executor(self._thread, lambda: None)
+        self._thread.shutdown(wait=False)
+
+    def _write(self, summary: Summary) -> None:
+        if not summary.position.epoch:
+            return
+        text = json.dumps(asdict(summary), default=bytes.hex) + "\n"
+        try:
+            for path in self._paths:
+                replace_file(path, text)
+        except OSError as error:
+            self._log.warn("failed to write the identity file", error=error)
+
+
+def _read_identity(path: Path) -> Summary | None:
+    try:
+        stored = json.loads(path.read_text(encoding="utf-8"))
+        index, epoch, incarnation = (stored["position"][name] for name in _POSITION_FIELDS)
+        return Summary(
+            int(stored["cluster_id"]),
+            int(stored["member_id"]),
+            Position(int(index), bytes.fromhex(epoch), bytes.fromhex(incarnation)),
+            _texts(stored["own_urls"]),
+            tuple(map(_texts, stored["peers"])),
+            revision=int(stored["revision"]),
+        )
+    except (OSError, ValueError, KeyError, TypeError):
+        return None
+
+
+_POSITION_FIELDS: Final = ("index", "epoch", "incarnation")
+
+
+def _texts(values: Iterable[object]) -> Urls:
+    return urls_of(map(str, values))

@@ -1,0 +1,378 @@
+"""Compares a running member's history with those of the processes around it, and acts on it.
+
+The handshake and the Raft core keep conflicting histories apart, so a conflict shows as a member
+that does not connect. The monitor then probes all members, and does what `conflicts.py` decides.
+While there is a leader and every member is connected, it sends nothing.
+"""
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.config import Config
+from rusd.config.flags import DEFAULTS
+from rusd.environment import Environment
+from rusd.log import Logger
+from rusd.membership import conflicts, control
+from rusd.membership.conflicts import Verdict, View
+from rusd.membership.decision import is_generated
+from rusd.membership.local import Disk, Restart, Summary, summarize
+from rusd.membership.probe import (
+    MAX_PROBED,
+    Comparison,
+    Reply,
+    Urls,
+    find_superseded,
+    probe,
+    urls_of,
+)
+from rusd.node.fault_reports import Damage
+from rusd.node.replica import Replica
+from rusd.pb import membership_pb2 as pb
+from rusd.peers.errors import PeerCallError
+from rusd.peers.protocol import Method, decode_position, encode_position
+from rusd.peers.transport import Peers
+from rusd.raft.history import Relation
+from rusd.raft.message import Divergence
+from rusd.statemachine.apply import Applier
+from rusd.upkeep.diagnostics import Check, Finding, Severity
+from rusd.upkeep.revision_times import RevisionTimes
+from rusd.upkeep.scrub import Scrubber
+
+MAX_VERIFICATION_AGE_S: Final = 300.0
+"""How recently a copy must have been verified to replace another member's data."""
+_MAX_POLL_S: Final = 0.5
+_CONTACT_TTL_S: Final = 10.0
+"""How long a process that has probed this member is probed in turn."""
+_RESOLUTION_TTL_S: Final = 600.0
+"""How long an operator's choice is announced. Later it could hit data that was put back by hand."""
+
+_REMEDY: Final = (
+    "compare the histories with `rusd conflict show`, and run `rusd conflict resolve` on a member "
+    "with the history to keep (docs/disaster-recovery.md)"
+)
+_REMEDIES: Final = {
+    Verdict.UNLISTED: "stop it, move its data directory away, and start it with --join",
+    Verdict.MISPLACED: "attach each disk to its own machine; if the member has moved on purpose, "
+    "change its peer URLs with `etcdctl member update`",
+}
+_BLOCKING: Final = (Verdict.QUORUM_LOST, Verdict.UNLISTED, Verdict.MISPLACED, Verdict.STOP)
+_PROBLEMS: Final = {
+    Verdict.PEER_CONFLICTS: "another member has a conflicting history and is excluded",
+    Verdict.QUORUM_LOST: "too many voters have lost their data for a quorum",
+    Verdict.UNLISTED: "the cluster serves without this member, and does not list it",
+    Verdict.MISPLACED: "the data directory belongs to a member with other peer URLs than "
+    "--initial-advertise-peer-urls",
+    Verdict.STOP: "this member has stopped serving because its history conflicts with the others'",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Health:
+    """The parts of a member whose state a probe reports."""
+
+    damage: Damage
+    scrubber: Scrubber
+    times: RevisionTimes
+
+
+class HistoryMonitor:
+    """Serves PROBE, detects history conflicts, and requests the restarts that resolve them."""
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        applier: Applier,
+        peers: Peers,
+        health: Health,
+        superseded: tuple[pb.Superseded, ...],
+        restart: Callable[[Restart], None],
+        environment: Environment,
+        log: Logger,
+    ) -> None:
+        """`superseded` is an operator's choice from before the last restart within this process."""
+        self._config, self._replica, self._peers = config, replica, peers
+        self._membership, self._keyspace = applier.membership, applier.keyspace
+        self._health, self._restart = health, restart
+        self._environment, self._log = environment, log
+        self._loop = asyncio.get_running_loop()
+        self._superseded, self._superseded_at = superseded, self._loop.time()
+        self._contacts: dict[Urls, float] = {}
+        """Loop time of the last probe from each process with data."""
+        self._had_leader_at = self._loop.time()
+        self._compared_incarnation = replica.raw.position().incarnation
+        """A handshake from before the current incarnation may have been with another history."""
+        self._task: asyncio.Task[None] | None = None
+        self._view: View | None = None
+        """The result of the last probes; None while all is well."""
+        self.verdict = Verdict.NO_CONFLICT
+        self.blocked = asyncio.Event()
+        """Set once this member cannot serve until an operator acts."""
+        peers.serve(Method.PROBE, self._serve_probe, public=True)
+
+    def start(self) -> None:
+        """Starts monitoring."""
+        self._task = self._loop.create_task(self._run())
+
+    def stop(self) -> None:
+        """Stops monitoring."""
+        if self._task is not None:
+            self._task.cancel()
+
+    def summary(self) -> Summary:
+        """Returns the summary of this member's data."""
+        summary = summarize(self._membership, self._replica.raw.position(), self._keyspace.revision)
+        return replace(summary, own_urls=summary.own_urls or self._advertised)
+
+    def is_invited(self, urls: Urls) -> bool:
+        """Whether an operator's resolution lets a process at `urls` join."""
+        return any(urls_of(entry.peer_urls) == urls for entry in self._current_superseded())
+
+    @property
+    def problem(self) -> str:
+        """Why this member cannot serve, and what to do; empty if no conflict prevents it."""
+        if self._view is None or self.verdict not in _BLOCKING:
+            return ""
+        return f"{self._describe(self._view)}; {self._remedy}"
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields the current conflict, for `rusd doctor`."""
+        if self._view is not None and self.verdict is not Verdict.NO_CONFLICT:
+            yield Finding(
+                Check.HISTORY, Severity.CRITICAL, self._describe(self._view), self._remedy
+            )
+
+    @property
+    def _remedy(self) -> str:
+        return _REMEDIES.get(self.verdict, _REMEDY)
+
+    def _describe(self, view: View) -> str:
+        return f"{_PROBLEMS[self.verdict]}: {'; '.join(map(str, conflicts.histories(view)))}"
+
+    async def _run(self) -> None:
+        interval = min(_MAX_POLL_S, self._config.election_timeout / 2)
+        while True:
+            await asyncio.sleep(interval)
+            if self._replica.leader:
+                self._had_leader_at = self._loop.time()
+            if not self._needs_probes():
+                self._view, self.verdict = None, Verdict.NO_CONFLICT
+                continue
+            try:
+                self._act(await self.survey())
+            except Exception as error:  # a bug must not end the monitoring for good
+                message = "failed to compare the members' histories"
+                self._loop.call_exception_handler({"message": message, "exception": error})
+
+    def _needs_probes(self) -> bool:
+        oldest = self._loop.time() - _CONTACT_TTL_S
+        self._contacts = {urls: at for urls, at in self._contacts.items() if at > oldest}
+        return (
+            bool(self._contacts or self._current_superseded())
+            or (not self._replica.leader and not self._membership.is_alone)
+            or self._replica.divergence is not None
+            or bool(self._replica.raw.diverged)
+            or self._replica.raw.position().incarnation != self._compared_incarnation
+            or len(self._connected()) < len(self._membership.members) - 1
+        )
+
+    def _connected(self) -> frozenset[int]:
+        members = self._membership.members
+        return frozenset(id_ for id_ in members if self._peers.active_since(id_) is not None)
+
+    @property
+    def _advertised(self) -> Urls:
+        return urls_of(url.text for url in self._config.initial_advertise_peer_urls)
+
+    async def survey(self) -> View:
+        """Probes all other members, and the processes that have contacted this one."""
+        raw, summary = self._replica.raw, self.summary()
+        # A foreign disk lists other URLs for this member than those at which it listens.
+        is_default = (
+            self._config.initial_advertise_peer_urls == DEFAULTS.initial_advertise_peer_urls
+        )
+        own_urls = summary.own_urls if is_default else self._advertised
+        expected = (*summary.peers, *(urls_of(e.peer_urls) for e in self._current_superseded()))
+
+        def probe_at(urls: Urls) -> Awaitable[Reply]:
+            # A mere contact is not invited to probe back, or the two would never stop.
+            request = pb.ProbeRequest(
+                position=encode_position(summary.position),
+                peer_urls=own_urls if urls in expected else (),
+            )
+            return probe(self._environment.ask, urls, request, summary.cluster_id, raw.compare)
+
+        targets = dict.fromkeys((*expected, *self._contacts))
+        replies = await asyncio.gather(*(probe_at(urls) for urls in targets if urls != own_urls))
+        client_urls = urls_of(url.text for url in self._config.advertise_client_urls)
+        leaderless_s = 0.0 if self._replica.leader else self._loop.time() - self._had_leader_at
+        return View(self._state(), own_urls, client_urls, self._connected(), replies, leaderless_s)
+
+    def _act(self, view: View) -> None:
+        raw, divergence = self._replica.raw, self._replica.divergence
+        is_conflict = divergence is not None and not divergence.is_loss
+        verdict = Verdict.STOP if is_conflict else conflicts.assess(view)
+        self._report(view, verdict)
+        self._disconnect_rivals(view)
+        chosen = find_superseded(view.replies, raw.id, raw.compare)
+        if chosen is not None and conflicts.is_superseded(view.own, chosen[0]):
+            self._log.error(
+                "operators have chosen both histories at the same time; the choice of this one "
+                "is withdrawn",
+                peer=chosen[0].label,
+            )
+            self._superseded = ()
+        elif chosen is not None:
+            winner, own = chosen
+            summary = replace(self.summary(), own_urls=own, peers=(winner.urls,))
+            self._restart(Restart(Disk.SUPERSEDED, summary))
+        elif is_conflict and conflicts.may_resume(view):
+            self._log.info("a quorum has this member's history again; resuming")
+            self._restart(Restart(resume=True))
+        elif divergence is not None and divergence.is_loss and self._may_replace(view):
+            self._restart(Restart(Disk.STALE, self.summary()))
+        elif verdict is Verdict.STOP and divergence is None:
+            rival = conflicts.find_rivals(view)[0]
+            raw.stop(Divergence(raw.id, rival.state.member_id, raw.commit, is_loss=False))
+            self._replica.run()
+        elif (
+            verdict is not Verdict.NO_CONFLICT or divergence is not None or self._has_retired(view)
+        ):
+            self._serve_operator(view)
+
+    @staticmethod
+    def _has_retired(view: View) -> bool:
+        return any(reply.phase == pb.RETIRED for reply in view.replies)
+
+    def _disconnect_rivals(self, view: View) -> None:
+        """Closes connections whose handshake passed before the histories were known to conflict."""
+        for reply in view.replies:
+            if reply.comparison is Comparison.CONFLICTS and reply.state.member_id in view.connected:
+                self._peers.disconnect(reply.state.member_id, "the histories conflict")
+        if view.connected <= {reply.state.member_id for reply in view.replies}:
+            self._compared_incarnation = view.own.position.incarnation
+
+    def _may_replace(self, view: View) -> bool:
+        """Whether a serving member provably has everything that this one has committed."""
+        return (
+            self._config.auto_rejoin
+            and self.summary().is_identified
+            and any(
+                reply.comparison is Comparison.COVERS and reply.state.has_leader
+                for reply in view.replies
+            )
+        )
+
+    def _report(self, view: View, verdict: Verdict) -> None:
+        is_new = verdict is not self.verdict
+        self._view, self.verdict = view, verdict
+        if verdict in _BLOCKING:
+            self.blocked.set()
+        if is_new and verdict is not Verdict.NO_CONFLICT:
+            rows = list(map(str, conflicts.histories(view)))
+            self._log.error(_PROBLEMS[verdict], histories=rows, advice=self._remedy)
+
+    def _serve_operator(self, view: View) -> None:
+        """Responds to `rusd conflict`, if it has left a request in the data directory."""
+        data = Path(self._config.data_dir)
+        request = control.take_request(data, self._environment.time())
+        if request is None:
+            return
+        plan = conflicts.plan_resolution(view)
+        scrubber = self._health.scrubber
+        is_verifying = not plan.obstacle and not scrubber.covers(0, MAX_VERIFICATION_AGE_S)
+        if is_verifying:
+            scrubber.request()
+        applies = not (plan.obstacle or is_verifying) and request.confirmed_steps == plan.steps
+        rows = tuple(conflicts.histories(view))
+        with suppress(OSError):  # the command then times out, and doctor shows the result
+            response = control.Response(
+                request.time, rows, plan.obstacle, plan.steps, is_verifying, applies
+            )
+            control.send_response(data, response)
+        if not applies:
+            return
+        self._log.warn("an operator has chosen this member's history", steps=plan.steps)
+        self._superseded, self._superseded_at = plan.superseded, self._loop.time()
+        if plan.force_new_cluster or view.own.is_stopped:
+            self._restart(
+                Restart(
+                    resume=True,
+                    force_new_cluster=plan.force_new_cluster,
+                    superseded=plan.superseded,
+                )
+            )
+
+    async def explain_removal(self) -> bool:
+        """Handles the news that this member was removed. Returns False if it should just exit.
+
+        Only members with the same history can remove it. If they have given its URLs to a
+        replacement, its data is an old or corrupt copy, and the member rejoins.
+        """
+        view, damage = await self.survey(), self._health.damage
+        if conflicts.find_rivals(view) and not self._membership.is_removed:
+            return True  # the next probes decide
+        summary = self.summary()
+        if not self._config.auto_rejoin or not summary.is_identified:
+            return False
+        if damage.found:
+            self._restart(Restart(Disk.CORRUPT, summary, damage.error))
+            return True
+        for reply in view.replies:
+            for member in reply.state.members:
+                is_successor = urls_of(member.peerURLs) == summary.own_urls and is_generated(member)
+                if is_successor and summary.member_id != member.ID:
+                    self._restart(Restart(Disk.STALE, summary))
+                    return True
+        return False
+
+    def _current_superseded(self) -> tuple[pb.Superseded, ...]:
+        return (
+            self._superseded if self._loop.time() < self._superseded_at + _RESOLUTION_TTL_S else ()
+        )
+
+    def _state(self) -> pb.ProcessState:
+        membership, keyspace = self._membership, self._keyspace
+        last_term, last_index = self._replica.raw.log_end()
+        return pb.ProcessState(
+            phase=pb.RUNNING,
+            position=encode_position(self._replica.raw.position()),
+            cluster_id=membership.cluster_id,
+            member_id=membership.local_id,
+            name=self._config.name,
+            members=[member for _, member in sorted(membership.members.items())],
+            has_leader=bool(self._replica.leader),
+            is_stopped=self._replica.divergence is not None,
+            is_corrupt=self._health.damage.found,
+            revision=keyspace.revision,
+            keys=len(keyspace.content),
+            last_write_time=self._health.times.time_of(keyspace.revision),
+            superseded=self._current_superseded(),
+            last_term=last_term,
+            last_index=last_index,
+        )
+
+    async def _serve_probe(self, _member: int, body: bytes) -> bytes:
+        try:
+            request = pb.ProbeRequest.FromString(body)
+        except DecodeError:
+            raise PeerCallError("the request is not a ProbeRequest") from None
+        position, state = decode_position(request.position), self._state()
+        state.relation = relation = self._replica.raw.compare(position)
+        # A request proves nothing. It only names a process to probe, whose response then counts.
+        urls = urls_of(request.peer_urls)
+        others = (member for member in state.members if state.member_id != member.ID)
+        is_member = any(urls_of(member.peerURLs) == urls for member in others)
+        if urls and not is_member and (urls in self._contacts or len(self._contacts) < MAX_PROBED):
+            self._contacts[urls] = self._loop.time()
+        if request.verify and relation is Relation.CONTAINS:
+            state.is_verified = self._health.scrubber.covers(position.index, MAX_VERIFICATION_AGE_S)
+            if not state.is_verified:
+                self._health.scrubber.request()
+        return state.SerializeToString()

@@ -1,0 +1,157 @@
+"""Requests the state of the process at a peer URL, and compares its history with the local one."""
+
+from collections.abc import Awaitable, Callable, Iterable, Sequence
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.rpc_pb2 import Member, MemberListResponse
+from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
+from rusd.peers.protocol import Method, decode_position
+from rusd.raft.history import Position, Relation
+
+Urls = tuple[str, ...]
+"""The peer URLs of one member, sorted."""
+Ask = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
+"""`rusd.peers.asking.ask`, with this member's certificate."""
+
+PROBE_TIMEOUT_S: Final = 2.0
+MAX_PROBED: Final = 32
+"""Maximum number of processes to probe. Unauthenticated clients can name any number of URLs."""
+
+
+class Outcome(Enum):
+    """How a probe ended."""
+
+    RESPONDED = auto()
+    LISTED = auto()
+    """Only the member list is known: the process runs 0.1.0, or the URL is a client URL."""
+    UNREACHABLE = auto()
+    TIMED_OUT = auto()
+    REJECTED = auto()
+    """A retry will not help: the cluster needs a newer release or credentials, or it is etcd."""
+
+
+class Comparison(Enum):
+    """How a peer's committed history relates to the local one."""
+
+    UNKNOWN = auto()
+    """One side has no data, or the longer history is unreadable."""
+    COVERS = auto()
+    """The peer has every entry that is committed locally."""
+    BEHIND = auto()
+    """The peer's history is a proper prefix of the local one."""
+    CONFLICTS = auto()
+
+
+@dataclass(frozen=True, slots=True)
+class Reply:
+    """What is known about the process at `urls` after one probe."""
+
+    urls: Urls
+    outcome: Outcome
+    state: pb.ProcessState = field(default_factory=pb.ProcessState)
+    comparison: Comparison = Comparison.UNKNOWN
+    error: str = ""
+    """Why there is no state, for the log."""
+    slot: Member | None = None
+    """At startup: the member that the peer lists at the local peer URLs."""
+    has_listed: bool = False
+    """At startup: whether an earlier reply from these URLs had a slot."""
+    rejoin: pb.RejoinResponse | None = None
+    """At startup: the peer's response to a rejoin request, if one was sent."""
+
+    @property
+    def phase(self) -> int | None:
+        """The process's `pb.Phase`; None if it did not respond."""
+        return self.state.phase if self.outcome in (Outcome.RESPONDED, Outcome.LISTED) else None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the process is a member with an open data directory."""
+        return self.phase == pb.RUNNING
+
+    @property
+    def label(self) -> str:
+        """The process's name, or else its URLs, for messages."""
+        return self.state.name or ",".join(self.urls)
+
+
+def urls_of(texts: Iterable[str]) -> Urls:
+    """Returns peer URLs in the form that identifies a member."""
+    return tuple(sorted(texts))
+
+
+def listed(urls: Urls, members: MemberListResponse) -> Reply:
+    """Returns the reply of a process of which only the member list is known."""
+    header = members.header
+    state = pb.ProcessState(
+        phase=pb.RUNNING,
+        cluster_id=header.cluster_id,
+        member_id=header.member_id,
+        members=members.members,
+    )
+    return Reply(urls, Outcome.LISTED, state)
+
+
+async def probe(
+    ask: Ask,
+    urls: Urls,
+    request: pb.ProbeRequest,
+    cluster_id: int,
+    compare: Callable[[Position], Relation],
+) -> Reply:
+    """Probes the process at `urls`. Failures are reported in the reply, and never raised.
+
+    `cluster_id` is that of the local data, 0 without data. `compare` compares the local history
+    with the peer's position, which matters when the peer's history is the shorter one.
+    """
+    try:
+        try:
+            body = await ask(urls, Method.PROBE, request.SerializeToString(), PROBE_TIMEOUT_S)
+        except PeerCallError:  # 0.1.0 does not implement the call
+            body = await ask(urls, Method.MEMBERS, b"", PROBE_TIMEOUT_S)
+            return listed(urls, MemberListResponse.FromString(body))
+        state = pb.ProcessState.FromString(body)
+    except (PeerCallError, PeerUnreachableError, DecodeError) as error:
+        return Reply(urls, Outcome.UNREACHABLE, error=str(error))
+    except TimeoutError:
+        return Reply(urls, Outcome.TIMED_OUT, error=f"no response within {PROBE_TIMEOUT_S:g} s")
+    except RefusedError as error:
+        return Reply(urls, Outcome.REJECTED, error=str(error))
+    return Reply(urls, Outcome.RESPONDED, state, _comparison(state, cluster_id, compare))
+
+
+def _comparison(
+    state: pb.ProcessState, cluster_id: int, compare: Callable[[Position], Relation]
+) -> Comparison:
+    if not state.HasField("position"):
+        return Comparison.UNKNOWN
+    relation = compare(decode_position(state.position))
+    if Relation.CONFLICTS in (state.relation, relation) or cluster_id not in (0, state.cluster_id):
+        return Comparison.CONFLICTS
+    if state.relation == Relation.CONTAINS:
+        return Comparison.COVERS
+    return Comparison.BEHIND if relation is Relation.CONTAINS else Comparison.UNKNOWN
+
+
+def find_superseded(
+    replies: Iterable[Reply], member_id: int, compare: Callable[[Position], Relation]
+) -> tuple[Reply, Urls] | None:
+    """Finds a peer whose history an operator has chosen over the local one.
+
+    Returns that peer and the URLs at which the local member may rejoin. The decision names a member
+    and a position, so it does not apply to other data that appears at the same URLs later.
+    """
+    for reply in replies:
+        for entry in reply.state.superseded:
+            if (
+                entry.member_id == member_id
+                and entry.HasField("position")
+                and compare(decode_position(entry.position)) is Relation.CONTAINS
+            ):
+                return reply, urls_of(entry.peer_urls)
+    return None

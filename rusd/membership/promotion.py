@@ -1,0 +1,94 @@
+"""Promotes the learners that the cluster has added automatically, for a rejoin or for `--join`."""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from rusd.membership.rejoin import RETRYABLE
+from rusd.node.pipeline import Pipeline
+from rusd.node.reconfiguration import Reconfiguration
+from rusd.node.replica import Replica
+from rusd.pb.rpc_pb2 import Member
+from rusd.peers.transport import Peers
+from rusd.statemachine.apply import Applier
+from rusd.statemachine.identity import Origin
+from rusd.statemachine.membership import Membership
+from rusd.upkeep.acts import Acts
+
+_POLL_S: Final = 0.5
+
+
+def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) -> list[Member]:
+    """Returns the learners to promote now, in order. `is_ready`: connected and caught up.
+
+    A replacement gets its predecessor's vote back. A joining member is promoted only if that keeps
+    the number of voters odd, counting the replacements that are still catching up: an even number
+    tolerates no more failures than one voter less, and has more members that can fail.
+    """
+    origins = [(learner, membership.origin(learner)) for learner in membership.learners]
+    replacing = [learner for learner, origin in origins if origin is Origin.REPLACES]
+    if ready := [learner for learner in replacing if is_ready(learner)]:
+        return ready[:1]
+    vacant = sum(not member.isLearner for member in membership.vacant.values())
+    needed = 2 if (len(membership.voters) + len(replacing) + vacant) % 2 else 1
+    joining = [each for each, origin in origins if origin is Origin.JOINS and is_ready(each)]
+    return joining[:needed] if len(joining) >= needed else []
+
+
+class Promoter:
+    """On the leader: promotes learners, and clears the alarms of removed members."""
+
+    def __init__(
+        self,
+        reconfiguration: Reconfiguration,
+        pipeline: Pipeline,
+        applier: Applier,
+        replica: Replica,
+        peers: Peers,
+        acts: Acts,
+    ) -> None:
+        self._reconfiguration, self._pipeline = reconfiguration, pipeline
+        self._membership, self._alarms = applier.membership, applier.alarms
+        self._replica, self._peers, self._acts = replica, peers, acts
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._promoting: asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Starts polling the learners."""
+        self._timer = self._loop.call_later(_POLL_S, self._poll)
+
+    def stop(self) -> None:
+        """Stops polling, and cancels a promotion in progress."""
+        if self._timer is not None:
+            self._timer.cancel()
+        if self._promoting is not None:
+            self._promoting.cancel()
+
+    def _poll(self) -> None:
+        self.start()
+        # A leader that runs 0.1.0 promotes a learner only on a follower's request.
+        if not (self._replica.in_charge or self._peers.level_of(self._replica.leader) == 1):
+            return
+        for member, alarm in self._alarms.raised():
+            if member in self._membership.removed:
+                self._pipeline.end_alarm(alarm, member)
+        if self._promoting is None or self._promoting.done():
+            learners = next_promotions(self._membership, self._is_ready)
+            if learners:
+                self._promoting = self._loop.create_task(self._promote(learners))
+
+    def _is_ready(self, learner: Member) -> bool:
+        return bool(learner.name) and self._reconfiguration.is_healthy(learner.ID)
+
+    async def _promote(self, learners: list[Member]) -> None:
+        for learner in learners:
+            try:
+                await self._reconfiguration.promote(learner.ID)
+            except RETRYABLE:
+                return  # it lags, or the leader has changed: the next poll tries again
+            self._acts.note(
+                "promoted",
+                f"{learner.name} has caught up, and has a vote",
+                **{"member-id": f"{learner.ID:x}"},
+            )

@@ -1,0 +1,137 @@
+"""Handles rejoin requests: removes a member that lost its data and adds a learner at its URLs.
+
+These are the steps that an operator would take with `member remove` and `member add`. Any member
+handles the request. `promotion.py` promotes the learner when it has caught up.
+"""
+
+import asyncio
+from collections.abc import Callable
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.membership.probe import Ask, Urls, urls_of
+from rusd.node.errors import DivergedError, ReconfigurationError, StoppedError, TimedOutError
+from rusd.node.reads import UNCONFIRMED, Reads
+from rusd.node.reconfiguration import Reconfiguration
+from rusd.node.replica import Replica
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.rpc_pb2 import Member
+from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
+from rusd.peers.protocol import Method
+from rusd.peers.transport import Peers
+from rusd.raft.confchange import ConfChangeError
+from rusd.statemachine.membership import Membership, MembershipError
+from rusd.upkeep.acts import Acts
+
+_CONFIRM_TIMEOUT_S: Final = 3.0
+"""Timeout of the quorum confirmation, and of the request for the token."""
+
+RETRYABLE: Final = (
+    ReconfigurationError,
+    MembershipError,
+    ConfChangeError,
+    TimedOutError,
+    StoppedError,
+    DivergedError,
+)
+"""Errors of a membership change that may succeed later, or at another member."""
+
+
+class RejoinServer:
+    """Serves REJOIN."""
+
+    def __init__(
+        self,
+        reconfiguration: Reconfiguration,
+        membership: Membership,
+        replica: Replica,
+        reads: Reads,
+        peers: Peers,
+        ask: Ask,
+        acts: Acts,
+        is_enabled: bool,
+        is_invited: Callable[[Urls], bool],
+    ) -> None:
+        """`is_enabled` is `--auto-rejoin`. `is_invited` tells whether an operator has resolved a
+        conflict with the process at some URLs; that one is admitted even if it is no member.
+        """
+        self._reconfiguration, self._membership = reconfiguration, membership
+        self._replica, self._reads, self._peers, self._ask = replica, reads, peers, ask
+        self._acts, self._is_enabled, self._is_invited = acts, is_enabled, is_invited
+        self._lock = asyncio.Lock()
+        peers.serve(Method.REJOIN, self._serve, public=True)
+
+    async def _serve(self, _member: int, body: bytes) -> bytes:
+        try:
+            request = pb.RejoinRequest.FromString(body)
+        except DecodeError:
+            raise PeerCallError("the request is not a RejoinRequest") from None
+        async with self._lock:
+            return (await self._rejoin(request)).SerializeToString()
+
+    async def _rejoin(self, request: pb.RejoinRequest) -> pb.RejoinResponse:
+        urls = urls_of(request.peer_urls)
+        if not self._is_enabled and not self._is_invited(urls):
+            return pb.RejoinResponse(code=pb.DISABLED, detail="--auto-rejoin is false")
+        if not await self._confirm_quorum():
+            return pb.RejoinResponse(code=pb.NO_QUORUM, detail="the member has no quorum")
+        if request.incarnation not in (b"", self._replica.raw.position().incarnation):
+            return pb.RejoinResponse(code=pb.TRY_AGAIN, detail="the member has another history")
+        lost = self._member_at(urls)
+        if lost is None and not self._is_invited(urls):
+            return pb.RejoinResponse(code=pb.NO_SUCH_MEMBER, detail="no member has these URLs")
+        if lost is not None:
+            id_ = lost.ID
+            if id_ == self._replica.id or self._peers.active_since(id_) is not None:
+                detail = f"member {id_:x} is connected, so its data is not lost"
+                return pb.RejoinResponse(code=pb.MEMBER_CONNECTED, detail=detail)
+            if id_ in self._membership.members and not lost.clientURLs:
+                return self._granted()  # the slot is unused: an earlier response was lost
+        if (mismatch := await self._check_token(request.token, urls)) is not None:
+            return pb.RejoinResponse(code=pb.TOKEN_MISMATCH, detail=mismatch)
+        try:
+            if lost is None:
+                await self._reconfiguration.join(urls)
+            else:
+                await self._reconfiguration.replace(lost)
+        except RETRYABLE as error:
+            detail = f"the membership cannot be changed now ({type(error).__name__})"
+            return pb.RejoinResponse(code=pb.TRY_AGAIN, detail=detail)
+        self._acts.note(
+            "replaced",
+            "a member has lost its data; added a learner with its peer URLs",
+            **{"member-id": f"{lost.ID:x}" if lost else "", "peer-urls": list(urls)},
+        )
+        return self._granted()
+
+    def _granted(self) -> pb.RejoinResponse:
+        members = self._reconfiguration.listing(self._reconfiguration.members())
+        return pb.RejoinResponse(code=pb.GRANTED, members=members)
+
+    async def _confirm_quorum(self) -> bool:
+        """Does a linearizable read, after which the local member list is the current one."""
+        if not self._replica.leader:
+            return False
+        try:
+            async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
+                await self._reads.confirm()
+        except (TimeoutError, DivergedError, *UNCONFIRMED):
+            return False
+        return True
+
+    def _member_at(self, urls: Urls) -> Member | None:
+        """Returns the member at `urls`, or the one that was removed from there to be replaced."""
+        membership = self._membership
+        rows = (*membership.members.values(), *membership.vacant.values())
+        return next((row for row in rows if urls_of(row.peerURLs) == urls), None)
+
+    async def _check_token(self, token: bytes, urls: Urls) -> str | None:
+        """Returns an error unless the requester is the process that listens at `urls`."""
+        try:
+            found = await self._ask(urls, Method.TOKEN, b"", _CONFIRM_TIMEOUT_S)
+        except (PeerCallError, PeerUnreachableError, RefusedError, TimeoutError) as error:
+            return f"cannot reach the requester at {','.join(urls)}: {str(error) or 'timeout'}"
+        if found != token:
+            return f"another process listens at {','.join(urls)}"
+        return None

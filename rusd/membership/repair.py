@@ -1,0 +1,164 @@
+"""Replaces a running member that has found corruption, without endangering the quorum.
+
+1. The member transfers the leadership, if it has it, to a voter without known corruption.
+2. It keeps voting and serving what is readable, and requests its replacement from the leader.
+3. The leader verifies its own data, and waits until the other voters have been a healthy quorum
+   for a while. It replaces one member at a time, so two corrupt members cannot both leave.
+4. The removed member restarts. `decision.py` quarantines its data once a verified copy covers it.
+"""
+
+import asyncio
+from contextlib import suppress
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.config import Config
+from rusd.environment import Environment
+from rusd.log import Logger
+from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, Health, HistoryMonitor
+from rusd.membership.rejoin import RETRYABLE
+from rusd.node.errors import TransferError
+from rusd.node.reconfiguration import HEALTH_INTERVAL, Reconfiguration
+from rusd.node.replica import Replica
+from rusd.node.transfer import Transfer
+from rusd.pb import membership_pb2 as pb
+from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import Method
+from rusd.peers.transport import Peers
+from rusd.statemachine.identity import Origin
+from rusd.statemachine.membership import Membership
+from rusd.storage.divergence import blocking_aside
+from rusd.upkeep.acts import Acts
+
+_POLL_S: Final = 1.0
+_REPLACE_TIMEOUT_S: Final = 20.0
+
+
+class CorruptionRepair:
+    """Both sides of the replacement: the corrupt member's requests, and the leader's REPLACE."""
+
+    def __init__(
+        self,
+        config: Config,
+        replica: Replica,
+        membership: Membership,
+        peers: Peers,
+        reconfiguration: Reconfiguration,
+        transfer: Transfer,
+        monitor: HistoryMonitor,
+        health: Health,
+        acts: Acts,
+        environment: Environment,
+        log: Logger,
+    ) -> None:
+        self._config, self._replica, self._membership = config, replica, membership
+        self._peers, self._reconfiguration, self._transfer = peers, reconfiguration, transfer
+        self._monitor, self._health, self._acts = monitor, health, acts
+        self._environment, self._log = environment, log
+        self._loop = asyncio.get_running_loop()
+        self._task: asyncio.Task[None] | None = None
+        self._lock = asyncio.Lock()
+        self._safe_since: dict[int, tuple[float, float]] = {}
+        """By requester: loop times of the first and last of its consecutive safe requests."""
+        peers.serve(Method.REPLACE, self._serve_replace)
+
+    def start(self) -> None:
+        """Starts watching for corruption."""
+        self._task = self._loop.create_task(self._run())
+
+    def stop(self) -> None:
+        """Stops watching."""
+        if self._task is not None:
+            self._task.cancel()
+
+    # The corrupt member.
+
+    async def _run(self) -> None:
+        logged = ""
+        while True:
+            await asyncio.sleep(_POLL_S)
+            if self._health.damage.found and not self._membership.is_removed:
+                obstacle = await self._attempt()
+                if obstacle and obstacle != logged:
+                    logged = obstacle
+                    self._log.warn(
+                        "this member's corrupt data is not replaced yet", reason=obstacle
+                    )
+
+    async def _attempt(self) -> str:
+        """Takes the next step of the repair. Returns what prevents it, if anything."""
+        replica, config = self._replica, self._config
+        if replica.is_leader:
+            return await self._give_up_leadership()
+        if not config.auto_rejoin:
+            return "--auto-rejoin is false"
+        if not replica.raw.position().epoch:
+            return "the upgrade from 0.1.0 is not finalized"
+        if (
+            blocking := blocking_aside(Path(config.data_dir), self._environment.time())
+        ) is not None:
+            return f"data was quarantined here before; check the disk, then move {blocking} away"
+        try:
+            body = await self._peers.call(replica.leader, Method.REPLACE, b"", _REPLACE_TIMEOUT_S)
+            return pb.RejoinResponse.FromString(body).detail
+        except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
+            return "the leader is unreachable"
+
+    async def _give_up_leadership(self) -> str:
+        voters = self._replica.raw.conf_state.voters
+        for reply in (await self._monitor.survey()).replies:
+            target = reply.state.member_id
+            is_candidate = reply.is_running and not reply.state.is_corrupt and target in voters
+            if is_candidate and self._reconfiguration.is_healthy(target):
+                with suppress(TransferError):
+                    await self._transfer.to(target)
+                    self._acts.note("corruption", "found corrupt data; transferred the leadership")
+                    return ""
+        return "no other voter is running without known corruption"
+
+    # The leader.
+
+    async def _serve_replace(self, member: int, _body: bytes) -> bytes:
+        async with self._lock:
+            detail = self._obstacle(member) or await self._replace(member)
+        code = pb.TRY_AGAIN if detail else pb.GRANTED
+        return pb.RejoinResponse(code=code, detail=detail).SerializeToString()
+
+    def _obstacle(self, member: int) -> str:
+        """Returns why `member` must not be removed now; empty if it may."""
+        membership, scrubber, now = self._membership, self._health.scrubber, self._loop.time()
+        since, last = self._safe_since.pop(member, (now, now))
+        if not self._config.auto_rejoin:
+            return "the leader runs with --auto-rejoin=false"
+        if not self._replica.in_charge or member not in membership.members:
+            return "the leader or the membership has changed"
+        if not scrubber.covers(0, MAX_VERIFICATION_AGE_S):
+            scrubber.request()
+            return "the leader's own data is not verified"
+        if membership.members[member].isLearner:
+            return ""
+        if any(membership.origin(each) is Origin.REPLACES for each in membership.learners):
+            return "another member is being replaced"
+        others = [voter.ID for voter in membership.voters if member != voter.ID]
+        if 2 * sum(map(self._reconfiguration.is_healthy, others)) <= len(others):
+            return "the other voters would have no quorum"
+        if now - last > HEALTH_INTERVAL:
+            since = now
+        self._safe_since[member] = since, now
+        return "" if now - since >= HEALTH_INTERVAL else "waiting for the quorum to be stable"
+
+    async def _replace(self, member: int) -> str:
+        self._safe_since.clear()
+        corrupt = self._membership.members[member]
+        try:
+            await self._reconfiguration.replace(corrupt)
+        except RETRYABLE as error:
+            return f"the membership cannot be changed now ({type(error).__name__})"
+        self._acts.note(
+            "replaced",
+            f"{corrupt.name} has corrupt data; added a learner with its peer URLs",
+            **{"member-id": f"{member:x}"},
+        )
+        return ""

@@ -1,0 +1,351 @@
+"""Runs the startup state machine: probes the peers, decides, and acts, until the member can open.
+
+Meanwhile the process listens at its peer URLs. There other processes learn its state, an existing
+cluster can contact it, and the cluster fetches the token that proves who requests a rejoin.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from contextlib import asynccontextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.config import Config
+from rusd.config.checks import check_bootstrap
+from rusd.environment import Environment
+from rusd.log import SILENT, Logger
+from rusd.membership import decision
+from rusd.membership.decision import (
+    AddMember,
+    Bootstrap,
+    Join,
+    MarkStale,
+    Refuse,
+    Rejoin,
+    Resume,
+    Wait,
+)
+from rusd.membership.join import JoinClient
+from rusd.membership.local import Disk, Local, RestartError
+from rusd.membership.probe import (
+    MAX_PROBED,
+    Comparison,
+    Outcome,
+    Reply,
+    Urls,
+    find_superseded,
+    probe,
+    urls_of,
+)
+from rusd.node.errors import BootstrapError
+from rusd.node.identity import Identity
+from rusd.pb import membership_pb2 as pb
+from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
+from rusd.peers.protocol import Method, decode_position, encode_position
+from rusd.peers.transport import Peers
+from rusd.raft.history import History
+from rusd.statemachine.epochs import EMPTY_EPOCH
+from rusd.storage import divergence
+
+_TOKEN_BYTES: Final = 16
+_REJOIN_TIMEOUT_S: Final = 10.0
+_FAST_POLL_S: Final = 0.1
+_FAST_POLL_PERIOD_S: Final = 10.0
+"""For this long, peers are probed every `_FAST_POLL_S`: members often start together."""
+_SLOW_POLL_S: Final = 1.0
+_LOG_REPEAT_S: Final = 30.0
+_EMPTY_POSITION: Final = History([EMPTY_EPOCH]).position(EMPTY_EPOCH.index)
+_PHASES: Final = {Disk.EMPTY: pb.EMPTY, Disk.RESTORED: pb.RESTORED}
+_WITH_DATA_TO_REPLACE: Final = (Disk.STALE, Disk.CORRUPT, Disk.SUPERSEDED)
+
+
+async def _ignore(_: object) -> None:
+    pass
+
+
+@dataclass(frozen=True, slots=True)
+class StartupHooks:
+    """Connects a starting process with its ports. The simulator needs neither."""
+
+    listen: Callable[[Peers], Awaitable[None]] = _ignore
+    """Listens at the peer URLs. Raises OSError."""
+    waiting: Callable[[Wait], Awaitable[None]] = _ignore
+    """Called after each decision to wait."""
+
+
+class Startup:
+    """The startup of one process. The caller holds the lock of the data directory."""
+
+    def __init__(
+        self,
+        local: Local,
+        config: Config,
+        environment: Environment,
+        hooks: StartupHooks,
+        log: Logger,
+    ) -> None:
+        """`config` has the result of any discovery. `environment` dials with this member's TLS."""
+        self._local, self._config, self._environment = local, config, environment
+        self._hooks, self._log = hooks, log
+        self._loop = asyncio.get_running_loop()
+        self._token = b""
+        self._join = JoinClient(config, environment)
+        self._targets: dict[Urls, None] = {}
+        """The peers to probe. None is ever dropped: one that fails may have had the only copy."""
+        self._listed_by: set[Urls] = set()
+        self._logged: tuple[object, float] = None, 0.0
+
+    async def run(self) -> Identity | None:
+        """Returns the identity of a new member, or None if the existing data is to be opened.
+
+        Raises BootstrapError, ConfigError, OSError and RestartError.
+        """
+        local, config = self._local, self._config
+        if local.disk in (Disk.EMPTY, Disk.QUARANTINED):
+            if not config.join:
+                check_bootstrap(config)
+                self._add_targets(decision.initial_peers(config))
+        elif local.disk is not Disk.ACTIVE:
+            self._add_targets(local.summary.peers)
+        if not self._targets:
+            # Most starts need no peer, and do not open the peer port twice.
+            match decision.decide(local, config, (), 0.0):
+                case Resume() if not decision.must_check_join(local, config):
+                    return None
+                case Bootstrap(identity):
+                    return identity
+                case Refuse(reason):
+                    raise BootstrapError(reason)
+        self._token = self._environment.random.randbytes(_TOKEN_BYTES)
+        async with self._listening():
+            identity_or_none = await self._decide_until_done()
+        if self._local.disk in _WITH_DATA_TO_REPLACE:
+            self._quarantine()
+        return identity_or_none
+
+    async def _decide_until_done(self) -> Identity | None:
+        started, mounts = self._loop.time(), self._mounts()
+        while True:
+            elapsed = self._loop.time() - started
+            replies = await self._probe_all()
+            if self._becomes_superseded(replies):
+                continue
+            if not self._targets.keys() <= {reply.urls for reply in replies}:
+                continue  # a member made contact during the probes
+            action = decision.decide(self._local, self._config, replies, elapsed)
+            while isinstance(action, Rejoin):
+                replies = await self._rejoin(replies, action.target)
+                action = decision.decide(self._local, self._config, replies, elapsed)
+            if isinstance(action, AddMember):
+                action = await self._add_member(action.via, replies)
+            if self._mounts() != mounts:
+                self._log.warn("a volume was mounted or replaced; inspecting the data again")
+                raise RestartError
+            match action:
+                case Resume():
+                    return None
+                case Bootstrap(identity) | Join(identity):
+                    return identity
+                case Refuse(reason):
+                    raise BootstrapError(reason)
+                case MarkStale():
+                    self._local = replace(self._local, disk=Disk.STALE)
+                    continue
+                case Wait():
+                    self._log_wait(action, replies)
+                    await self._hooks.waiting(action)
+            is_early = elapsed < _FAST_POLL_PERIOD_S and not self._config.join
+            await asyncio.sleep(_FAST_POLL_S if is_early else _SLOW_POLL_S)
+
+    def _mounts(self) -> list[tuple[int, int] | None]:
+        """Returns device and inode of the data and WAL directories, which a mount changes."""
+        found: list[tuple[int, int] | None] = []
+        for path in filter(None, (self._config.data_dir, self._config.wal_dir)):
+            try:
+                status = Path(path).stat()
+                found.append((status.st_dev, status.st_ino))
+            except FileNotFoundError:
+                found.append(None)
+        return found
+
+    # Probing.
+
+    @property
+    def _own(self) -> Urls:
+        return decision.own_urls(self._local, self._config)
+
+    def _add_targets(self, targets: Iterable[Urls]) -> None:
+        for urls in targets:
+            if urls and urls != self._own and len(self._targets) < MAX_PROBED:
+                self._targets[urls] = None
+
+    def _on_contact(self, urls: Iterable[str]) -> None:
+        """A member with data has dialed this process, so it expects a member here."""
+        if self._local.disk not in (Disk.ACTIVE, Disk.SUPERSEDED):
+            self._add_targets([urls_of(urls)])
+
+    async def _probe_all(self) -> list[Reply]:
+        """Probes the targets, then the other members of the clusters that they belong to."""
+        replies = list(await asyncio.gather(*map(self._probe, self._targets)))
+        if self._local.disk in (Disk.EMPTY, Disk.QUARANTINED, Disk.ACTIVE):
+            replies += await asyncio.gather(*(self._probe_join(u.text) for u in self._config.join))
+        for reply in replies:
+            if (reply.slot is not None or self._config.join) and self._may_follow(reply):
+                members = (each for each in reply.state.members if each != reply.slot)
+                self._add_targets(urls_of(each.peerURLs) for each in members)
+        probed = {reply.urls for reply in replies}
+        replies += await asyncio.gather(*(self._probe(u) for u in self._targets if u not in probed))
+        return replies
+
+    def _may_follow(self, reply: Reply) -> bool:
+        """Whether the members that a reply lists are of interest. A superseded member contacts
+        only the chosen history: its former peers would grant it a slot in the rejected one.
+        """
+        return self._local.disk is not Disk.SUPERSEDED and (
+            reply.comparison is not Comparison.CONFLICTS or not self._local.summary.cluster_id
+        )
+
+    async def _probe(self, urls: Urls) -> Reply:
+        summary, disk = self._local.summary, self._local.disk
+        request = pb.ProbeRequest(
+            position=encode_position(summary.position if summary.cluster_id else _EMPTY_POSITION),
+            peer_urls=self._own if summary.cluster_id and disk is not Disk.ACTIVE else (),
+            verify=disk in (Disk.STALE, Disk.CORRUPT),
+        )
+        ask = self._environment.ask
+        return self._with_slot(await probe(ask, urls, request, summary.cluster_id, summary.compare))
+
+    async def _probe_join(self, url: str) -> Reply:
+        """Probes a URL of `--join`, which is either a peer URL or a client URL."""
+        reply = await self._probe((url,))
+        if reply.outcome in (Outcome.UNREACHABLE, Outcome.TIMED_OUT):
+            return self._with_slot(await self._join.list_members(url))
+        return reply
+
+    def _with_slot(self, reply: Reply) -> Reply:
+        slot = decision.find_slot(reply.state.members, self._own)
+        if slot is not None:
+            self._listed_by.add(reply.urls)
+        return replace(reply, slot=slot, has_listed=reply.urls in self._listed_by)
+
+    def _becomes_superseded(self, replies: Sequence[Reply]) -> bool:
+        """Obeys an operator who has chosen a peer's history while this process was waiting."""
+        summary = self._local.summary
+        found = find_superseded(replies, summary.member_id, summary.compare)
+        if found is None or self._local.disk not in (Disk.RESTORED, Disk.STALE, Disk.CORRUPT):
+            return False
+        chosen, own = found
+        self._local = Local(Disk.SUPERSEDED, replace(summary, own_urls=own))
+        self._targets = {chosen.urls: None}
+        return True
+
+    # Acting.
+
+    async def _rejoin(self, replies: Sequence[Reply], target: Reply) -> list[Reply]:
+        """Sends a rejoin request to a member. Returns the replies with its response."""
+        request = pb.RejoinRequest(
+            token=self._token,
+            peer_urls=self._own,
+            incarnation=target.state.position.incarnation
+            if self._local.summary.cluster_id
+            else b"",
+        )
+        try:
+            body = await self._environment.ask(
+                target.urls, Method.REJOIN, request.SerializeToString(), _REJOIN_TIMEOUT_S
+            )
+            response = pb.RejoinResponse.FromString(body)
+        except (
+            PeerCallError,
+            PeerUnreachableError,
+            RefusedError,
+            TimeoutError,
+            DecodeError,
+        ) as error:
+            response = pb.RejoinResponse(code=pb.NO_RESPONSE, detail=str(error) or "timeout")
+        return [replace(each, rejoin=response) if each is target else each for each in replies]
+
+    async def _add_member(self, via: Reply, replies: Sequence[Reply]) -> Join | Wait | Refuse:
+        action = await self._join.add_member(via, replies, self._own)
+        if isinstance(action, Join):
+            self._log.info(
+                "added to the cluster as a learner; it is promoted when it has caught up and the "
+                "number of voters becomes odd"
+            )
+        return action
+
+    def _quarantine(self) -> None:
+        config = self._config
+        path = divergence.put_aside(Path(config.data_dir), config.wal_dir, self._environment.time())
+        self._log.warn(
+            "moved the data directory to quarantine; rejoining the cluster as a learner",
+            path=str(path),
+            reason=self._local.error or self._local.disk.name.lower(),
+        )
+
+    def _log_wait(self, wait: Wait, replies: Sequence[Reply]) -> None:
+        """Logs why the process waits, when that changes and otherwise every `_LOG_REPEAT_S`."""
+        reasons = {",".join(reply.urls): _describe(reply) for reply in replies}
+        last, at = self._logged
+        if (wait, reasons) != last or self._loop.time() > at + _LOG_REPEAT_S:
+            self._logged = (wait, reasons), self._loop.time()
+            write = self._log.warn if reasons or wait.needs_attention else self._log.info
+            write(wait.reason, reasons=reasons)
+
+    # Responding.
+
+    @asynccontextmanager
+    async def _listening(self) -> AsyncIterator[None]:
+        peers = self._environment.peers(
+            0,
+            self._environment.random.getrandbits(63) or 1,
+            lambda _: None,
+            lambda _: None,
+            SILENT,
+            peer_urls=self._own,
+            on_contact=self._on_contact,
+        )
+
+        async def serve_token(_member: int, _body: bytes) -> bytes:
+            return self._token
+
+        peers.serve(Method.TOKEN, serve_token, public=True)
+        if self._local.disk is not Disk.ACTIVE:
+            peers.serve(Method.PROBE, self._serve_probe, public=True)
+        try:
+            await self._hooks.listen(peers)
+            yield
+        finally:
+            await peers.stop()
+
+    async def _serve_probe(self, _member: int, body: bytes) -> bytes:
+        request = pb.ProbeRequest()
+        with suppress(DecodeError):
+            request.ParseFromString(body)
+        self._on_contact(request.peer_urls)
+        disk, summary = self._local.disk, self._local.summary
+        state = pb.ProcessState(phase=_PHASES.get(disk, pb.RETIRED), name=self._config.name)
+        if summary.cluster_id:
+            state.cluster_id, state.member_id = summary.cluster_id, summary.member_id
+            state.position.CopyFrom(encode_position(summary.position))
+            state.relation = summary.compare(decode_position(request.position))
+            state.revision, state.is_corrupt = summary.revision, disk is Disk.CORRUPT
+        return state.SerializeToString()
+
+
+def _describe(reply: Reply) -> str:
+    """Returns what a peer has replied, for the log."""
+    if reply.rejoin is not None:
+        return reply.rejoin.detail or pb.RejoinCode.Name(reply.rejoin.code)
+    if reply.phase is None:
+        return reply.error
+    if reply.is_running and reply.state.is_corrupt:
+        return "running with corrupt data"
+    return {
+        pb.EMPTY: "has no data",
+        pb.RESTORED: "was restored from a snapshot",
+        pb.RETIRED: "has corrupt, stale or quarantined data",
+    }.get(reply.state.phase, "running")

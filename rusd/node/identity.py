@@ -1,0 +1,40 @@
+"""The identity of a new member: its cluster ID, its member ID and the initial membership."""
+
+from typing import NamedTuple
+
+from rusd.config import Config
+from rusd.pb.rpc_pb2 import Member
+from rusd.raft.message import ConfState
+from rusd.statemachine.identity import cluster_id, member_id
+from rusd.statemachine.membership import Membership
+
+
+class Identity(NamedTuple):
+    """The identity of a new member. Later starts read it from the data directory."""
+
+    cluster_id: int
+    member: Member
+    others: tuple[Member, ...] = ()
+    joins: bool = False
+    """Whether the cluster runs already: then the member is empty until it gets a snapshot."""
+
+
+def founder(config: Config) -> Identity:
+    """Returns the identity of an initial member of the new cluster that `config` describes."""
+    members = {}
+    for member in config.initial_cluster:
+        urls = [url.text for url in member.peer_urls]
+        id_ = member_id(urls, config.initial_cluster_token)
+        members[member.name] = Member(ID=id_, name=member.name, peerURLs=urls)
+    ids = [member.ID for member in members.values()]
+    local = members.pop(config.name)
+    return Identity(cluster_id(ids), local, tuple(members.values()))
+
+
+def founded_by(identity: Identity) -> Membership:
+    """The membership that a new member knows at its first start."""
+    members = {member.ID: member for member in (identity.member, *identity.others)}
+    membership = Membership(identity.cluster_id, identity.member.ID, members)
+    if not identity.joins:
+        membership.conf_state = ConfState(voters=tuple(sorted(members)))
+    return membership

@@ -1,0 +1,118 @@
+from rusd.pb import peer_pb2 as _peer_pb2
+from rusd.pb import rpc_pb2 as _rpc_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from collections.abc import Iterable as _Iterable, Mapping as _Mapping
+from typing import ClassVar as _ClassVar, Optional as _Optional, Union as _Union
+
+DESCRIPTOR: _descriptor.FileDescriptor
+
+class Phase(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    EMPTY: _ClassVar[Phase]
+    RESTORED: _ClassVar[Phase]
+    RETIRED: _ClassVar[Phase]
+    RUNNING: _ClassVar[Phase]
+
+class RejoinCode(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+    __slots__ = ()
+    NO_RESPONSE: _ClassVar[RejoinCode]
+    GRANTED: _ClassVar[RejoinCode]
+    NO_SUCH_MEMBER: _ClassVar[RejoinCode]
+    NO_QUORUM: _ClassVar[RejoinCode]
+    MEMBER_CONNECTED: _ClassVar[RejoinCode]
+    TOKEN_MISMATCH: _ClassVar[RejoinCode]
+    TRY_AGAIN: _ClassVar[RejoinCode]
+    DISABLED: _ClassVar[RejoinCode]
+EMPTY: Phase
+RESTORED: Phase
+RETIRED: Phase
+RUNNING: Phase
+NO_RESPONSE: RejoinCode
+GRANTED: RejoinCode
+NO_SUCH_MEMBER: RejoinCode
+NO_QUORUM: RejoinCode
+MEMBER_CONNECTED: RejoinCode
+TOKEN_MISMATCH: RejoinCode
+TRY_AGAIN: RejoinCode
+DISABLED: RejoinCode
+
+class ProbeRequest(_message.Message):
+    __slots__ = ("position", "peer_urls", "verify")
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    PEER_URLS_FIELD_NUMBER: _ClassVar[int]
+    VERIFY_FIELD_NUMBER: _ClassVar[int]
+    position: _peer_pb2.Position
+    peer_urls: _containers.RepeatedScalarFieldContainer[str]
+    verify: bool
+    def __init__(self, position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., peer_urls: _Optional[_Iterable[str]] = ..., verify: _Optional[bool] = ...) -> None: ...
+
+class ProcessState(_message.Message):
+    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index")
+    PHASE_FIELD_NUMBER: _ClassVar[int]
+    RELATION_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    NAME_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    HAS_LEADER_FIELD_NUMBER: _ClassVar[int]
+    IS_STOPPED_FIELD_NUMBER: _ClassVar[int]
+    IS_CORRUPT_FIELD_NUMBER: _ClassVar[int]
+    IS_VERIFIED_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    KEYS_FIELD_NUMBER: _ClassVar[int]
+    LAST_WRITE_TIME_FIELD_NUMBER: _ClassVar[int]
+    SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
+    LAST_TERM_FIELD_NUMBER: _ClassVar[int]
+    LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    phase: Phase
+    relation: int
+    position: _peer_pb2.Position
+    cluster_id: int
+    member_id: int
+    name: str
+    members: _containers.RepeatedCompositeFieldContainer[_rpc_pb2.Member]
+    has_leader: bool
+    is_stopped: bool
+    is_corrupt: bool
+    is_verified: bool
+    revision: int
+    keys: int
+    last_write_time: int
+    superseded: _containers.RepeatedCompositeFieldContainer[Superseded]
+    last_term: int
+    last_index: int
+    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ...) -> None: ...
+
+class Superseded(_message.Message):
+    __slots__ = ("peer_urls", "member_id", "position")
+    PEER_URLS_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_ID_FIELD_NUMBER: _ClassVar[int]
+    POSITION_FIELD_NUMBER: _ClassVar[int]
+    peer_urls: _containers.RepeatedScalarFieldContainer[str]
+    member_id: int
+    position: _peer_pb2.Position
+    def __init__(self, peer_urls: _Optional[_Iterable[str]] = ..., member_id: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ...) -> None: ...
+
+class RejoinRequest(_message.Message):
+    __slots__ = ("token", "peer_urls", "incarnation")
+    TOKEN_FIELD_NUMBER: _ClassVar[int]
+    PEER_URLS_FIELD_NUMBER: _ClassVar[int]
+    INCARNATION_FIELD_NUMBER: _ClassVar[int]
+    token: bytes
+    peer_urls: _containers.RepeatedScalarFieldContainer[str]
+    incarnation: bytes
+    def __init__(self, token: _Optional[bytes] = ..., peer_urls: _Optional[_Iterable[str]] = ..., incarnation: _Optional[bytes] = ...) -> None: ...
+
+class RejoinResponse(_message.Message):
+    __slots__ = ("code", "detail", "members")
+    CODE_FIELD_NUMBER: _ClassVar[int]
+    DETAIL_FIELD_NUMBER: _ClassVar[int]
+    MEMBERS_FIELD_NUMBER: _ClassVar[int]
+    code: RejoinCode
+    detail: str
+    members: _rpc_pb2.MemberListResponse
+    def __init__(self, code: _Optional[_Union[RejoinCode, str]] = ..., detail: _Optional[str] = ..., members: _Optional[_Union[_rpc_pb2.MemberListResponse, _Mapping]] = ...) -> None: ...

@@ -1,0 +1,203 @@
+"""Which side of a conflict stops, when it resumes, and what `rusd conflict resolve` refuses."""
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rusd.membership import control
+from rusd.membership.conflicts import Verdict, View, assess, may_resume, plan_resolution
+from rusd.membership.probe import Comparison, Reply, find_superseded
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.peer_pb2 import Position
+from rusd.pb.rpc_pb2 import Member
+from rusd.raft.history import Relation
+from tests.unit.membership.test_decision import (
+    CLUSTER_ID,
+    M1,
+    M2,
+    M3,
+    STARTED,
+    WITHOUT_M3,
+    down,
+    member,
+    running,
+    url,
+    waiting,
+)
+
+ALONE = STARTED[2:]
+IDS = {1: M1, 2: M2, 7: 7}
+
+
+def peer(
+    number: int, comparison: Comparison, members: Sequence[Member], index: int = 9, **state: Any
+) -> Reply:
+    state = {"member_id": IDS[number], "last_index": index, **state}
+    return running(number, members, comparison, position=Position(index=index, epoch=b"e"), **state)
+
+
+def rival(number: int, members: Sequence[Member] = STARTED, **state: Any) -> Reply:
+    return peer(number, Comparison.CONFLICTS, members, **state)
+
+
+def ally(number: int, members: Sequence[Member] = STARTED, **state: Any) -> Reply:
+    return peer(number, Comparison.COVERS, members, **state)
+
+
+def view(*replies: Reply, members: Sequence[Member] = STARTED, **state: Any) -> View:
+    """Returns the view of m3."""
+    own = pb.ProcessState(
+        phase=pb.RUNNING,
+        cluster_id=CLUSTER_ID,
+        member_id=M3,
+        name="m3",
+        members=members,
+        **{"position": Position(index=9, epoch=b"e"), "last_index": 9, **state},
+    )
+    return View(own, (url(3),), tuple(STARTED[2].clientURLs), frozenset(), replies)
+
+
+REUSED_PEER_URL = (*WITHOUT_M3, Member(ID=8, peerURLs=[url(3)], clientURLs=["http://elsewhere:1"]))
+SOLO_WITH_LEARNER = (member(M1, 1), member(M3, 3, learner=True))
+REGROWN = (member(M1, 1), member(4, 4), member(5, 5))
+ELSEWHERE = (member(4, 4), member(7, 7), member(M3, 9))
+VERDICTS = {
+    "a member was forced, and its cluster has grown to the same size": (
+        view(rival(1, REGROWN, has_leader=True), ally(2)),
+        Verdict.STOP,
+    ),
+    "a member was forced, and its cluster is smaller": (
+        view(rival(1, REGROWN[:2], has_leader=True), ally(2)),
+        Verdict.PEER_CONFLICTS,
+    ),
+    "a member has the disk of a running clone of this cluster": (
+        view(rival(1, (member(M1, 8), *REGROWN[1:]), has_leader=True), ally(2)),
+        Verdict.PEER_CONFLICTS,
+    ),
+    "a forced learner meets the only voter": (
+        view(rival(1, SOLO_WITH_LEARNER, has_leader=True), members=ALONE),
+        Verdict.STOP,
+    ),
+    "the disk of another running cluster": (
+        view(ally(7, ELSEWHERE), rival(1, has_leader=True, cluster_id=1), members=ELSEWHERE),
+        Verdict.STOP,
+    ),
+    "another member's disk": (
+        replace(view(down(1), down(2)), peer_urls=(url(2),), leaderless_s=6),
+        Verdict.MISPLACED,
+    ),
+    "one emptied, one runs under a replaced ID": (
+        view(waiting(1), ally(2, member_id=99)),
+        Verdict.QUORUM_LOST,
+    ),
+    "one emptied, one was replaced without this member knowing": (
+        view(waiting(1), ally(2, member_id=99, index=12)),
+        Verdict.NO_CONFLICT,
+    ),
+    "peers are down": (view(down(1), down(2)), Verdict.NO_CONFLICT),
+    "one stray": (view(rival(1), ally(2)), Verdict.PEER_CONFLICTS),
+    "one stray, one down": (view(rival(1), down(2)), Verdict.PEER_CONFLICTS),
+    "a stray that elected itself": (
+        view(rival(1, SOLO_WITH_LEARNER, has_leader=True), down(2)),
+        Verdict.PEER_CONFLICTS,
+    ),
+    "outvoted": (view(rival(1), rival(2)), Verdict.STOP),
+    "two voters": (view(rival(1), members=STARTED[::2]), Verdict.STOP),
+    "two emptied": (view(waiting(1), waiting(2)), Verdict.QUORUM_LOST),
+    "one emptied, one stray": (view(waiting(1), rival(2)), Verdict.QUORUM_LOST),
+    "one emptied, one down": (view(waiting(1), down(2)), Verdict.NO_CONFLICT),
+    "alone, claimed by a quorum": (view(rival(1, has_leader=True), members=ALONE), Verdict.STOP),
+    "alone, claimed by one stray": (view(rival(1), members=ALONE), Verdict.PEER_CONFLICTS),
+    "alone, claimed by a foreign quorum": (
+        view(rival(1, has_leader=True, cluster_id=1), members=ALONE),
+        Verdict.STOP,
+    ),
+    "alone, at a peer URL that an unrelated cluster lists": (
+        view(rival(1, REUSED_PEER_URL, has_leader=True, cluster_id=1), members=ALONE),
+        Verdict.NO_CONFLICT,
+    ),
+    "a live quorum is not stopped by one of equal size": (
+        view(ally(1), ally(2), rival(7, has_leader=True)),
+        Verdict.PEER_CONFLICTS,
+    ),
+    "alone, chosen by the operator": (
+        view(
+            rival(1, has_leader=True),
+            members=ALONE,
+            superseded=[pb.Superseded(peer_urls=[url(1)], member_id=M1)],
+        ),
+        Verdict.PEER_CONFLICTS,
+    ),
+    "not listed yet": (view(ally(1, WITHOUT_M3, has_leader=True)), Verdict.NO_CONFLICT),
+    "not listed": (
+        replace(view(ally(1, WITHOUT_M3, has_leader=True)), leaderless_s=6),
+        Verdict.UNLISTED,
+    ),
+}
+
+
+@pytest.mark.parametrize("name", VERDICTS)
+def test_verdict(name: str) -> None:
+    given, expected = VERDICTS[name]
+    assert assess(given) is expected
+
+
+def test_stopped_member_resumes_only_on_evidence_of_a_compatible_quorum() -> None:
+    assert may_resume(view(ally(1), rival(2)))
+    assert not may_resume(view(down(1), down(2)))
+    assert not may_resume(view(down(1), members=ALONE))
+    assert not may_resume(view(ally(1), ally(2), position=Position(index=9))), "no identity"
+
+
+@pytest.mark.parametrize(
+    ("given", "obstacle"),
+    [
+        (view(ally(1), down(2)), "nothing to resolve"),
+        (view(down(1), down(2)), "nothing to resolve"),
+        (view(rival(1), down(2)), "too few of its members are running"),
+        (view(rival(1), rival(2), is_corrupt=True), "corrupt"),
+        (
+            view(ally(1, index=10), rival(2), rival(7), members=(*STARTED, member(7, 7))),
+            "has a longer copy",
+        ),
+        (
+            view(ally(1, last_index=10), rival(2), rival(7), members=(*STARTED, member(7, 7))),
+            "has a longer copy",
+        ),
+    ],
+)
+def test_resolution_is_refused(given: View, obstacle: str) -> None:
+    plan = plan_resolution(given)
+    assert obstacle in plan.obstacle
+    assert not plan.force_new_cluster
+    assert not plan.superseded
+
+
+def test_resolution_forces_a_new_cluster_only_without_a_quorum() -> None:
+    majority = plan_resolution(view(rival(1), ally(2)))
+    assert not majority.force_new_cluster
+    assert [each.member_id for each in majority.superseded] == [M1]
+    minority = plan_resolution(view(rival(1), waiting(2)))
+    assert minority.force_new_cluster
+    assert [each.member_id for each in minority.superseded] == [M1, 0]
+
+
+def test_choice_applies_only_to_the_member_and_history_that_it_names() -> None:
+    entry = pb.Superseded(peer_urls=[url(3)], member_id=M3, position=Position(index=9))
+    replies = [rival(1, superseded=[entry])]
+    assert find_superseded(replies, M3, lambda _: Relation.CONTAINS)
+    assert not find_superseded(replies, M2, lambda _: Relation.CONTAINS)
+    assert not find_superseded(replies, M3, lambda _: Relation.CONFLICTS)
+    assert not find_superseded(replies, M3, lambda _: Relation.UNKNOWN)
+
+
+def test_request_of_a_killed_command_expires(tmp_path: Path) -> None:
+    request = control.Request(1000.0, ("step",))
+    control.send_request(tmp_path, request)
+    assert control.take_request(tmp_path, 1001.0) == request
+    assert control.take_request(tmp_path, 1001.0) is None
+    control.send_request(tmp_path, request)
+    assert control.take_request(tmp_path, 2000.0) is None

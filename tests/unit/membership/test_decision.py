@@ -1,0 +1,351 @@
+"""The startup state machine, as a table. The IDs and error texts were taken from etcd 3.5.30."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from rusd.config import load
+from rusd.membership import decision
+from rusd.membership.decision import AddMember, Bootstrap, Join, Refuse, Rejoin, Resume, Wait
+from rusd.membership.local import Disk, Local, Summary
+from rusd.membership.probe import Comparison, Outcome, Reply
+from rusd.node.identity import founder
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
+from rusd.raft.history import Position
+
+M1, M2, M3 = 0xA276B26B93DDE400, 0xA6328F4C8EA6650F, 0x30167845879B00C6
+"""IDs of the members of CLUSTER, with etcd's default token. The local member is m3."""
+CLUSTER_ID = 0xCEC83DEF7EEFD5C4
+CLUSTER = "m1=http://127.0.0.1:23101,m2=http://127.0.0.1:23102,m3=http://127.0.0.1:23103"
+
+
+def url(number: int) -> str:
+    return f"http://127.0.0.1:2310{number}"
+
+
+def member(id_: int, number: int, *, started: bool = True, learner: bool = False) -> Member:
+    return Member(
+        ID=id_,
+        name=f"m{number}" if started else "",
+        peerURLs=[url(number)],
+        clientURLs=[f"http://127.0.0.1:2300{number}"] if started else [],
+        isLearner=learner,
+    )
+
+
+STARTED = (member(M1, 1), member(M2, 2), member(M3, 3))
+WITHOUT_M3 = STARTED[:2]
+M3_LATE = (*WITHOUT_M3, member(M3, 3, started=False))
+NONE_STARTED = tuple(member(id_, n, started=False) for n, id_ in enumerate((M1, M2, M3), 1))
+M3_ADDED = (*WITHOUT_M3, member(77, 3, started=False, learner=True))
+
+
+def down(number: int, outcome: Outcome = Outcome.UNREACHABLE) -> Reply:
+    return Reply((url(number),), outcome, error="no")
+
+
+def waiting(
+    number: int, phase: Any = pb.EMPTY, comparison: Comparison = Comparison.UNKNOWN
+) -> Reply:
+    return Reply((url(number),), Outcome.RESPONDED, pb.ProcessState(phase=phase), comparison)
+
+
+def running(
+    number: int,
+    members: Sequence[Member] = STARTED,
+    comparison: Comparison = Comparison.COVERS,
+    code: Any = None,
+    **state: Any,
+) -> Reply:
+    """Returns the reply of a running member. `code` is its response to a rejoin request."""
+    granted = MemberListResponse(header=ResponseHeader(cluster_id=CLUSTER_ID), members=M3_ADDED)
+    return Reply(
+        (url(number),),
+        Outcome.RESPONDED,
+        pb.ProcessState(phase=pb.RUNNING, members=members, **{"cluster_id": CLUSTER_ID, **state}),
+        comparison,
+        slot=decision.find_slot(members, (url(3),)),
+        rejoin=None if code is None else pb.RejoinResponse(code=code, members=granted),
+    )
+
+
+def legacy(number: int, members: Sequence[Member]) -> Reply:
+    reply = running(number, members, Comparison.UNKNOWN, pb.NO_RESPONSE)
+    return replace(reply, outcome=Outcome.LISTED)
+
+
+DATA = Summary(
+    CLUSTER_ID, M3, Position(9, b"e", b"i"), (url(3),), ((url(1),), (url(2),)), (), True, 5
+)
+SOLO_DATA = replace(DATA, cluster_id=5, peers=(), ever_had_peers=False)
+EMPTY, QUARANTINED = Local(Disk.EMPTY), Local(Disk.QUARANTINED)
+ACTIVE, SOLO, RESTORED = (
+    Local(Disk.ACTIVE, DATA),
+    Local(Disk.ACTIVE, SOLO_DATA),
+    Local(Disk.RESTORED, DATA),
+)
+CORRUPT, STALE = Local(Disk.CORRUPT, DATA, "bad block"), Local(Disk.STALE, DATA)
+SUPERSEDED = Local(Disk.SUPERSEDED, DATA)
+CONFLICTS, BEHIND, COVERS = Comparison.CONFLICTS, Comparison.BEHIND, Comparison.COVERS
+
+ALONE = f"--initial-cluster=m3={url(3)}"
+TWO = f"--initial-cluster=m1={url(1)},m3={url(3)}"
+QUORUM = "--initial-cluster-bootstrap=quorum"
+EXISTING_FLAG = "--initial-cluster-state=existing"
+MANUAL = "--auto-rejoin=false"
+JOIN, JOIN_UNKNOWN = f"--join={url(1)}", f"--join={url(7)}"
+
+
+@dataclass(frozen=True)
+class Row:
+    local: Local
+    replies: Sequence[Reply]
+    action: type
+    flags: Sequence[str] = ()
+    elapsed: float = 60.0
+    text: str = ""
+    """Part of the reason for waiting or refusing."""
+    member_id: int = 0
+
+
+def act(row: Row) -> decision.Action:
+    flags = ["--name=m3", f"--initial-advertise-peer-urls={url(3)}", f"--listen-peer-urls={url(3)}"]
+    config = load([*flags, f"--initial-cluster={CLUSTER}", *row.flags], {})
+    return decision.decide(row.local, config, row.replies, row.elapsed)
+
+
+EXISTING = (
+    "error validating peerURLs {ClusterID:cec83def7eefd5c4 "
+    "Members:[&{ID:30167845879b00c6 RaftAttributes:{PeerURLs:[http://127.0.0.1:23103] "
+    "IsLearner:false} Attributes:{Name:m3 ClientURLs:[http://127.0.0.1:23003]}} "
+    "&{ID:a276b26b93dde400 RaftAttributes:{PeerURLs:[http://127.0.0.1:23101] "
+    "IsLearner:false} Attributes:{Name:m1 ClientURLs:[http://127.0.0.1:23001]}} "
+    "&{ID:a6328f4c8ea6650f RaftAttributes:{PeerURLs:[http://127.0.0.1:23102] "
+    "IsLearner:false} Attributes:{Name:m2 ClientURLs:[http://127.0.0.1:23002]}}] "
+    "RemovedMemberIDs:[]}: "
+)
+
+
+FOUR = f"--initial-cluster={CLUSTER},m4={url(4)}"
+OTHER_URL = f"--initial-cluster=m1={url(1)},m2={url(4)},m3={url(3)}"
+ETCD_ORDER = (STARTED[2], *STARTED[:2])
+
+TABLE = {
+    # Bootstrap.
+    "all empty": Row(EMPTY, [waiting(1), waiting(2)], Bootstrap, member_id=M3),
+    "one down": Row(EMPTY, [waiting(1), down(2)], Wait, text=f"missing: {url(2)}"),
+    "one slow": Row(EMPTY, [waiting(1), down(2, Outcome.TIMED_OUT)], Wait),
+    "quorum flag, one down": Row(EMPTY, [waiting(1), down(2)], Bootstrap, [QUORUM]),
+    "quorum flag, two down": Row(EMPTY, [down(1), down(2)], Wait, [QUORUM]),
+    "quorum flag, half": Row(EMPTY, [down(1)], Wait, [QUORUM, TWO]),
+    "quorum flag, one retired": Row(EMPTY, [waiting(1), waiting(2, pb.RETIRED)], Wait, [QUORUM]),
+    "quorum flag, one restored": Row(EMPTY, [waiting(1), waiting(2, pb.RESTORED)], Wait, [QUORUM]),
+    "quorum flag, unrelated cluster": Row(
+        EMPTY, [waiting(1), running(2, WITHOUT_M3, cluster_id=1)], Bootstrap, [QUORUM]
+    ),
+    "quarantined, all empty": Row(QUARANTINED, [waiting(1), waiting(2)], Wait, text="quarantined"),
+    "quarantined, alone": Row(QUARANTINED, [], Wait, [ALONE], text="--join"),
+    "needs a newer release": Row(EMPTY, [waiting(1), down(2, Outcome.REJECTED)], Refuse),
+    "alone, at first": Row(EMPTY, [], Wait, [ALONE], elapsed=0.9),
+    "alone, after an election timeout": Row(EMPTY, [], Bootstrap, [ALONE], elapsed=1.0),
+    "alone, quorum flag": Row(EMPTY, [], Bootstrap, [ALONE, QUORUM], elapsed=0.0),
+    "alone, contacted": Row(EMPTY, [running(1)], Rejoin, [ALONE]),
+    "alone, contacted by a member that then fails": Row(EMPTY, [down(1)], Wait, [ALONE]),
+    "alone, contacted by an unrelated cluster": Row(
+        EMPTY, [running(1, WITHOUT_M3)], Bootstrap, [ALONE]
+    ),
+    "contacted by another cluster than that of the flags": Row(
+        EMPTY, [waiting(1), waiting(2), running(7, cluster_id=1)], Bootstrap
+    ),
+    "alone, removed while waiting": Row(
+        EMPTY, [replace(running(1, WITHOUT_M3), has_listed=True)], Rejoin, [ALONE]
+    ),
+    "contacted by later members of its cluster": Row(EMPTY, [down(1), down(2), running(7)], Rejoin),
+    # An initial member that starts after others.
+    "late, all respond": Row(
+        EMPTY, [running(1, M3_LATE), running(2, M3_LATE)], Bootstrap, member_id=M3
+    ),
+    "late, a lagging peer is not trusted": Row(EMPTY, [running(1, M3_LATE), down(2)], Rejoin),
+    "late, peers disagree": Row(EMPTY, [running(1, M3_LATE), running(2)], Rejoin),
+    "late, nobody is elected yet": Row(EMPTY, [running(1, NONE_STARTED), down(2)], Wait),
+    "late, others were restored": Row(
+        EMPTY, [running(n, NONE_STARTED, CONFLICTS) for n in (1, 2)], Rejoin
+    ),
+    "late, another cluster ID": Row(
+        EMPTY, [running(n, NONE_STARTED, cluster_id=1) for n in (1, 2)], Rejoin
+    ),
+    "late, others run 0.1.0": Row(
+        EMPTY, [legacy(1, M3_LATE), legacy(2, M3_LATE)], Join, member_id=M3
+    ),
+    # A member that has lost its data.
+    "lost": Row(EMPTY, [running(1), waiting(2)], Rejoin),
+    "lost, granted": Row(EMPTY, [running(1, code=pb.GRANTED), down(2)], Join, member_id=77),
+    "lost, first declines": Row(EMPTY, [running(1, code=pb.NO_QUORUM), running(2)], Rejoin),
+    "lost, no quorum": Row(
+        EMPTY, [running(1, code=pb.NO_QUORUM), waiting(2)], Wait, text="resolve"
+    ),
+    "lost, manual": Row(
+        EMPTY, [running(1)], Refuse, [MANUAL], text=f"member {M3:x} has already been bootstrapped"
+    ),
+    "lost, manual, existing": Row(
+        EMPTY, [running(1)], Refuse, [MANUAL, EXISTING_FLAG], text="already been bootstrapped"
+    ),
+    "lost, peers are manual": Row(
+        EMPTY, [running(1, code=pb.DISABLED)], Refuse, text="bootstrapped"
+    ),
+    "lost, peers run 0.1.0": Row(EMPTY, [legacy(1, STARTED)], Refuse, text="bootstrapped"),
+    "removed": Row(EMPTY, [running(1, WITHOUT_M3, code=pb.NO_SUCH_MEMBER)], Refuse, text="--join"),
+    "lost, a stray member denies it": Row(
+        EMPTY,
+        [running(1, STARTED[:1], code=pb.NO_SUCH_MEMBER), running(2, code=pb.NO_QUORUM)],
+        Wait,
+    ),
+    # etcd's `member add`.
+    "added": Row(EMPTY, [running(1, M3_ADDED)], Rejoin, [EXISTING_FLAG]),
+    "added, manual": Row(
+        EMPTY, [running(1, M3_ADDED)], Join, [EXISTING_FLAG, MANUAL], member_id=77
+    ),
+    "added as second voter": Row(
+        EMPTY, [running(1, M3_ADDED[::2])], Join, [EXISTING_FLAG, TWO], member_id=77
+    ),
+    "added, peer lags": Row(EMPTY, [running(1, WITHOUT_M3)], Wait, [EXISTING_FLAG], elapsed=1),
+    "existing, slow": Row(EMPTY, [down(1, Outcome.TIMED_OUT)], Wait, [EXISTING_FLAG], elapsed=3),
+    "existing, unreachable": Row(
+        EMPTY,
+        [waiting(1), waiting(2)],
+        Refuse,
+        [EXISTING_FLAG],
+        text="cannot fetch cluster info from peer urls: "
+        "could not retrieve cluster information from the given URLs",
+    ),
+    "existing, wrong count": Row(
+        EMPTY,
+        [running(1, ETCD_ORDER)],
+        Refuse,
+        [EXISTING_FLAG, MANUAL, FOUR],
+        text=EXISTING + "member count is unequal",
+    ),
+    "existing, wrong URL": Row(
+        EMPTY,
+        [running(1, ETCD_ORDER)],
+        Refuse,
+        [EXISTING_FLAG, MANUAL, OTHER_URL],
+        text=f"{EXISTING}PeerURLs: no match found for existing member ({M2:x}, [{url(2)}]), "
+        f'last resolver error (resolved urls: "{url(2)}" != "{url(4)}")',
+    ),
+    "added, wrong flags": Row(EMPTY, [running(1, M3_ADDED)], Refuse, [EXISTING_FLAG, FOUR]),
+    # --join.
+    "join, unreachable": Row(EMPTY, [down(1)], Wait, [JOIN]),
+    "join, peer is empty": Row(EMPTY, [waiting(1)], Wait, [JOIN]),
+    "join, new": Row(EMPTY, [running(1, WITHOUT_M3)], AddMember, [JOIN]),
+    "join, lost": Row(EMPTY, [running(1)], Rejoin, [JOIN]),
+    "join, lost, manual": Row(EMPTY, [running(1)], Refuse, [JOIN, MANUAL]),
+    "join, own data": Row(ACTIVE, [], Resume, [JOIN]),
+    "join, own data, unknown URL is down": Row(ACTIVE, [down(7)], Resume, [JOIN_UNKNOWN]),
+    "join, own data, unknown URL": Row(ACTIVE, [running(7)], Resume, [JOIN_UNKNOWN]),
+    "join, data of another cluster": Row(
+        ACTIVE, [running(7, comparison=CONFLICTS, cluster_id=1)], Refuse, [JOIN_UNKNOWN]
+    ),
+    "join, single-member data": Row(SOLO, [running(1, comparison=CONFLICTS)], Refuse, [JOIN]),
+    "join, single-member data, same ID": Row(
+        SOLO, [running(1, comparison=CONFLICTS, cluster_id=5)], Refuse, [JOIN]
+    ),
+    "join, single-member data, unreachable": Row(SOLO, [down(1)], Wait, [JOIN]),
+    "join, names only itself": Row(SOLO, [], Resume, [f"--join={url(3)}"]),
+    # Existing data.
+    "active": Row(ACTIVE, [], Resume),
+    "restored, all the same": Row(
+        RESTORED, [waiting(1, pb.RESTORED, COVERS), running(2, NONE_STARTED)], Resume
+    ),
+    "restored, one down": Row(RESTORED, [waiting(1, pb.RESTORED, COVERS), down(2)], Wait),
+    "restored, one empty": Row(RESTORED, [waiting(1, pb.RESTORED, COVERS), waiting(2)], Wait),
+    "restored, quorum flag": Row(
+        RESTORED, [waiting(1, pb.RESTORED, COVERS), down(2)], Resume, [QUORUM]
+    ),
+    "restored, cluster serves": Row(
+        RESTORED, [running(1, M3_LATE, has_leader=True), down(2)], Resume
+    ),
+    "restored again": Row(RESTORED, [running(1), running(2, NONE_STARTED)], decision.MarkStale),
+    "restored again, replaced since": Row(
+        RESTORED, [running(1, M3_ADDED, has_leader=True), down(2)], decision.MarkStale
+    ),
+    "restored, another snapshot": Row(
+        RESTORED,
+        [waiting(1, pb.RESTORED, COVERS), waiting(2, pb.RESTORED, CONFLICTS)],
+        Wait,
+        [QUORUM],
+        text="has other data",
+    ),
+    "restored, beside live data": Row(
+        RESTORED, [running(n, comparison=CONFLICTS, has_leader=True) for n in (1, 2)], Wait
+    ),
+    # Replacing data.
+    "corrupt, verified copy": Row(CORRUPT, [running(1, is_verified=True)], Rejoin),
+    "corrupt, granted": Row(CORRUPT, [running(1, code=pb.GRANTED)], Join, member_id=77),
+    "corrupt, copy not verified": Row(CORRUPT, [running(1)], Wait, text="bad block"),
+    "corrupt, copy is behind": Row(
+        CORRUPT, [running(1, comparison=BEHIND, is_verified=True)], Wait
+    ),
+    "corrupt, copy conflicts": Row(
+        CORRUPT, [running(1, comparison=CONFLICTS, is_verified=True)], Wait
+    ),
+    "corrupt, no quorum": Row(CORRUPT, [running(1, code=pb.NO_QUORUM, is_verified=True)], Wait),
+    "corrupt, removed": Row(
+        CORRUPT, [running(1, code=pb.NO_SUCH_MEMBER, is_verified=True)], Refuse
+    ),
+    "corrupt, manual": Row(CORRUPT, [running(1, is_verified=True)], Refuse, [MANUAL]),
+    "corrupt, only member": Row(replace(CORRUPT, summary=SOLO_DATA), [], Refuse),
+    "corrupt, not finalized": Row(
+        replace(CORRUPT, summary=replace(DATA, position=Position(9))),
+        [running(1, is_verified=True)],
+        Refuse,
+        text="no identity",
+    ),
+    "corrupt again": Row(
+        replace(CORRUPT, blocking_quarantine=Path("aside-1")),
+        [running(1, is_verified=True)],
+        Refuse,
+        text="move aside-1 away",
+    ),
+    "stale, verified copy": Row(STALE, [running(1, is_verified=True)], Rejoin),
+    "stale, copy conflicts": Row(STALE, [running(1, comparison=CONFLICTS, is_verified=True)], Wait),
+    "superseded": Row(SUPERSEDED, [running(1, comparison=CONFLICTS)], Rejoin, [MANUAL]),
+    "superseded, chosen member is down": Row(SUPERSEDED, [down(1)], Wait),
+}
+
+
+@pytest.mark.parametrize("name", TABLE)
+def test_startup_decision(name: str) -> None:
+    row = TABLE[name]
+    action = act(row)
+    assert type(action) is row.action, action
+    if isinstance(action, Wait | Refuse):
+        assert row.text in action.reason
+    if isinstance(action, Bootstrap | Join):
+        assert action.identity.joins is isinstance(action, Join)
+        assert row.member_id in (0, action.identity.member.ID)
+
+
+def test_member_without_flags_bootstraps_at_once() -> None:
+    assert isinstance(decision.decide(EMPTY, load([], {}), [], 0.0), Bootstrap)
+
+
+def test_initial_members_agree_with_etcd_on_all_ids() -> None:
+    for name, id_ in (("m1", M1), ("m2", M2), ("m3", M3)):
+        identity = founder(load([f"--name={name}", f"--initial-cluster={CLUSTER}"], {}))
+        assert (identity.cluster_id, identity.member.ID) == (CLUSTER_ID, id_)
+        assert identity.member.name == name
+        assert {id_, *(other.ID for other in identity.others)} == {M1, M2, M3}
+
+
+def test_member_id_does_not_depend_on_the_order_of_its_urls() -> None:
+    one, other = (
+        founder(load(["--name=m3", f"--initial-cluster=m3={url(a)},m3={url(b)}"], {}))
+        for a, b in ((2, 1), (1, 2))
+    )
+    assert one == other
+    assert list(one.member.peerURLs) == [url(1), url(2)]

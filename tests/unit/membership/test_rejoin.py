@@ -1,0 +1,90 @@
+"""A member whose disk is lost comes back, and nobody has to do anything."""
+
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+import pytest
+
+from rusd.membership import rejoin
+from rusd.node import reconfiguration
+from rusd.pb import membership_pb2 as pb
+from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest
+from rusd.peers.asking import ask
+from rusd.peers.protocol import Method
+from rusd.statemachine.entry import Kind
+from rusd.statemachine.membership import TooManyLearnersError
+from tests.unit.running import Recorder, until
+from tests.unit.trio import Trio, joined, stop, three
+
+
+async def rejection(trio: Trio, id_: int, **fields: Any) -> int:
+    """Returns the code of the response to a process elsewhere that requests a member's slot."""
+    request = pb.RejoinRequest(token=b"a guess", peer_urls=trio.rows[id_].peerURLs, **fields)
+    body = await ask(trio.rows[2].peerURLs, Method.REJOIN, request.SerializeToString(), 10)
+    return pb.RejoinResponse.FromString(body).code
+
+
+async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        leader, caller = trio[1], Recorder()
+        leader.put(caller, 1, b"k")
+        await caller.answer()
+        leader.start()
+        await joined(leader, trio[3])
+
+        assert await rejection(trio, 3) == pb.MEMBER_CONNECTED
+        alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
+        await leader.propose(Kind.ALARM, alarm)
+        await stop(trio.members.pop(3))
+        await until(lambda: not trio[2].connections.is_reachable(3), "its end is noticed")
+        assert await rejection(trio, 3) == pb.TOKEN_MISMATCH
+        assert await rejection(trio, 3, incarnation=b"another") == pb.TRY_AGAIN
+        assert 3 in leader.membership.members
+
+        back = await trio.come_back(3, tmp_path / "empty")
+        await joined(leader, back)
+        await until(lambda: leader.acts.counts["promoted"], "it has a vote again")
+        assert back.has(b"k")
+        assert set(leader.raw.conf_state.voters) == {1, 2, back.id}
+        assert leader.membership.removed == {3}
+        assert not leader.membership.vacant
+        assert not leader.applier.alarms.raised()
+
+
+async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        leader = trio[1]
+        leader.pipeline.raise_alarm(NOSPACE, 3)
+        leader.pipeline.raise_alarm(NOSPACE, 2)
+        leader.start()
+        await stop(trio.members.pop(3))
+        await until(lambda: not leader.connections.is_reachable(3), "its end is noticed")
+        await leader.reconfiguration.remove(3)
+        alarms = leader.applier.alarms
+        await until(lambda: alarms.raised() == [(2, NOSPACE)], "the alarm of a member stays")
+
+
+async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
+    """Its member list may be outdated: here it takes a member for one that was never started."""
+    async with three(tmp_path) as trio:
+        await stop(trio.members.pop(3))
+        await until(lambda: not trio[2].connections.is_reachable(3), "its end is noticed")
+        assert await rejection(trio, 3) == pb.GRANTED
+        trio.cut_off(1)
+        with patch.object(rejoin, "_CONFIRM_TIMEOUT_S", 0.01):
+            assert await rejection(trio, 3) == pb.NO_QUORUM
+
+
+async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        changes = trio[1].reconfiguration
+        changes._strict = False
+        dead = [(await changes.join([f"http://127.0.0.1:{port}"]))[0].ID for port in (1, 2)]
+        with pytest.raises(TooManyLearnersError):
+            await changes.join(["http://127.0.0.1:3"])
+        with patch.object(reconfiguration, "_DEAD_LEARNER_S", 0.0):
+            joined_, _ = await changes.join(["http://127.0.0.1:3"])
+        learners = {each.ID for each in trio[1].membership.learners}
+        assert joined_.ID in learners
+        assert len(learners & set(dead)) == 1

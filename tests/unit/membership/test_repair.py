@@ -1,0 +1,53 @@
+"""The leader replaces a corrupt member only if that is safe."""
+
+from pathlib import Path
+
+import pytest
+
+from rusd.membership import repair
+from rusd.mvcc.tables import DamagedTableError
+from rusd.pb import membership_pb2 as pb
+from rusd.peers.protocol import Method
+from tests.unit.running import SECONDS, until
+from tests.unit.trio import Trio, stop, three
+
+
+@pytest.fixture(autouse=True)
+def _without_waiting_period(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(repair, "HEALTH_INTERVAL", 0.0)
+
+
+async def request_replacement(trio: Trio, id_: int) -> str:
+    """Returns why the leader does not replace a member; empty if it has."""
+    body = await trio[id_].peers.call(1, Method.REPLACE, b"", SECONDS)
+    return pb.RejoinResponse.FromString(body).detail
+
+
+async def verify_leader(trio: Trio) -> None:
+    trio[1].scrubber.request()
+    await until(lambda: trio[1].scrubber.covers(0, SECONDS), "the leader's data is verified")
+
+
+async def test_corrupt_leader_replaces_nobody(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        await verify_leader(trio)
+        trio[1].damage.report(DamagedTableError("Corruption"))
+        assert "not verified" in await request_replacement(trio, 3)
+        assert 3 in trio[1].membership.members
+
+
+async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        await verify_leader(trio)
+        await stop(trio.members.pop(2))
+        await until(lambda: not trio[1].connections.is_reachable(2), "its end is noticed")
+        assert "no quorum" in await request_replacement(trio, 3)
+        assert 3 in trio[1].membership.members
+
+
+async def test_corrupt_members_are_replaced_one_at_a_time(tmp_path: Path) -> None:
+    async with three(tmp_path) as trio:
+        await verify_leader(trio)
+        await trio[1].reconfiguration.replace(trio[1].membership.members[3])
+        assert "another member is being replaced" in await request_replacement(trio, 2)
+        assert 2 in trio[1].membership.members
