@@ -24,7 +24,7 @@ export PYTHONDONTWRITEBYTECODE :=
 KEPT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
 
 .PHONY: help run cluster certs test units-1 units-2 units-3 linted compared slow compiled clusters servers pages
-.PHONY: native native-1 native-2 native-3 native-servers beside lint protos docs bench kubernetes suites soak dist lock clean
+.PHONY: native native-1 native-2 native-3 native-servers beside lint protos docs bench kubernetes suites matrix soak dist lock clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
@@ -91,7 +91,7 @@ slow: $(READY)  ## run the other tests: the compiled form, clusters with faults,
 # Tests of the simulations, which look for faults in a broken rusd: make soak has them.
 BROKEN := tests/sim/test_mutations.py
 UNITS_1 := tests/sim $(patsubst %,--ignore %,$(BROKEN))
-UNITS_2 := $(addprefix tests/unit/,archive auth backup cli lease node peers testing upkeep)
+UNITS_2 := $(addprefix tests/unit/,archive auth backup cli lease membership node peers testing upkeep)
 UNITS_3 := tests/unit $(patsubst %,--ignore %,$(UNITS_2))
 # Random calls, and those of each kind, to one real etcd and to rusd.
 COMPARED := $(patsubst %,tests/compat/test_%.py,auth_matrix gateway limits locks side_by_side)
@@ -193,9 +193,13 @@ suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd
 # Tests with limits on elapsed or CPU time, which only `make soak` enforces (tests/timing.py).
 TIMED := tests/compat/test_tracing.py tests/fuzz/test_steps.py tests/unit/auth/test_token_fuzz.py tests/upgrade
 
+matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, restored and corrupt disks, in every start order
+	$(BIN)/python -m tests.sim.matrix
+
 soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CALLS=, then kill (KILLS=) and compare (SOAK_RUNS=)
 	$(BIN)/python -m tests.sim --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.core --compiled --minutes $(MINUTES)
+	$(BIN)/python -m tests.sim.disasters --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.fuzz --calls $(CALLS) --seed $(SEED)
 	$(BIN)/python -m tests.cluster.week --minutes $(MINUTES) --seed $(SEED)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest -m soak

@@ -1,0 +1,302 @@
+"""Starts a cluster from every combination of disks, in every order: `python -m tests.sim.matrix`.
+
+Each member's disk is one of the seven in `Disk`. Members start three seconds apart, and clients
+write to whichever serves. `safety.py` judges the four invariants. Beside an intact quorum, the
+cluster must also recover by itself; wherever it stops, the documented command must resolve that.
+
+A seed is the number of a case. The first `EXHAUSTIVE` cases are all those with three members,
+pruned by symmetry: members that were bootstrapped together are interchangeable, and so are those
+that joined the first one. Higher seeds are random cases with two or five members.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Callable
+from dataclasses import dataclass
+from enum import StrEnum
+from functools import cache
+from itertools import product
+from random import Random
+from typing import Final
+
+from tests.sim.runs import Simulation, main
+from tests.sim.safety import extends, serves
+from tests.sim.site import Image, Site, corrupted, join_flag
+from tests.sim.violation import require
+
+_START_GAP_S: Final = 3.0
+_SETTLE_S: Final = 6.0
+_RECOVERY_S: Final = 60.0
+
+
+class Disk(StrEnum):
+    """The state of a member's disk."""
+
+    INTACT = "intact"
+    LAGGING = "lagging"
+    """It lacks the last few writes."""
+    EMPTY = "empty"
+    OLD = "old"
+    """A copy from an earlier term, before the start of the others' logs."""
+    FOREIGN = "foreign"
+    """From another cluster with a higher term: with the same IDs, or with another token."""
+    RESTORED = "restored"
+    CORRUPT = "corrupt"
+    """A bit is flipped in the log, or in a table."""
+
+
+@dataclass(frozen=True)
+class Case:
+    """The members' disks, in the order in which they start."""
+
+    is_grown: bool
+    disks: tuple[tuple[str, Disk], ...]
+
+    def __str__(self) -> str:
+        origin = "grown from m1" if self.is_grown else "bootstrapped"
+        return f"{origin}: {', '.join(f'{name} {disk}' for name, disk in self.disks)}"
+
+    def count(self, *kinds: Disk) -> int:
+        return sum(disk in kinds for _, disk in self.disks)
+
+
+_ORDERS: Final = (
+    (False, ("m1", "m2", "m3")),
+    (True, ("m1", "m2", "m3")),
+    (True, ("m2", "m1", "m3")),
+    (True, ("m2", "m3", "m1")),
+)
+CASES: Final = [
+    Case(is_grown, tuple(zip(order, disks, strict=True)))
+    for is_grown, order in _ORDERS
+    for disks in product(Disk, repeat=3)
+]
+EXHAUSTIVE: Final = len(CASES)
+SAMPLED: Final = 120
+"""Cases with two or five members that a run without arguments adds."""
+
+
+def case_of(seed: int) -> Case:
+    """Returns the case with a number."""
+    if seed < EXHAUSTIVE:
+        return CASES[seed]
+    draw = Random(seed)
+    size = draw.choice((2, 5, 5))
+    names = draw.sample([f"m{number}" for number in range(1, size + 1)], size)
+    disks = draw.choices(list(Disk), weights=(6, 1, 1, 1, 1, 1, 1), k=size)
+    return Case(size > 2 and draw.random() < 0.5, tuple(zip(names, disks, strict=True)))
+
+
+def _form(site: Site, size: int, is_grown: bool, *flags: str) -> None:
+    site.form(size, is_grown, *flags)
+    for name in site.members:
+        site.start(name)
+    require(site.world.run_until(site.is_whole, 60), "the cluster does not start:", site.describe())
+
+
+def _write(site: Site, count: int) -> None:
+    for _ in range(count):
+        require(site.takes_write("m1", 10), "m1 does not take a write")
+    site.world.run(site.world.now + 0.3)
+
+
+def _restart_all(site: Site) -> None:
+    for name in site.members:
+        site.crash(name)
+    for name in site.members:
+        site.start(name)
+    require(site.world.run_until(site.is_whole, 60), "the cluster does not start:", site.describe())
+
+
+@cache
+def _own_images(size: int, is_grown: bool) -> tuple[dict[Disk, dict[str, Image]], frozenset[bytes]]:
+    """Returns the disks that one cluster's members had in its life, and its acknowledged keys."""
+    site, images = Site(1), dict[Disk, dict[str, Image]]()
+    site.key_prefix = "own"
+    with site.running():
+        _form(site, size, is_grown)
+        _write(site, 5)
+        images[Disk.OLD] = {name: site.save(name) for name in site.members}
+        _restart_all(site)
+        _write(site, 5)
+        snapshot = site.snapshot("m1")
+        images[Disk.RESTORED] = {name: site.restored(name, snapshot) for name in site.members}
+        _write(site, 60)
+        images[Disk.LAGGING] = {name: site.save(name) for name in site.members}
+        _write(site, 3)
+        for each in site.members.values():
+            assert each.member is not None
+            each.member.engine.flush()
+        images[Disk.INTACT] = {name: site.save(name) for name in site.members}
+    return images, frozenset(site.acknowledged)
+
+
+@cache
+def _foreign_images(size: int, is_grown: bool, has_same_ids: bool) -> dict[str, Image]:
+    site = Site(2)
+    site.key_prefix = "foreign"
+    with site.running():
+        _form(site, size, is_grown, *(() if has_same_ids else ("--initial-cluster-token=other",)))
+        for _ in range(3):
+            _restart_all(site)
+            _write(site, 3)
+        return {name: site.save(name) for name in site.members}
+
+
+class MatrixRun(Site):
+    """One case."""
+
+    def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
+        super().__init__(seed, show)
+        self.case = case = case_of(seed)
+        size, draw = len(case.disks), self.world.draw
+        own, self._earlier_keys = _own_images(size, case.is_grown)
+        # Two foreign disks are from one cluster, so that they can form a quorum.
+        foreign = _foreign_images(size, case.is_grown, draw.random() < 0.7)
+        self._images: dict[str, Image] = {}
+        for name, disk in case.disks:
+            if disk is Disk.EMPTY:
+                self._images[name] = Image({})
+            elif disk is Disk.FOREIGN:
+                self._images[name] = foreign[name]
+            elif disk is Disk.CORRUPT:
+                in_wal = draw.random() < 0.5
+                choose: Callable[[int], int] = draw.randrange if in_wal else lambda _: 0
+                self._images[name] = corrupted(own[Disk.INTACT][name], in_wal, choose)
+            else:
+                self._images[name] = own[disk][name]
+
+    def play(self) -> None:
+        case = self.case
+        self.trace("case", case)
+        self.form(len(case.disks), case.is_grown)
+        for name, image in self._images.items():
+            self.load(name, image)
+        for name, _ in case.disks:
+            self.start(name)
+            self.run_with_writes(_START_GAP_S)
+        if self._has_intact_quorum():
+            self._require_automatic_recovery()
+        else:
+            self.run_with_writes(_SETTLE_S, self.is_whole)
+        self.world.run(self.world.now + 0.3)
+        self.judge.check_settled(list(self.members.values()))
+        if self.is_whole():
+            self.counts["healed"] += 1
+        else:
+            self._require_loud_stop()
+            self._require_resolution()
+
+    def _has_intact_quorum(self) -> bool:
+        """Whether a quorum has every acknowledged write, and no outdated disks can outvote it."""
+        case, quorum = self.case, len(self.case.disks) // 2 + 1
+        outdated = case.count(Disk.LAGGING, Disk.OLD)
+        return case.count(Disk.INTACT) >= quorum or (
+            case.count(Disk.INTACT, Disk.LAGGING) >= quorum and outdated < quorum
+        )
+
+    def _require_automatic_recovery(self) -> None:
+        strays = [name for name, disk in self.case.disks if disk in (Disk.FOREIGN, Disk.RESTORED)]
+        first = self.case.disks[0]
+        # A grown cluster's first member cannot know of the others if they are down when it starts.
+        if self.case.is_grown and first == ("m1", Disk.EMPTY):
+            strays.append("m1")
+        healing = [each for name, each in self.members.items() if name not in strays]
+
+        def has_recovered() -> bool:
+            return all(
+                each.member is not None
+                and serves(each)
+                and not each.member.membership.is_learner
+                and not each.member.damage.found
+                and not self.judge.copies[each.name].is_unreadable
+                and self._earlier_keys <= set(self.judge.copies[each.name].applied)
+                for each in healing
+            )
+
+        self._read_everything()
+        recovered = self.run_with_writes(_RECOVERY_S, has_recovered)
+        require(recovered, "no automatic recovery beside an intact quorum:", self.describe())
+        self.run_with_writes(2.0 if strays else 0.0)
+        for each in healing:
+            require(self.takes_write(each.name, 10), each, "takes no write:", self.describe())
+        for name in strays:
+            copy, image = self.judge.copies[name], self._images[name]
+            require(not serves(self.members[name]), name, "serves beside the intact quorum")
+            is_kept = not copy.quarantined and extends(copy.committed, image.committed)
+            require(is_kept, name, "did not wait for the operator")
+        self.counts["intact quorum"] += 1
+
+    def _read_everything(self) -> None:
+        """Does now what the first periodic scrub would do after a minute."""
+        for each in self.members.values():
+            if each.member is not None and self.judge.copies[each.name].is_flipped:
+                each.machine.post(each.member.scrubber.request)
+
+    def _require_loud_stop(self) -> None:
+        """Invariant 4: whoever does not serve says why."""
+
+        def silent() -> list[str]:
+            return [
+                name
+                for name, each in self.members.items()
+                if not serves(each)
+                and not (
+                    each.member.monitor.problem if each.member else each.waiting or each.failure
+                )
+            ]
+
+        is_loud = self.run_with_writes(_RECOVERY_S, lambda: not silent())
+        require(is_loud, silent(), "neither serves nor says why:", self.describe())
+
+    def _require_resolution(self) -> None:
+        """The operator chooses any history that a member has open; all members then serve it."""
+        candidates = [
+            name
+            for name, each in self.members.items()
+            if each.member is not None and not self.judge.copies[name].is_flipped
+        ]
+        if not candidates:
+            self.counts["no usable copy"] += 1
+            return
+        self.world.draw.shuffle(candidates)
+        errors = {}
+        for name in candidates:
+            kept = self.judge.copies[name].applied
+            errors[name] = self.resolve(name)
+            if not errors[name]:
+                self._restart_exited(name)
+                is_whole = self.run_with_writes(_RECOVERY_S, self.is_whole)
+                require(is_whole, "keeping the history of", name, "fails:", self.describe())
+                self.world.run(self.world.now + 0.3)
+                for other, copy in self.judge.copies.items():
+                    require(copy.is_unreadable or extends(copy.applied, kept), other, "lacks it")
+                self.judge.check_settled(list(self.members.values()))
+                self.counts["resolved"] += 1
+                return
+        self._restart_exited(candidates[0])
+        is_whole = self.run_with_writes(_RECOVERY_S, self.is_whole)
+        require(is_whole, "the conflict cannot be resolved:", errors, self.describe())
+        self.counts["healed late"] += 1
+
+    def _restart_exited(self, keeper: str) -> None:
+        """Follows the advice of members that refused to start: move the data away, and --join."""
+        for name, each in self.members.items():
+            if not each.up:
+                self.trace("operator empties", name, "after:", each.failure)
+                self.counts["exited"] += 1
+                self.load(name, Image({}))
+                each.flags = [flag for flag in each.flags if not flag.startswith(_CLUSTER_FLAGS)]
+                each.flags.append(join_flag(keeper))
+                self.start(name)
+
+
+_CLUSTER_FLAGS: Final = ("--join", "--initial-cluster")
+SIMULATION: Final = Simulation("tests.sim.matrix", MatrixRun, {}, {})
+
+if __name__ == "__main__":
+    from tests.sim import matrix  # worker processes cannot import `__main__`
+
+    sys.argv += [] if sys.argv[1:] else ["--seeds", f"0..{EXHAUSTIVE + SAMPLED}"]
+    sys.exit(main(matrix.SIMULATION))

@@ -1,0 +1,188 @@
+"""Judges the four safety invariants (docs/promises.md), which also hold when disks lie.
+
+The judge does not use rusd's epochs. Each write has a key of its own, so the states that ever
+existed form a tree: a key's parent is the key of the previous revision. A *tip*, the last key of a
+state, identifies that state. A member that splices two histories gives some key a second parent.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+from rusd.member import Member
+from rusd.mvcc.records import REVISION
+from rusd.mvcc.tables import DamagedTableError, rows
+from rusd.pb.kv_pb2 import Event
+from tests.sim.history import _EVENT
+from tests.sim.machines import World
+from tests.sim.members import SimulatedMember
+from tests.sim.violation import require
+
+Tip = tuple[bytes, ...]
+"""The keys of a state, in the order of their revisions."""
+
+_RECENT_S: Final = 15.0
+"""A fault may destroy a copy after a member has verified it, and before that member has acted."""
+
+
+def extends(longer: Tip, shorter: Tip) -> bool:
+    """Whether one state has all the writes of another, in the same order."""
+    return longer[: len(shorter)] == shorter
+
+
+def conflict(one: Tip, other: Tip) -> bool:
+    """Whether each of two states has a write that the other lacks."""
+    return not extends(one, other) and not extends(other, one)
+
+
+@dataclass
+class Copy:
+    """What the judge knows about the data on one machine."""
+
+    committed: Tip = ()
+    """The state up to the durable commit index. No automatic action may lose it."""
+    is_flipped: bool = False
+    """Whether a fault has corrupted a file."""
+    is_unreadable: bool = False
+    """Whether that corruption was there when the member opened its data."""
+    applied: Tip = ()
+    undurable: deque[tuple[int, Tip]] = field(default_factory=deque)
+    """Log index and state of the applied entries beyond the durable commit index."""
+    quarantined: list[str] = field(default_factory=list)
+    """The names of its quarantine directories."""
+
+
+class Judge:
+    """Watches all members of a simulation. Raises ViolationError."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self.copies: dict[str, Copy] = {}
+        """By machine name."""
+        self.chosen: set[str] = set()
+        """Machines whose data an operator has rejected."""
+        self._parents: dict[bytes, bytes] = {}
+        self._destroyed: list[tuple[float, Tip]] = []
+
+    def replace_disk(self, name: str, copy: Copy) -> None:
+        """A fault or an operator has put other data on a machine."""
+        if name in self.copies:
+            self._destroyed.append((self._world.now, self.copies[name].applied))
+        self.copies[name] = copy
+        self.chosen.discard(name)
+
+    def watch(self, simulated: SimulatedMember) -> None:
+        """Observes a member that has just opened its data."""
+        member, copy = simulated.member, self.copies[simulated.name]
+        assert member is not None
+        copy.applied = ()
+        copy.undurable.clear()
+        copy.is_unreadable = not _is_readable(member)
+        require(copy.is_flipped or not copy.is_unreadable, simulated, "opens corrupt data")
+        member.pipeline.after_entry.insert(0, lambda: self._observe(simulated, member))
+        member.snapshot_receiver.on_swap.insert(0, lambda _: self._installed(simulated, member))
+        self._observe(simulated, member)
+
+    def _observe(self, simulated: SimulatedMember, member: Member) -> None:
+        """Invariant 1: no member applies a write on top of another history than the original."""
+        copy = self.copies[simulated.name]
+        if not simulated.up or simulated.member is not member:
+            return
+        try:
+            # Revision 1 is the empty state, and every later revision is one put.
+            start = REVISION.pack(len(copy.applied) + 2, 0)
+            values = [value for _, value in rows(member.keyspace.tables.events, start, None)]
+        except DamagedTableError:
+            require(copy.is_flipped, simulated, "has corrupt data that no fault has put there")
+            return
+        for value in values:
+            key, parent = Event.FromString(value[_EVENT:]).kv.key, (copy.applied or (b"",))[-1]
+            known = self._parents.setdefault(key, parent)
+            require(known == parent, simulated, "applies", key, "after", parent, "and not", known)
+            copy.applied += (key,)
+        require(
+            not conflict(copy.applied, copy.committed),
+            simulated, "has replaced its committed", copy.committed[-1:], "by", copy.applied[-1:],
+        )  # fmt: skip
+        copy.undurable.append((member.keyspace.log_extent.position, copy.applied))
+        while copy.undurable and copy.undurable[0][0] <= member.wal.hard_state.commit:
+            copy.committed = max(copy.committed, copy.undurable.popleft()[1], key=len)
+
+    def _installed(self, simulated: SimulatedMember, member: Member) -> None:
+        """Invariants 2 and 3: a snapshot is intact, and extends what it replaces."""
+        copy = self.copies[simulated.name]
+        require(_is_readable(member), simulated, "has installed a corrupt snapshot")
+        before = max(copy.applied, copy.committed, key=len)
+        copy.applied, copy.is_unreadable = (), False
+        self._observe(simulated, member)
+        require(
+            extends(copy.applied, before),
+            simulated, "has installed a snapshot that lacks its write", before[-1:],
+        )  # fmt: skip
+
+    def quarantines(self, name: str, directory: Path) -> None:
+        """Invariant 2: data is quarantined only if an intact copy covers it, or on request."""
+        copy = self.copies[name]
+        others = [each for other, each in self.copies.items() if other != name]
+        covering = [each.applied for each in others if not each.is_unreadable]
+        covering += [tip for at, tip in self._destroyed if at > self._world.now - _RECENT_S]
+        require(
+            name in self.chosen or any(extends(tip, copy.committed) for tip in covering),
+            name, "quarantines the only good copy of", copy.committed[-1:],
+        )  # fmt: skip
+        self.copies[name] = Copy(quarantined=[*copy.quarantined, directory.name])
+        self.chosen.discard(name)
+
+    def check_settled(self, members: list[SimulatedMember]) -> None:
+        """Checks the state after all members have been running and connected for a while."""
+        for each in members:
+            copy = self.copies[each.name]
+            for name in copy.quarantined:
+                files = list((each.directory / name).rglob("*.*"))
+                require(bool(files), each, "has deleted its quarantined data", name)
+            if each.member is not None and not copy.is_flipped:
+                require(extends(copy.applied, copy.committed), each, "has lost committed writes")
+        opened = [(each, each.member) for each in members if each.member is not None]
+        for one, member in opened:
+            for other, peer in opened:
+                if conflict(self.copies[one.name].applied, self.copies[other.name].applied):
+                    _check_conflict(one, member, other, peer)
+
+
+def _check_conflict(one: SimulatedMember, a: Member, other: SimulatedMember, b: Member) -> None:
+    """Invariants 1 and 4, for two members with conflicting data."""
+    urls = {url for each in a.membership.members.values() for url in each.peerURLs}
+    if not any(flag.removeprefix("--listen-peer-urls=") in urls for flag in other.flags):
+        return  # it cannot know of the other one
+    require(
+        a.connections.is_reachable(b.replica.id) is False or a.replica.id == b.replica.id,
+        one, "and", other, "are connected, with conflicting histories",
+    )  # fmt: skip
+    is_reported = a.replica.divergence is not None or any(a.monitor.findings())
+    require(is_reported, one, "does not report its conflict with", other)
+    if len(a.membership.voters) > max(1, len(b.membership.voters)):
+        require(not (serves(one) and serves(other)), one, "and", other, "serve different data")
+
+
+def serves(simulated: SimulatedMember) -> bool:
+    """Whether a member would answer a linearizable read or, as a learner, could."""
+    member = simulated.member
+    return (
+        simulated.serving
+        and member is not None
+        and member.replica.divergence is None
+        and bool(member.replica.leader)
+    )
+
+
+def _is_readable(member: Member) -> bool:
+    tables = member.keyspace.tables
+    try:
+        for table in (tables.state, tables.latest, tables.events, tables.history):
+            deque(rows(table, b"", None), maxlen=0)
+    except DamagedTableError:
+        return False
+    return True

@@ -1,0 +1,352 @@
+"""Simulated machines whose disks can be swapped, copied, emptied, restored and corrupted.
+
+`matrix.py` and `disasters.py` run real members on them, and `safety.py` judges the result.
+"""
+
+from __future__ import annotations
+
+import hashlib
+import shutil
+import tempfile
+from collections import Counter
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final
+from unittest.mock import patch
+
+from rocksdict import Env
+
+from rusd.backup.content import export
+from rusd.backup.forks import Forks
+from rusd.backup.reading import Backup
+from rusd.backup.restore import Bump, restore
+from rusd.config import load
+from rusd.membership import control
+from rusd.node.identity import founder
+from rusd.pb.rpc_pb2 import PutRequest
+from rusd.storage import divergence, engine, wal
+from rusd.storage.engine import Engine
+from rusd.upkeep import truncation
+from rusd.wire.grpc import Status
+from tests.files import copy_at_one_moment
+from tests.sim.cluster import _fast_folder
+from tests.sim.machines import World
+from tests.sim.members import START, SimulatedLog, SimulatedMember, one_clock
+from tests.sim.network import Network
+from tests.sim.runs import Result
+from tests.sim.safety import Copy, Judge, Tip, serves
+from tests.sim.violation import ViolationError, require
+
+_LIMITS: Final = (
+    (wal, "SEGMENT_BYTES", 4 << 10),
+    (truncation, "_MARK_ENTRIES", 3),
+    (truncation, "_KEPT_MARKS", 1),
+    (truncation, "_KEPT_MARKS_AT_MOST", 10),
+    (engine, "_modest_threads", Env),
+    (Engine, "size", lambda _: 0),
+    (Forks, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
+)
+"""Short logs, so that a member that was away needs a snapshot, and no size that varies."""
+_BUGS: Final = ("call of remote peer failed", "unhandled exception")
+_CLIENT_PORT, _PEER_PORT = 3000, 2000
+
+
+@dataclass(frozen=True)
+class Image:
+    """The content of a data directory."""
+
+    files: dict[str, bytes]
+    """By relative path."""
+    committed: Tip = ()
+    is_flipped: bool = False
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """A backup file."""
+
+    content: bytes
+    tip: Tip
+
+
+def peer_url(name: str) -> str:
+    return f"http://127.0.0.1:{_PEER_PORT + int(name[1:])}"
+
+
+def initial_cluster(names: Sequence[str]) -> str:
+    """Returns the flag with which these members bootstrap a cluster."""
+    return "--initial-cluster=" + ",".join(f"{name}={peer_url(name)}" for name in names)
+
+
+def join_flag(*names: str) -> str:
+    return "--join=" + ",".join(map(peer_url, names))
+
+
+class Site:
+    """The machines of one run. Subclasses implement `play`."""
+
+    def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
+        """`show` gets each line of the trace."""
+        self.seed, self._show = seed, show
+        self.world = World(seed)
+        self.network = Network(self.world)
+        self.judge = Judge(self.world)
+        self.members: dict[str, SimulatedMember] = {}
+        self.counts: Counter[str] = Counter()
+        self.acknowledged: set[bytes] = set()
+        self.key_prefix = "k"
+        self._writes = 0
+        self._digest = hashlib.sha256()
+        self._folder = Path()
+
+    @property
+    def steps(self) -> int:
+        return self.world.steps
+
+    def trace(self, *what: object) -> None:
+        text = " ".join(map(str, what)).replace(str(self._folder), "")
+        line = f"{self.world.now:10.4f} {text}"
+        self._digest.update(line.encode())
+        if self._show is not None:
+            self._show(line[:600])
+
+    def play(self) -> None:
+        raise NotImplementedError
+
+    def run(self) -> Result:
+        """Runs to the end. Raises ViolationError."""
+        with self.running():
+            self.play()
+        digest = int.from_bytes(self._digest.digest()[:8], "big")
+        return Result(self.seed, self.steps, self.counts, digest)
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Provides the directories and the patches that members need in simulated time."""
+        put_aside = divergence.put_aside
+
+        def quarantine(data: Path, wal_dir: str, now: float) -> Path:
+            directory = put_aside(data, wal_dir, now)
+            self.counts["quarantines"] += 1
+            self.judge.quarantines(data.name.partition(".")[0], directory)
+            return directory
+
+        ViolationError.first = None
+        self.world.failed = lambda: ViolationError.first
+        with ExitStack() as stack:
+            folder = tempfile.TemporaryDirectory(
+                prefix="rusd-sim-", dir=_fast_folder(), ignore_cleanup_errors=True
+            )
+            self._folder = Path(stack.enter_context(folder))
+            stack.enter_context(one_clock(lambda: self.world.current))
+            for owner, name, value in (*_LIMITS, (divergence, "put_aside", quarantine)):
+                stack.enter_context(patch.object(owner, name, value))
+            try:
+                yield
+            finally:
+                for member in self.members.values():
+                    member.close()
+
+    # Machines.
+
+    def add(self, name: str, *flags: str) -> SimulatedMember:
+        """Adds a machine with an empty disk. `flags` say how its member finds the cluster."""
+        port = _CLIENT_PORT + int(name[1:])
+        own = [
+            f"--name={name}",
+            *(f"--{flag}-peer-urls={peer_url(name)}" for flag in ("listen", "initial-advertise")),
+            *(f"--{flag}-client-urls=http://127.0.0.1:{port}" for flag in ("listen", "advertise")),
+            "--snapshot-count=20",
+        ]
+
+        def log(level: str, text: str) -> None:
+            self.trace(name, level, text)
+            require(not any(sign in text for sign in _BUGS), name, "logs", text)
+
+        member = SimulatedMember(
+            self.network, name, self._folder, [*own, *flags], SimulatedLog(log)
+        )
+        member.on_open.append(self.judge.watch)
+        self.members[name] = self.network.client_ports[port] = member
+        self.judge.replace_disk(name, Copy())
+        return member
+
+    def form(self, size: int, is_grown: bool, *flags: str) -> None:
+        """Adds machines m1, m2 and so on, with the flags of a cluster that is either bootstrapped
+        with all of them, or grown from the first one.
+        """
+        names = [f"m{number}" for number in range(1, size + 1)]
+        for name in names:
+            if not is_grown:
+                self.add(name, initial_cluster(names), *flags)
+            else:
+                self.add(name, initial_cluster([name]) if name == "m1" else join_flag("m1"), *flags)
+
+    def start(self, name: str) -> None:
+        if not self.members[name].up:
+            self.trace("start", name)
+            self.members[name].start()
+
+    def crash(self, name: str) -> None:
+        if self.members[name].up:
+            self.members[name].kill()
+
+    def is_whole(self) -> bool:
+        """Whether all machines serve as one cluster, and at most one is a learner."""
+        members = [each.member for each in self.members.values() if each.member and serves(each)]
+        if len(members) < len(self.members):
+            return False
+        ids = {member.replica.id for member in members}
+        return len({member.replica.leader for member in members}) == 1 and all(
+            member.membership.members.keys() == ids
+            and len(member.membership.voters) >= len(ids) - 1 + len(ids) % 2
+            and not member.damage.found
+            for member in members
+        )
+
+    def describe(self) -> str:
+        """Returns the state of each machine, for a violation's text."""
+        return "; ".join(f"{name} {_describe(each)}" for name, each in self.members.items())
+
+    # Disks.
+
+    def save(self, name: str) -> Image:
+        """Returns a machine's disk as a crash would leave it now."""
+        directory, copy = self.members[name].directory, self.judge.copies[name]
+        if not directory.exists():
+            return Image({})
+        with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
+            root = Path(scratch, "copy")
+            copy_at_one_moment(directory, root)
+            paths = [path for path in root.rglob("*") if path.is_file()]
+            files = {str(path.relative_to(root)): path.read_bytes() for path in paths}
+        return Image(files, copy.committed, copy.is_flipped)
+
+    def load(self, name: str, image: Image) -> None:
+        """Crashes a machine and replaces its disk."""
+        self.crash(name)
+        directory = self.members[name].directory
+        shutil.rmtree(directory, ignore_errors=True)
+        for relative, content in image.files.items():
+            (directory / relative).parent.mkdir(0o700, parents=True, exist_ok=True)
+            (directory / relative).write_bytes(content)
+        if (pointer := directory / "member" / "CURRENT").exists():
+            (directory / "member" / pointer.read_text().strip()).mkdir(exist_ok=True)
+        if image.files:
+            directory.chmod(0o700)
+        self.judge.replace_disk(name, Copy(image.committed, image.is_flipped))
+
+    def snapshot(self, name: str) -> Snapshot:
+        """Returns a backup of a running member. Raises DamagedTableError and OSError."""
+        member = self.members[name].member
+        assert member is not None
+        with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
+            member.engine.checkpoint(Path(scratch, "checkpoint"))
+            with Path(scratch, "backup").open("xb") as file:
+                export(Path(scratch, "checkpoint"), file, int)
+            return Snapshot(Path(scratch, "backup").read_bytes(), self.judge.copies[name].applied)
+
+    def restored(self, name: str, snapshot: Snapshot) -> Image:
+        """Returns the disk that `rusd snapshot restore` makes for one of all these machines."""
+        flags = [f"--name={name}", initial_cluster(list(self.members))]
+        with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
+            path, root = Path(scratch, "backup"), Path(scratch, "data")
+            path.write_bytes(snapshot.content)
+            with Backup(path) as backup:
+                restore(backup, founder(load(flags, {})), root, "", Bump(), lambda _: None)
+            paths = [each for each in root.rglob("*") if each.is_file()]
+            files = {str(each.relative_to(root)): each.read_bytes() for each in paths}
+        return Image(files, snapshot.tip)
+
+    # Clients and the operator.
+
+    def write(self, name: str) -> bytes:
+        """Starts a put of a new key at a member, and returns the key."""
+        self._writes += 1
+        key = f"{self.key_prefix}{self._writes}".encode()
+
+        def done(response: bytes | Status) -> None:
+            if isinstance(response, bytes):
+                self.acknowledged.add(key)
+                self.counts["writes"] += 1
+
+        request = PutRequest(key=key, value=key * 20).SerializeToString()
+        self.members[name].call("/etcdserverpb.KV/Put", request, done)
+        return key
+
+    def takes_write(self, name: str, seconds: float = 3.0) -> bool:
+        """Returns whether a member acknowledges a put in time."""
+        key = self.write(name)
+        return self.world.run_until(partial(self.acknowledged.__contains__, key), seconds)
+
+    def run_with_writes(self, seconds: float, until: Callable[[], bool] = bool) -> bool:
+        """Lets time pass while clients write to every member that serves. Returns `until()`."""
+        end = self.world.now + seconds
+        while self.world.now < end and not until():
+            for name, member in self.members.items():
+                if member.serving:
+                    self.write(name)
+            self.world.run(min(end, self.world.now + 1.0))
+        return until()
+
+    def resolve(self, name: str) -> str:
+        """Runs `rusd conflict resolve --yes` on a machine. Returns its error; empty on success."""
+        plan = self._exchange(name, None)
+        while plan is not None and plan.is_verifying:
+            plan = self._exchange(name, None)
+        if plan is None or plan.obstacle:
+            return plan.obstacle if plan else "no response"
+        self.trace("operator keeps the history of", name, plan.steps)
+        # The operator has agreed to quarantine exactly the members that the plan names.
+        self.judge.chosen |= {step.split()[0] for step in plan.steps if "quarantine" in step}
+        result = self._exchange(name, plan.steps)
+        self.counts["resolutions"] += 1
+        return "" if result is not None and result.is_applied else "the situation has changed"
+
+    def _exchange(self, name: str, steps: tuple[str, ...] | None) -> control.Response | None:
+        member, request = self.members[name], control.Request(START + self.world.now, steps)
+        control.send_request(member.directory, request)
+        for _ in range(60):
+            self.world.run(self.world.now + 0.1)
+            if (response := control.take_response(member.directory, request)) is not None:
+                return response
+        control.withdraw_request(member.directory)
+        return None
+
+
+def corrupted(image: Image, in_wal: bool, choose: Callable[[int], int]) -> Image:
+    """Returns a disk with one bit flipped: in the log's newest file, or in a table file.
+
+    `choose(n)` returns a number below n. The log's last frame is spared, because corruption there
+    cannot be told from a torn write.
+    """
+    paths = sorted(path for path in image.files if path.startswith("member/"))
+    if in_wal:
+        logs = [path for path in paths if path.startswith("member/wal/") and path.endswith(".log")]
+        if not logs or image.files[logs[-1]].count(b"RWL1") < 2:
+            return image
+        path = logs[-1]
+        offset = image.files[path].rindex(b"RWL1") * choose(1000) // 1000
+    else:
+        tables = [path for path in paths if path.endswith(".sst")]
+        if not tables:
+            return image
+        path = sorted(tables, key=lambda each: -len(image.files[each]))[choose(len(tables))]
+        offset = len(image.files[path]) * (1 + choose(9)) // 10 // 4
+    content = bytearray(image.files[path])
+    content[offset] ^= 1
+    return Image({**image.files, path: bytes(content)}, image.committed, is_flipped=True)
+
+
+def _describe(simulated: SimulatedMember) -> str:
+    member = simulated.member
+    if not simulated.up:
+        return f"has exited: {simulated.failure}"
+    if member is None:
+        return f"waits: {simulated.waiting}"
+    role = "learner" if member.membership.is_learner else member.raw.role.name.lower()
+    state = "serves" if serves(simulated) else f"does not serve ({member.monitor.verdict.name})"
+    return f"{state} as {role} of {len(member.membership.voters)} voters at {member.raw.commit}"

@@ -1,0 +1,49 @@
+"""A sample of the disk matrix and of random disasters. `make matrix` and `make soak` run more."""
+
+import pytest
+
+from rusd import is_compiled
+from tests.sim import disasters, matrix
+from tests.sim.matrix import CASES, EXHAUSTIVE, Case, Disk
+from tests.sim.runs import find_violation
+
+pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
+
+_SAMPLE = (
+    "m1 intact, m2 intact, m3 foreign",
+    "m1 foreign, m2 intact, m3 lagging",
+    "m1 restored, m2 intact, m3 intact",
+    "m1 corrupt, m2 intact, m3 intact",
+    "m1 old, m2 intact, m3 intact",
+    "m1 empty, m2 empty, m3 intact",
+    "m1 old, m2 old, m3 intact",
+    "m1 old, m2 old, m3 corrupt",
+    "m1 corrupt, m2 corrupt, m3 intact",
+    "m1 corrupt, m2 old, m3 empty",
+    "m1 foreign, m2 foreign, m3 intact",
+    "m1 restored, m2 restored, m3 intact",
+    "grown m1 empty, m2 intact, m3 intact",
+    "grown m1 empty, m2 lagging, m3 empty",  # m3 must not get the same ID in both histories
+    "grown m1 empty, m2 intact, m3 restored",
+    "grown m2 intact, m1 empty, m3 intact",
+    "grown m2 intact, m3 foreign, m1 empty",
+)
+
+
+@pytest.mark.parametrize("text", _SAMPLE)
+def test_disk_matrix_holds_the_safety_invariants(text: str) -> None:
+    pairs = [each.split() for each in text.removeprefix("grown ").split(", ")]
+    case = Case(text.startswith("grown"), tuple((name, Disk(disk)) for name, disk in pairs))
+    seed = CASES.index(case)
+    print(f"replay: python -m tests.sim.matrix --seed {seed} --trace")
+    assert find_violation(matrix.SIMULATION, None, seed) is None
+
+
+def test_disk_matrix_has_every_combination_and_order() -> None:
+    assert len(set(CASES)) == EXHAUSTIVE == 4 * 7**3
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_random_disasters_hold_the_safety_invariants(seed: int) -> None:
+    print(f"replay: python -m tests.sim.disasters --seed {seed} --trace")
+    assert find_violation(disasters.SIMULATION, None, seed) is None
