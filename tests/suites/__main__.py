@@ -14,7 +14,7 @@ from pathlib import Path
 
 import click
 
-from tests.suites.exceptions import KNOWN, LEFT_OUT
+from tests.suites.exceptions import KNOWN, LEFT_OUT, NEED_BOOTSTRAP_BY_QUORUM
 from tests.suites.programs import printed, rusd_as_etcd
 from tests.suites.run import Test, all_tests, passes
 
@@ -30,20 +30,21 @@ _PASSED_BY = {
 @click.command()
 @click.option("--only", default="", help="A regular expression for names of tests.")
 @click.option("--jobs", default=os.cpu_count(), show_default=True, help="Tests at a time.")
-def main(only: str, jobs: int) -> None:
+@click.option("--quick", is_flag=True, help="Assume that etcd passes the tests that rusd passes.")
+def main(only: str, jobs: int, quick: bool) -> None:
     """Print who passes how many tests; fail where etcd alone does, and the reason is not known."""
     suites, etcd = printed("suites/build"), printed("fetch-etcd", "3.7")
     folder = Path(tempfile.mkdtemp(prefix="rusd-suites-"))
     print(f"logs: {folder}", flush=True)
-    programs = {"etcd": etcd, "rusd": rusd_as_etcd(folder / "programs", etcd)}
+    default = rusd_as_etcd(folder / "programs", etcd)
+    by_quorum = rusd_as_etcd(folder / "by-quorum", etcd, "ETCD_INITIAL_CLUSTER_BOOTSTRAP=quorum")
     found = defaultdict[tuple[bool, bool], list[str]](list)
 
     def compare(test: Test) -> None:
-        one, other = (
-            passes(test, suites, programs[server], folder / f"{test.name}.{server}")
-            for server in ("etcd", "rusd")
-        )
-        passed = one, other
+        rusd = by_quorum if test.name in NEED_BOOTSTRAP_BY_QUORUM else default
+        by_rusd = passes(test, suites, rusd, folder / f"{test.name}.rusd")
+        by_etcd = (quick and by_rusd) or passes(test, suites, etcd, folder / f"{test.name}.etcd")
+        passed = by_etcd, by_rusd
         found[passed].append(test.name)
         print(f"{test.name}: passed by {_PASSED_BY[passed]}", flush=True)
 

@@ -27,6 +27,11 @@ LEFT_OUT: Final[Mapping[str, str]] = {
 }
 """Tests, and parts of tests, that are not run."""
 
+NEED_BOOTSTRAP_BY_QUORUM: Final = frozenset(
+    ("TestEtcdPeerCNAuth", "TestEtcdPeerMultiCNAuth", "TestEtcdPeerNameAuth")
+)
+"""Tests in which an initial member never joins. They get `--initial-cluster-bootstrap=quorum`."""
+
 KNOWN: Final[Mapping[str, str]] = {
     "TestCtlV3SnapshotVersion": "backups say 3.6 and not 3.7, so that etcd 3.6 can start with them",
     "TestCurlV3MaintenanceDowngrade": "the refusal says that there is nothing to downgrade",
@@ -36,5 +41,7 @@ KNOWN: Final[Mapping[str, str]] = {
     "self-signed",
     "TestGateway": "there is no `etcd gateway`: any TCP proxy does that",
     "TestNoMetricsMissing": "has metrics of Go's runtime and of etcd's store",
+    "TestV2DeprecationNotYet": "rusd accepts any value of a flag that it ignores, such as etcd "
+    "3.5's default",
 }
 """Tests that rusd fails."""

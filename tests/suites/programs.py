@@ -22,15 +22,20 @@ def printed(script: str, *arguments: str) -> Path:
     return Path(subprocess.check_output(command, text=True).strip())
 
 
-def rusd_as_etcd(folder: Path, etcd: Path) -> Path:
-    """Makes a folder with the programs in the folder `etcd`, in which `etcd` is rusd."""
+def rusd_as_etcd(folder: Path, etcd: Path, *variables: str) -> Path:
+    """Makes a folder with the programs in the folder `etcd`, in which `etcd` is rusd.
+
+    `variables` are `NAME=value` for its environment.
+    """
     folder.mkdir()
     for name in ("etcdctl", "etcdutl"):
         (folder / name).symlink_to(etcd / name)
     # The tests keep all variables but etcd's from it.
     place = f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}"
     program = folder / "etcd"
-    program.write_text(f'#!/bin/sh\nexec {shlex.join(("env", place, *rusd_command()))} "$@"\n')
+    program.write_text(
+        f'#!/bin/sh\nexec {shlex.join(("env", place, *variables, *rusd_command()))} "$@"\n'
+    )
     program.chmod(0o755)
     return folder
 
