@@ -147,7 +147,6 @@ class Member:
             put = environment.write if config.unsafe_no_fsync else environment.write_synced
             remover = environment.executor(1, "log-remover")
             folder = find_log(data, config.wal_dir)
-            pair_log(data, config.wal_dir)
             wal = Wal(folder, put, remover, environment.disk_space)
             opened.callback(wal.close)
             if not config.force_new_cluster:
@@ -169,6 +168,7 @@ class Member:
                 level=environment.level,
                 random=environment.random,
             )
+            pair_log(data, config.wal_dir)
             if config.force_new_cluster:
                 replace_file(forced, "")
             limits = limits or _limits(config)

@@ -51,6 +51,8 @@ class Verdict(Enum):
     """The cluster serves without this member, and will never contact it."""
     MISPLACED = auto()
     """The data is another member's, so the cluster does not reach this process."""
+    PEER_BLOCKED = auto()
+    """There is no leader, and another member with this history reports the reason."""
     STOP = auto()
     """This member's history cannot be the one that a quorum serves."""
 
@@ -68,6 +70,8 @@ def assess(view: View) -> Verdict:
         return Verdict.QUORUM_LOST
     if is_isolated and any(_excludes(view, reply) for reply in view.replies):
         return Verdict.UNLISTED
+    if is_isolated and any(ally.state.awaits_operator for ally in _allies(view)):
+        return Verdict.PEER_BLOCKED
     return Verdict.PEER_CONFLICTS if rivals else Verdict.NO_CONFLICT
 
 

@@ -9,7 +9,6 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing
 from functools import cached_property, partial
-from http.client import HTTPConnection, HTTPException, HTTPSConnection
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -158,6 +157,9 @@ class JoinClient:
 
     def _is_etcd_peer_url(self, url: Url) -> bool:
         """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Blocks."""
+        # Imported here, because it slows every start down.
+        from http.client import HTTPConnection, HTTPException, HTTPSConnection
+
         config = self._config
         try:
             if url.is_secure:

@@ -61,13 +61,15 @@ _REMEDIES: Final = {
     Verdict.MISPLACED: "attach each disk to its own machine; if the member has moved on purpose, "
     "change its peer URLs with `etcdctl member update`",
 }
-_BLOCKING: Final = (Verdict.QUORUM_LOST, Verdict.UNLISTED, Verdict.MISPLACED, Verdict.STOP)
+_BLOCKING: Final = frozenset(Verdict) - {Verdict.NO_CONFLICT, Verdict.PEER_CONFLICTS}
 _PROBLEMS: Final = {
     Verdict.PEER_CONFLICTS: "another member has a conflicting history and is excluded",
     Verdict.QUORUM_LOST: "too many voters have lost their data for a quorum",
     Verdict.UNLISTED: "the cluster serves without this member, and does not list it",
     Verdict.MISPLACED: "the data directory belongs to a member with other peer URLs than "
     "--initial-advertise-peer-urls",
+    Verdict.PEER_BLOCKED: "there is no leader, and another member reports a conflict or a "
+    "quorum loss",
     Verdict.STOP: "this member has stopped serving because its history conflicts with the others'",
 }
 
@@ -356,6 +358,7 @@ class HistoryMonitor:
             superseded=self._current_superseded(),
             last_term=last_term,
             last_index=last_index,
+            awaits_operator=self.verdict in (Verdict.QUORUM_LOST, Verdict.STOP),
         )
 
     async def _serve_probe(self, _member: int, body: bytes) -> bytes:

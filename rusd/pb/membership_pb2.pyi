@@ -50,7 +50,7 @@ class ProbeRequest(_message.Message):
     def __init__(self, position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., peer_urls: _Optional[_Iterable[str]] = ..., verify: _Optional[bool] = ...) -> None: ...
 
 class ProcessState(_message.Message):
-    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index")
+    __slots__ = ("phase", "relation", "position", "cluster_id", "member_id", "name", "members", "has_leader", "is_stopped", "is_corrupt", "is_verified", "revision", "keys", "last_write_time", "superseded", "last_term", "last_index", "awaits_operator")
     PHASE_FIELD_NUMBER: _ClassVar[int]
     RELATION_FIELD_NUMBER: _ClassVar[int]
     POSITION_FIELD_NUMBER: _ClassVar[int]
@@ -68,6 +68,7 @@ class ProcessState(_message.Message):
     SUPERSEDED_FIELD_NUMBER: _ClassVar[int]
     LAST_TERM_FIELD_NUMBER: _ClassVar[int]
     LAST_INDEX_FIELD_NUMBER: _ClassVar[int]
+    AWAITS_OPERATOR_FIELD_NUMBER: _ClassVar[int]
     phase: Phase
     relation: int
     position: _peer_pb2.Position
@@ -85,7 +86,8 @@ class ProcessState(_message.Message):
     superseded: _containers.RepeatedCompositeFieldContainer[Superseded]
     last_term: int
     last_index: int
-    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ...) -> None: ...
+    awaits_operator: bool
+    def __init__(self, phase: _Optional[_Union[Phase, str]] = ..., relation: _Optional[int] = ..., position: _Optional[_Union[_peer_pb2.Position, _Mapping]] = ..., cluster_id: _Optional[int] = ..., member_id: _Optional[int] = ..., name: _Optional[str] = ..., members: _Optional[_Iterable[_Union[_rpc_pb2.Member, _Mapping]]] = ..., has_leader: _Optional[bool] = ..., is_stopped: _Optional[bool] = ..., is_corrupt: _Optional[bool] = ..., is_verified: _Optional[bool] = ..., revision: _Optional[int] = ..., keys: _Optional[int] = ..., last_write_time: _Optional[int] = ..., superseded: _Optional[_Iterable[_Union[Superseded, _Mapping]]] = ..., last_term: _Optional[int] = ..., last_index: _Optional[int] = ..., awaits_operator: _Optional[bool] = ...) -> None: ...
 
 class Superseded(_message.Message):
     __slots__ = ("peer_urls", "member_id", "position")

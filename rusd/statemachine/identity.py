@@ -38,7 +38,10 @@ def generated_id(peer_urls: Iterable[str], origin: Origin, random_bits: int) -> 
 def origin_of(id_: int, peer_urls: Iterable[str]) -> Origin | None:
     """Returns the origin of a learner; None if an operator has added it."""
     urls = tuple(peer_urls)
-    return next((each for each in Origin if id_ == generated_id(urls, each, id_ >> 32)), None)
+    for origin in Origin:
+        if id_ == generated_id(urls, origin, id_ >> 32):
+            return origin
+    return None
 
 
 def cluster_id(member_ids: Iterable[int]) -> int:

@@ -4,7 +4,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from rusd.storage.folders import replace_file, wal_directory
+from rusd.storage.folders import replace_file, sync_directory, wal_directory
 from rusd.storage.wal import is_unused
 
 _NOTE: Final = "LOG"
@@ -60,17 +60,19 @@ def is_foreign_log(data: Path, wal: str) -> bool:
 
 def pair_log(data: Path, wal: str) -> None:
     """Marks --wal-dir, if it is set, as the WAL of the database in `data`. Raises OSError."""
-    if not wal:
+    if not wal or _read_id(data / "member") == _read_id(Path(wal)) != "":
         return
-    id_ = _read_id(data / "member") or secrets.token_hex(16)
-    for folder in (data / "member", Path(wal)):  # in this order, a crash leaves no mismatch
-        if _read_id(folder) != id_:
-            folder.mkdir(0o700, parents=True, exist_ok=True)
-            replace_file(folder / WAL_ID_FILE, f"{id_}\n")
+    # A new WAL gets a new ID, so that the one it has replaced is refused if it returns.
+    # In this order, a crash leaves no mismatch.
+    (Path(wal) / WAL_ID_FILE).unlink(missing_ok=True)
+    sync_directory(Path(wal))
+    text = f"{secrets.token_hex(16)}\n"
+    for directory in (data / "member", Path(wal)):
+        replace_file(directory / WAL_ID_FILE, text)
 
 
-def _read_id(folder: Path) -> str:
+def _read_id(directory: Path) -> str:
     try:
-        return (folder / WAL_ID_FILE).read_text(encoding="ascii", errors="replace").strip()
+        return (directory / WAL_ID_FILE).read_text(encoding="ascii", errors="replace").strip()
     except FileNotFoundError:
         return ""

@@ -262,13 +262,22 @@ MUTATIONS: Final = {
         ("tests/sim/test_safety.py",),
     ),
     "stray-stops-quorum": Mutation(
-        "membership/conflicts.py", "        and theirs > 1\n", "", (_CONFLICTS,)
+        "membership/conflicts.py", "    if theirs == 1:", "    if False:", (_CONFLICTS,)
     ),
     "leaderless-rival-stops": Mutation(
-        "membership/conflicts.py",
-        "        rival.state.has_leader\n        and theirs",
-        "        theirs",
-        (_CONFLICTS,),
+        "membership/conflicts.py", "    if not other.has_leader:", "    if False:", (_CONFLICTS,)
+    ),
+    "restored-again-resumes": Mutation(
+        "membership/decision.py",
+        "reply.is_running and not _has_unused_slot(local, reply)",
+        "False",
+        ("tests/unit/membership/test_decision.py",),
+    ),
+    "foreign-wal-is-replayed": Mutation(
+        "membership/local.py",
+        " or is_foreign_log(data, wal):",
+        ":",
+        ("tests/unit/membership/test_startup.py",),
     ),
     "resumes-on-silence": Mutation(
         "membership/conflicts.py",

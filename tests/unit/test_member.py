@@ -106,7 +106,10 @@ async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_p
     away.rename(tmp_path / "data")
     async with running(tmp_path / "data", f"--wal-dir={log}") as member:
         assert member.keyspace.get(b"k") is not None
-    shutil.rmtree(log)
+    log.rename(kept)
     async with running(tmp_path / "data", f"--wal-dir={log}", "--force-new-cluster") as member:
         assert member.keyspace.get(b"k") is not None
         assert (await member.ask(PutRequest(key=b"k"))).header.revision == 3
+    with pytest.raises(BootstrapError, match="belongs to another database"):
+        async with running(tmp_path / "data", f"--wal-dir={kept}"):
+            pass

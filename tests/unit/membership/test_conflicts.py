@@ -85,6 +85,10 @@ VERDICTS = {
         view(ally(7, ELSEWHERE), rival(1, has_leader=True, cluster_id=1), members=ELSEWHERE),
         Verdict.STOP,
     ),
+    "leaderless beside a member that awaits the operator": (
+        replace(view(ally(1, awaits_operator=True), down(2)), leaderless_s=6),
+        Verdict.PEER_BLOCKED,
+    ),
     "another member's disk": (
         replace(view(down(1), down(2)), peer_urls=(url(2),), leaderless_s=6),
         Verdict.MISPLACED,

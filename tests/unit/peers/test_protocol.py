@@ -223,7 +223,7 @@ def test_a_damaged_message_is_read_or_refused(data: st.DataObject) -> None:
         pb.Message(kind=1, hint=1 << 63),
         pb.Message(kind=1, entries=[pb.Entry(term=1 << 63)]),
         pb.Message(kind=1, entries=[pb.Entry(index=1 << 63)]),
-        pb.Message(kind=1, entries=[pb.Entry(kind=2)]),
+        pb.Message(kind=1, entries=[pb.Entry(kind=3)]),
         pb.Message(kind=9, snapshot=pb.Snapshot(index=1 << 63)),
         pb.Message(kind=9, snapshot=pb.Snapshot(term=1 << 63)),
     ],
