@@ -1,5 +1,6 @@
 """`rusd doctor` against real processes."""
 
+import gc
 import json
 import subprocess
 from contextlib import closing
@@ -9,6 +10,7 @@ from typing import Any
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.divergence import keep_divergence
+from rusd.storage.engine import Engine
 from rusd.upkeep.diagnostics import Check
 from tests.cluster.calls import ask, status
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for
@@ -67,7 +69,7 @@ def test_doctor_reports_through_failed_diverged_and_leaderless_members(tmp_path:
             *("problem", "problem", "not checked", "not checked")
         ]
 
-        keep_divergence(first.data_dir, Divergence(ids[0], ids[1], revision, is_loss=False))
+        keep_divergence(first.data_dir, Divergence(ids[0], ids[1], revision, is_loss=True))
         first.launch()
         wait_for(lambda: doctor(first)[0]["endpoints"] == "ok", 30, "the diverged member's report")
         _, findings = doctor(first)
@@ -91,20 +93,25 @@ def test_doctor_detects_two_clusters(tmp_path: Path) -> None:
 
 
 def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
-    """The members are restored from different snapshots, so their logs agree but not their keys."""
+    """One member has another value under valid checksums, as a bug would leave it."""
+    snapshot = str(tmp_path / "backup.db")
+    with running(rusd_command(), tmp_path / "source") as source:
+        ask(source, rpc.PutRequest(key=b"k", value=b"right"), rpc.PutResponse)
+        rusd("snapshot", "save", snapshot, f"--endpoints={source.endpoint}")
     with closing(Cluster(rusd_command(), tmp_path / "cluster")) as cluster:
-        for value, members in (b"a", cluster.members[:2]), (b"b", cluster.members[2:]):
-            snapshot = str(tmp_path / f"{value.hex()}.db")
-            with running(rusd_command(), tmp_path / value.hex()) as source:
-                ask(source, rpc.PutRequest(key=b"k", value=value), rpc.PutResponse)
-                rusd("snapshot", "save", snapshot, f"--endpoints={source.endpoint}")
-            for each in members:
-                done = rusd(
-                    *("snapshot", "restore", snapshot, f"--data-dir={each.data_dir}"),
-                    *(f"--name={each.name}", f"--initial-cluster={each.initial_cluster}"),
-                    f"--initial-advertise-peer-urls={each.peer_url}",
-                )
-                assert done.returncode == 0, done.stderr
+        for each in cluster.members:
+            done = rusd(
+                *("snapshot", "restore", snapshot, f"--data-dir={each.data_dir}"),
+                *(f"--name={each.name}", f"--initial-cluster={each.initial_cluster}"),
+                f"--initial-advertise-peer-urls={each.peer_url}",
+            )
+            assert done.returncode == 0, done.stderr
+        with closing(Engine(cluster.members[2].data_dir / "member")) as engine:
+            ((row, value),) = list(engine.tables.events.items())
+            engine.tables.events[row] = value.replace(b"right", b"wrong")
+            engine.flush()
+        del engine  # RocksDB keeps its lock until the last handle is gone
+        gc.collect()
         _, findings = doctor(cluster.start().members[0])
         assert (findings[0]["check"], findings[0]["member"]) == ("hashes", "m3")
 

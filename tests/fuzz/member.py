@@ -24,6 +24,7 @@ from rusd.mvcc.hashing import hash_history
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.peers.transport import Peers
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status
 from rusd.wire.loopback import LoopbackStream, Origin
 from rusd.wire.service import RequestHead
@@ -219,11 +220,19 @@ class Served:
         self.check()
 
 
+def _is_permanent(task: "asyncio.Task[object]") -> bool:
+    """Whether a task is the caller, or runs for as long as the member does."""
+    name = getattr(task.get_coro(), "__qualname__", "")
+    return task is asyncio.current_task() or name.startswith(
+        ("HistoryMonitor.", "CorruptionRepair.")
+    )
+
+
 async def _at_rest(member: Running) -> None:
     keyspace = member.keyspace
     async with asyncio.timeout(SECONDS):
         # A lock that was given up is still to be left, for example.
-        while under_way := asyncio.all_tasks() - {asyncio.current_task()}:
+        while under_way := {task for task in asyncio.all_tasks() if not _is_permanent(task)}:
             await asyncio.wait(under_way)
     await member.pipeline.idle()
     member.compactor.start()
@@ -297,6 +306,8 @@ async def compare_others(served: Served, directory: Path) -> None:
         ) as member:
             await _at_rest(member)
             found = _state(member)
+            # It has elected itself, which has started an epoch of its own.
+            del found["state"][max(row for row in found["state"] if row.startswith(EPOCH_PREFIX))]
             if member.failures or log.lines:
                 raise FaultError("\n".join([folder.name, *map(repr, member.failures), *log.lines]))
         for what, value in expected.items():
