@@ -161,7 +161,7 @@ class HistoryMonitor:
         interval = min(_MAX_POLL_S, self._config.election_timeout / 2)
         while True:
             await asyncio.sleep(interval)
-            if self._replica.leader:
+            if self._has_leader:
                 self._had_leader_at = self._loop.time()
             if not self._needs_probes():
                 self._view, self.verdict = None, Verdict.NO_CONFLICT
@@ -177,12 +177,19 @@ class HistoryMonitor:
         self._contacts = {urls: at for urls, at in self._contacts.items() if at > oldest}
         return (
             bool(self._contacts or self._current_superseded())
-            or (not self._replica.leader and not self._membership.is_alone)
+            or (not self._has_leader and not self._membership.is_alone)
             or self._replica.divergence is not None
             or bool(self._replica.raw.diverged)
             or self._replica.raw.position().incarnation != self._compared_incarnation
             or len(self._connected()) < len(self._membership.members) - 1
         )
+
+    @property
+    def _has_leader(self) -> bool:
+        leader = self._replica.leader
+        # A learner never campaigns, so it does not notice by a timeout that its leader is gone.
+        is_lost = self._membership.is_learner and self._peers.active_since(leader) is None
+        return bool(leader) and not is_lost
 
     def _connected(self) -> frozenset[int]:
         members = self._membership.members
@@ -213,7 +220,7 @@ class HistoryMonitor:
         targets = dict.fromkeys((*expected, *self._contacts))
         replies = await asyncio.gather(*(probe_at(urls) for urls in targets if urls != own_urls))
         client_urls = urls_of(url.text for url in self._config.advertise_client_urls)
-        leaderless_s = 0.0 if self._replica.leader else self._loop.time() - self._had_leader_at
+        leaderless_s = 0.0 if self._has_leader else self._loop.time() - self._had_leader_at
         return View(self._state(), own_urls, client_urls, self._connected(), replies, leaderless_s)
 
     def _act(self, view: View) -> None:
@@ -349,7 +356,7 @@ class HistoryMonitor:
             member_id=membership.local_id,
             name=self._config.name,
             members=[member for _, member in sorted(membership.members.items())],
-            has_leader=bool(self._replica.leader),
+            has_leader=self._has_leader,
             is_stopped=self._replica.divergence is not None,
             is_corrupt=self._health.damage.found,
             revision=keyspace.revision,

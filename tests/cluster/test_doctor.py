@@ -107,8 +107,8 @@ def test_doctor_detects_members_with_different_data(tmp_path: Path) -> None:
             )
             assert done.returncode == 0, done.stderr
         with closing(Engine(cluster.members[2].data_dir / "member")) as engine:
-            ((row, value),) = list(engine.tables.events.items())
-            engine.tables.events[row] = value.replace(b"right", b"wrong")
+            ((row, value),) = list(engine.tables.latest.items())
+            engine.tables.latest[row] = value.replace(b"right", b"wrong")
             engine.flush()
         del engine  # RocksDB keeps its lock until the last handle is gone
         gc.collect()
