@@ -11,20 +11,20 @@ from collections.abc import Mapping
 from typing import Any, Final
 
 SEEDS: Final[Mapping[str, tuple[int, ...]]] = {
-    "power-loss-during-fsync": (2,),
+    "power-loss-during-fsync": (0,),
     "crashes-under-load": (1,),
-    "reads-during-snapshot-install": (1,),
+    "reads-during-snapshot-install": (8,),
     "failover-after-snapshot": (0,),
     "watches-and-leases-across-snapshots": (0,),
-    "permissions-across-snapshots": (1,),
+    "permissions-across-snapshots": (2,),
     "watches-resumed-when-idle": (0,),
     "failover-as-leases-expire": (1,),
     "failover-after-lease-checkpoints": (0,),
     "starved-leader": (0,),
     "clock-jumps": (0,),
-    "upgrade-and-rollback": (0,),
-    "member-replaced-during-upgrade": (2,),
-    "quota-exceeded": (1,),
+    "upgrade-and-rollback": (1,),
+    "member-replaced-during-upgrade": (0,),
+    "quota-exceeded": (0,),
     "full-disk": (0,),
     "outdated-disk": (0,),
 }
