@@ -168,21 +168,24 @@ def _has_live_quorum(view: View) -> bool:
 
 
 def _dataless(view: View) -> list[Reply]:
-    """Returns the processes at the URLs of started members that do not have those members' data.
+    """Returns the processes at members' URLs that do not have those members' data.
 
     They wait to be replaced, or run under another member ID from an old or a foreign disk.
     """
-    started = {urls_of(each.peerURLs): each.ID for each in view.own.members if each.clientURLs}
+    members = {urls_of(each.peerURLs): each for each in view.own.members}
 
     def lacks_data(reply: Reply) -> bool:
-        state = reply.state
+        state, member = reply.state, members[reply.urls]
         if reply.phase != pb.RUNNING:
-            return reply.phase in (pb.EMPTY, pb.RETIRED)
+            # An empty process may still take the slot of a member that was never started.
+            return reply.phase == pb.RETIRED or (
+                reply.phase == pb.EMPTY and bool(member.clientURLs)
+            )
         # A member that is ahead may be a replacement that the local list does not have yet.
         is_ahead = state.has_leader or state.position.index > view.own.position.index
-        return state.member_id != started[reply.urls] and not is_ahead
+        return state.member_id != member.ID and not is_ahead
 
-    return [reply for reply in view.replies if reply.urls in started and lacks_data(reply)]
+    return [reply for reply in view.replies if reply.urls in members and lacks_data(reply)]
 
 
 def _lists_local_member(view: View, reply: Reply) -> bool:
