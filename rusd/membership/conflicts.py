@@ -52,7 +52,7 @@ class Verdict(Enum):
     MISPLACED = auto()
     """The data is another member's, so the cluster does not reach this process."""
     PEER_BLOCKED = auto()
-    """There is no leader, and another member with this history reports the reason."""
+    """There is no leader, and another member waits to start, or reports the reason."""
     STOP = auto()
     """This member's history cannot be the one that a quorum serves."""
 
@@ -70,7 +70,10 @@ def assess(view: View) -> Verdict:
         return Verdict.QUORUM_LOST
     if is_isolated and any(_excludes(view, reply) for reply in view.replies):
         return Verdict.UNLISTED
-    if is_isolated and any(ally.state.awaits_operator for ally in _allies(view)):
+    is_peer_waiting = any(reply.phase not in (None, pb.RUNNING) for reply in view.replies)
+    if is_isolated and (
+        is_peer_waiting or any(each.state.awaits_operator for each in _allies(view))
+    ):
         return Verdict.PEER_BLOCKED
     return Verdict.PEER_CONFLICTS if rivals else Verdict.NO_CONFLICT
 
@@ -177,10 +180,9 @@ def _dataless(view: View) -> list[Reply]:
     def lacks_data(reply: Reply) -> bool:
         state, member = reply.state, members[reply.urls]
         if reply.phase != pb.RUNNING:
-            # An empty process may still take the slot of a member that was never started.
-            return reply.phase == pb.RETIRED or (
-                reply.phase == pb.EMPTY and bool(member.clientURLs)
-            )
+            # An empty process may soon take the slot of a member that was never started.
+            is_lost = bool(member.clientURLs) or view.leaderless_s > _MEMBERSHIP_LAG_S
+            return reply.phase == pb.RETIRED or (reply.phase == pb.EMPTY and is_lost)
         # A member that is ahead may be a replacement that the local list does not have yet.
         is_ahead = state.has_leader or state.position.index > view.own.position.index
         return state.member_id != member.ID and not is_ahead
@@ -256,6 +258,8 @@ def plan_resolution(view: View) -> Plan:
     force = not _has_quorum_without(view, [*rivals, *_dataless(view)])
     if not (rivals or force or own.is_stopped):
         return Plan("no member has a conflicting history, so there is nothing to resolve")
+    if not own.last_index:
+        return Plan("this member has not received any data yet: run the command on another member")
     if own.is_corrupt:
         return Plan(
             "this member's data is corrupt, and cannot be copied to the others. Run the command on "

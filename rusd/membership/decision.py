@@ -367,7 +367,10 @@ def _decide_beside_cluster(
         if action is not None:
             return action
         is_final = all(_cannot_grant(reply) for reply in running) or (
-            not slots and _has_code(running, pb.NO_SUCH_MEMBER)
+            # After a resolution, only the member that the operator chose expects this one.
+            not slots
+            and _has_code(running, pb.NO_SUCH_MEMBER)
+            and not any(reply.state.superseded for reply in running if _may_grant_later(reply))
         )
         if not is_final:
             return _await_slot()
@@ -450,6 +453,10 @@ def _await_slot() -> Wait:
 
 def _has_code(replies: Iterable[Reply], code: int) -> bool:
     return any(reply.rejoin is not None and reply.rejoin.code == code for reply in replies)
+
+
+def _may_grant_later(reply: Reply) -> bool:
+    return _has_code([reply], pb.TRY_AGAIN) or _has_code([reply], pb.NO_QUORUM)
 
 
 def _cannot_grant(reply: Reply) -> bool:

@@ -58,6 +58,7 @@ _REMEDY: Final = (
 )
 _REMEDIES: Final = {
     Verdict.UNLISTED: "stop it, move its data directory away, and start it with --join",
+    Verdict.PEER_BLOCKED: "the logs of the other members say what they need",
     Verdict.MISPLACED: "attach each disk to its own machine; if the member has moved on purpose, "
     "change its peer URLs with `etcdctl member update`",
 }
@@ -68,8 +69,8 @@ _PROBLEMS: Final = {
     Verdict.UNLISTED: "the cluster serves without this member, and does not list it",
     Verdict.MISPLACED: "the data directory belongs to a member with other peer URLs than "
     "--initial-advertise-peer-urls",
-    Verdict.PEER_BLOCKED: "there is no leader, and another member reports a conflict or a "
-    "quorum loss",
+    Verdict.PEER_BLOCKED: "there is no leader, and another member is waiting to start, or "
+    "reports a conflict or a quorum loss",
     Verdict.STOP: "this member has stopped serving because its history conflicts with the others'",
 }
 
@@ -186,10 +187,7 @@ class HistoryMonitor:
 
     @property
     def _has_leader(self) -> bool:
-        leader = self._replica.leader
-        # A learner never campaigns, so it does not notice by a timeout that its leader is gone.
-        is_lost = self._membership.is_learner and self._peers.active_since(leader) is None
-        return bool(leader) and not is_lost
+        return bool(self._replica.leader) and not self._replica.raw.is_leader_silent
 
     def _connected(self) -> frozenset[int]:
         members = self._membership.members

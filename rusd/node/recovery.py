@@ -193,6 +193,11 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
     """--force-new-cluster: appends committed entries that start a new incarnation and remove all
     other members. All of the log counts as committed: its last entries may have been acknowledged.
     """
+    if not wal.last_index:
+        raise BootstrapError(
+            "--force-new-cluster: this member has not received the cluster's data yet, so the new "
+            "cluster would be empty. Start it without the flag, and force a member that has data"
+        )
     membership = applier.membership
     local = membership.local_id
     then = Membership(

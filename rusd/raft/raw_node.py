@@ -289,6 +289,14 @@ class RawNode:
         """Whether a snapshot from the leader waits until the entries handed out are applied."""
         return self._core.holds_snapshot
 
+    @property
+    def is_leader_silent(self) -> bool:
+        """Whether the leader has sent nothing for two election timeouts. A voter has campaigned by
+        then, but a learner still names that leader.
+        """
+        core = self._core
+        return core.role == Role.FOLLOWER and core.elapsed >= 2 * core.config.election_ticks
+
     def position(self) -> Position:
         """Returns the position of the last committed entry."""
         log = self._core.log

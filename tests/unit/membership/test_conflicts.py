@@ -89,6 +89,10 @@ VERDICTS = {
         replace(view(ally(1, awaits_operator=True), down(2)), leaderless_s=6),
         Verdict.PEER_BLOCKED,
     ),
+    "leaderless beside a member that waits to start": (
+        replace(view(waiting(1, pb.RESTORED, Comparison.COVERS), down(2)), leaderless_s=6),
+        Verdict.PEER_BLOCKED,
+    ),
     "another member's disk": (
         replace(view(down(1), down(2)), peer_urls=(url(2),), leaderless_s=6),
         Verdict.MISPLACED,
@@ -163,6 +167,7 @@ def test_stopped_member_resumes_only_on_evidence_of_a_compatible_quorum() -> Non
         (view(down(1), down(2)), "nothing to resolve"),
         (view(rival(1), down(2)), "too few of its members are running"),
         (view(rival(1), rival(2), is_corrupt=True), "corrupt"),
+        (view(waiting(1), waiting(2), last_index=0), "has not received any data"),
         (
             view(ally(1, index=10), rival(2), rival(7), members=(*STARTED, member(7, 7))),
             "has a longer copy",

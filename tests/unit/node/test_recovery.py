@@ -1,6 +1,7 @@
 """The state with which a member starts, after a crash at any moment before."""
 
 import contextlib
+import gc
 import shutil
 from collections.abc import Iterator
 from pathlib import Path
@@ -178,8 +179,14 @@ def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
     refused("the end of the log is missing")
 
 
-def test_a_forced_learner_becomes_a_voter(directory: Directory) -> None:
-    with directory.recovered(JOINER, force_new_cluster=True) as (applier, persisted):
+def test_a_forced_learner_becomes_a_voter_unless_it_has_no_data(directory: Directory) -> None:
+    refused = pytest.raises(BootstrapError, match="has not received the cluster's data")
+    with refused, directory.recovered(JOINER, force_new_cluster=True):
+        pass
+    del refused  # its traceback keeps the database open
+    gc.collect()
+    directory.append([put(1)])
+    with directory.recovered(force_new_cluster=True) as (applier, persisted):
         apply(applier, persisted.entries)
         assert applier.membership.members == {4: member(4)}
         assert applier.membership.conf_state == ConfState(voters=(4,))
