@@ -7,7 +7,7 @@ state, identifies that state. A member that splices two histories gives some key
 
 from __future__ import annotations
 
-from collections import deque
+from collections import Counter, deque
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -64,7 +64,10 @@ class Judge:
         """By machine name."""
         self.chosen: set[str] = set()
         """Machines whose data an operator has rejected."""
-        self._parents: dict[bytes, bytes] = {}
+        self.reproposed: Counter[bytes] = Counter()
+        """How often a member has proposed an unanswered write again. Each proposal is a log entry
+        of its own, and a fork may commit one in each history."""
+        self._parents: dict[bytes, set[bytes]] = {}
         self._destroyed: list[tuple[float, Tip]] = []
 
     def replace_disk(self, name: str, copy: Copy) -> None:
@@ -100,8 +103,11 @@ class Judge:
             return
         for value in values:
             key, parent = Event.FromString(value[_EVENT:]).kv.key, (copy.applied or (b"",))[-1]
-            known = self._parents.setdefault(key, parent)
-            require(known == parent, simulated, "applies", key, "after", parent, "and not", known)
+            known = self._parents.setdefault(key, set())
+            is_possible = parent in known or len(known) <= self.reproposed[key]
+            require(is_possible, simulated, "applies", key, "after", parent, "and not", known)
+            require(key not in copy.applied, simulated, "applies", key, "twice")
+            known.add(parent)
             copy.applied += (key,)
         require(
             not conflict(copy.applied, copy.committed),

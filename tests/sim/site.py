@@ -99,6 +99,8 @@ class Site:
         self.acknowledged: set[bytes] = set()
         self.key_prefix = "k"
         self._writes = 0
+        self._pending: dict[bytes, str] = {}
+        """The machine at which each write without a response was started."""
         self._digest = hashlib.sha256()
         self._folder = Path()
 
@@ -165,6 +167,8 @@ class Site:
         def log(level: str, text: str) -> None:
             self.trace(name, level, text)
             require(not any(sign in text for sign in _BUGS), name, "logs", text)
+            if text.startswith("proposing again"):
+                self.judge.reproposed.update(k for k, at in self._pending.items() if at == name)
 
         member = SimulatedMember(
             self.network, name, self._folder, [*own, *flags], SimulatedLog(log)
@@ -268,7 +272,10 @@ class Site:
         self._writes += 1
         key = f"{self.key_prefix}{self._writes}".encode()
 
+        self._pending[key] = name
+
         def done(response: bytes | Status) -> None:
+            del self._pending[key]
             if isinstance(response, bytes):
                 self.acknowledged.add(key)
                 self.counts["writes"] += 1
