@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Any, cast
 
 import pytest
-from hypothesis import given, note
+from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
 from rusd.mvcc import changes as changes_module
@@ -467,7 +467,7 @@ def reads_the_past(request: Any) -> bool:
     )
 
 
-@FEWER
+@settings(FEWER, suppress_health_check=[HealthCheck.filter_too_much, *FEWER.suppress_health_check])
 @given(
     st.lists(changes.filter(lambda each: not reads_the_past(each)), min_size=10, max_size=40),
     st.data(),
