@@ -246,16 +246,16 @@ class Plan:
 
 def plan_resolution(view: View) -> Plan:
     """Returns how the local history can be made the cluster's."""
-    own, rivals = view.own, find_rivals(view)
+    own, rivals, dataless = view.own, find_rivals(view), _dataless(view)
     # Unusable data that this history does not cover can only be given up by an operator.
     rivals += [
         reply
-        for reply in _dataless(view)
+        for reply in dataless
         if reply.state.HasField("position")
         and (reply.is_running or reply.comparison is not Comparison.BEHIND)
         and reply not in rivals
     ]
-    force = not _has_quorum_without(view, [*rivals, *_dataless(view)])
+    force = not _has_quorum_without(view, [*rivals, *dataless])
     if not (rivals or force or own.is_stopped):
         return Plan("no member has a conflicting history, so there is nothing to resolve")
     if not own.last_index:

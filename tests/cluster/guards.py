@@ -6,6 +6,7 @@ tests do not depend on how a member reaches its decision or on the wording of it
 
 import asyncio
 import socket
+import subprocess
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager, suppress
@@ -43,6 +44,12 @@ def cluster_with_data(root: Path, size: int = 3, flags: Sequence[str] = ()) -> I
         leader = cluster.leader()
         cluster.members.sort(key=lambda member: member is not leader)
         yield cluster
+
+
+def rusd(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
+    """Runs a `rusd` command and captures its output."""
+    command = [*rusd_command(), *map(str, arguments)]
+    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def assert_has_data(member: Member) -> None:

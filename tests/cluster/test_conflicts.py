@@ -3,7 +3,6 @@
 import json
 import shutil
 import socket
-import subprocess
 import urllib.request
 from contextlib import closing, suppress
 from pathlib import Path
@@ -22,6 +21,7 @@ from tests.cluster.guards import (
     cluster_with_data,
     is_listening,
     member_id,
+    rusd,
     voter_ids,
     wait_rejoined,
 )
@@ -29,11 +29,6 @@ from tests.compat import scrape
 from tests.members import Cluster, Member, free_ports, rusd_command, wait_for
 
 JUNK = rpc.PutRequest(key=b"junk")
-
-
-def rusd(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    command = [*rusd_command(), *map(str, arguments)]
-    return subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
 
 
 def health(member: Member) -> str:

@@ -2,7 +2,6 @@
 
 import gc
 import json
-import subprocess
 from contextlib import closing
 from pathlib import Path
 from typing import Any
@@ -13,11 +12,8 @@ from rusd.storage.divergence import keep_divergence
 from rusd.storage.engine import Engine
 from rusd.upkeep.diagnostics import Check
 from tests.cluster.calls import ask, status
+from tests.cluster.guards import rusd
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for
-
-
-def rusd(*words: str) -> subprocess.CompletedProcess[str]:
-    return subprocess.run([*rusd_command(), *words], capture_output=True, text=True, check=False)
 
 
 def doctor(*members: Member, user: str = "") -> tuple[dict[str, str], list[dict[str, Any]]]:
