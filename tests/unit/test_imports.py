@@ -26,7 +26,7 @@ ROOMS: Final = """
     peers
     statemachine
     lease auth
-    storage
+    storage objectstore
     tls descriptors signals supervisor
     config
     wire raft mvcc log bbolt pb histogram kubernetes system levels installation tasks

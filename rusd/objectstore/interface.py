@@ -1,0 +1,81 @@
+"""The operations that the archive needs from an object store.
+
+The store's content is untrusted: no operation holds more than a few MiB of it in memory.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractContextManager
+from dataclasses import dataclass
+from typing import Protocol
+
+
+class StoreError(Exception):
+    """An operation has failed. The text says why and what to do, and contains no credential."""
+
+
+class NotFoundError(StoreError):
+    """The object does not exist."""
+
+
+class AlreadyExistsError(StoreError):
+    """An object with that name exists, so it was not created."""
+
+
+@dataclass(frozen=True, slots=True)
+class ObjectInfo:
+    """An object's metadata. `Store.scan` and `Store.stat` return equal values."""
+
+    name: str
+    """Relative to the store's URL, with `/` as the separator."""
+    size: int
+    """In bytes."""
+    modified: float
+    """Unix time of the last write by the store's clock. It may be rounded down to a second."""
+    version: str
+    """Changes whenever the object is rewritten or modified in place, like an ETag."""
+
+
+class Reader(Protocol):
+    """A stream that is read from start to end."""
+
+    def read(self, size: int, /) -> bytes:
+        """Returns `size` bytes, or fewer only at the end of the stream."""
+
+
+class Writer(Protocol):
+    """A stream that is written from start to end."""
+
+    def write(self, data: bytes, /) -> int:
+        """Writes all of `data`, and returns its length."""
+
+
+class Store(Protocol):
+    """An object store. Its methods block, are thread-safe, and raise StoreError."""
+
+    def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
+        """Yields the objects under the directory `prefix` whose names sort after `start_after`.
+
+        `prefix` is empty or ends with `/`; `start_after` is a full name. The order is unspecified.
+        """
+
+    def stat(self, name: str) -> ObjectInfo:
+        """Returns an object's metadata. Raises NotFoundError."""
+
+    def create(self, name: str, data: bytes) -> None:
+        """Writes an object atomically and durably. Raises AlreadyExistsError if the name is taken,
+        possibly by an earlier attempt of the same call whose response was lost.
+        """
+
+    def writer(self, name: str) -> AbstractContextManager[Writer]:
+        """Streams a large object, which appears when the block exits without an exception.
+        Otherwise the upload is aborted and leaves nothing behind.
+        """
+
+    def reader(self, name: str) -> AbstractContextManager[Reader]:
+        """Streams an object's content. Opening or reading raises NotFoundError."""
+
+    def delete(self, names: Sequence[str]) -> None:
+        """Deletes objects. Those that do not exist are ignored."""
+
+    def close(self) -> None:
+        """Makes calls in progress on other threads, and later calls, fail within about a second."""
