@@ -1,6 +1,7 @@
 """Forgives the known errors of an old release, but only from members that run it.
 
-Neither grpcio nor etcdctl says which member sent an error, so the members' metrics are consulted.
+Neither grpcio nor etcdctl says which member sent an error. For an error that both versions can
+return, the members' metrics are consulted.
 """
 
 import re
@@ -8,9 +9,15 @@ import threading
 from collections import Counter
 from collections.abc import Set
 from http.client import HTTPException
+from typing import Final
 
+from rusd.api import errors
+from rusd.wire.grpc import Status
 from tests.members import Cluster, Member
 from tests.upgrade.releases import Release
+
+_CURRENT_ERRORS: Final = [each[1] for each in vars(errors).values() if isinstance(each, Status)]
+"""The texts of the errors that this version can return."""
 
 
 class KnownErrors:
@@ -35,6 +42,8 @@ class KnownErrors:
         """
         if error not in self._errors:
             return False
+        if not any(text in error for text in _CURRENT_ERRORS):
+            return bool(old_before or self.old_members())  # no other member can have sent it
         with self._lock:
             counted: list[tuple[int, str]] = []
             stopped: set[Member] = set()
@@ -46,8 +55,11 @@ class KnownErrors:
                     stopped.add(member)
                     continue
                 if count and not is_old:
-                    return False
-                if count > self._forgiven[key]:
+                    # It may be the sender. But it also counts the streams that it ends when it
+                    # stops, so the count of an old member still excuses the error.
+                    stopped.add(member)
+                    old_before = old_before - {member}
+                elif count > self._forgiven[key]:
                     counted.append(key)
                 elif member in old_before and not is_old:
                     stopped.add(member)  # and upgraded since

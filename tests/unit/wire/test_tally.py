@@ -101,6 +101,7 @@ def test_times_are_taken_of_calls_that_are_answered() -> None:
     with serving() as running, RawClient(running.port) as client:
         timer = running.server.turn.timer = Timer()
         held = begin(client, "/test.Test/Hold", b"")
+        until(lambda: bool(running.service.held))  # so its interval contains that of the next call
         client.call("/test.Test/Echo", b"x")
         client.call("/test.Test/Fail", b"x")
         assert sum(timer.seconds[ECHO].counts) == sum(timer.seconds[FAIL].counts) == 1
