@@ -1,0 +1,298 @@
+"""The `file://` store: a directory on a local or network file system.
+
+Only regular files are objects. Symbolic links below the root are never followed, so whoever can
+write to the directory cannot make a member read, write or delete anything outside it.
+"""
+
+import errno
+import fcntl
+import io
+import os
+import secrets
+import stat
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager, suppress
+from functools import partial
+from itertools import islice
+from pathlib import Path
+from typing import Final, TypeVar
+
+from rusd import system
+from rusd.objectstore.calls import Calls
+from rusd.objectstore.interface import (
+    AlreadyExistsError,
+    NotFoundError,
+    ObjectInfo,
+    Reader,
+    StoreError,
+    Writer,
+)
+from rusd.objectstore.location import check_name, is_valid_name
+from rusd.objectstore.streams import ChunkReader, ChunkWriter
+from rusd.storage.folders import make_directory
+
+_T = TypeVar("_T")
+
+_TEMPORARY_PREFIX: Final = ".rusd-tmp-"
+_STALE_AFTER_S: Final = 3600
+"""A temporary file that has not been written for this long was left by a killed process."""
+_CHUNK_BYTES: Final = 1 << 20
+_SCAN_BATCH: Final = 1000
+_MAX_DEPTH: Final = 16
+_PUBLISH_ATTEMPTS: Final = 8
+_ABSENT: Final = (errno.ENOENT, errno.ENOTDIR, errno.ELOOP)
+_NO_HARD_LINKS: Final = (errno.EPERM, errno.ENOTSUP, errno.EOPNOTSUPP, errno.ENOSYS, errno.EMLINK)
+_ADVICE: Final = {
+    errno.EROFS: "; under systemd, add the directory to ReadWritePaths=",
+    errno.EACCES: "; check the owner and mode of the directory and its files",
+    errno.ENOSPC: "; free some space, or shorten the retention period",
+}
+
+
+class DirectoryStore:
+    """A `Store` in the directory `root`. With `create`, the first operation makes the directory."""
+
+    def __init__(self, root: Path, create: bool) -> None:
+        self._root = root
+        self._may_create_root = create
+        self._calls = Calls()
+
+    def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
+        objects = self._scan(check_name(prefix[:-1]) if prefix else "", start_after)
+        while batch := self._run("list", prefix, lambda: list(islice(objects, _SCAN_BATCH))):
+            yield from batch
+
+    def stat(self, name: str) -> ObjectInfo:
+        def run() -> ObjectInfo:
+            with self._existing(name) as (_, _, status):
+                return _info(name, status)
+
+        return self._run("read", name, run)
+
+    def create(self, name: str, data: bytes) -> None:
+        def run() -> None:
+            with ExitStack() as cleanup:
+                file, temporary = self._open_temporary(cleanup)
+                file.write(data)
+                self._publish(file, temporary, name, _link)
+
+        self._run("write", check_name(name), run)
+
+    @contextmanager
+    def writer(self, name: str) -> Iterator[Writer]:
+        def run(call: Callable[[], _T]) -> _T:
+            return self._run("write", check_name(name), call)
+
+        with self._cleanup() as cleanup:
+            file, temporary = run(lambda: self._open_temporary(cleanup))
+            run(lambda: self._remove_stale_files(os.fstat(file.fileno()).st_mtime))
+            writer = ChunkWriter(lambda chunk: run(lambda: file.write(chunk)), _CHUNK_BYTES)
+            yield writer
+            run(lambda: file.write(writer.pending))
+            run(lambda: self._publish(file, temporary, name, _rename))
+
+    @contextmanager
+    def reader(self, name: str) -> Iterator[Reader]:
+        def open_file() -> io.FileIO:
+            with self._existing(name) as (directory, leaf, _):
+                # O_NONBLOCK, because the file may have been replaced by a FIFO meanwhile.
+                flags = os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK
+                return cleanup.enter_context(io.FileIO(os.open(leaf, flags, dir_fd=directory)))
+
+        with self._cleanup() as cleanup:
+            file = self._run("read", name, open_file)
+            yield ChunkReader(lambda: self._run("read", name, lambda: file.read(_CHUNK_BYTES)))
+
+    def delete(self, names: Sequence[str]) -> None:
+        leaves = defaultdict(list)
+        for name in names:
+            parent, _, leaf = check_name(name).rpartition("/")
+            leaves[parent].append(leaf)
+        for parent in leaves:
+            self._run("delete in", parent, partial(self._delete, parent, leaves[parent]))
+
+    def close(self) -> None:
+        self._calls.close()
+
+    def _run(self, action: str, name: str, call: Callable[[], _T]) -> _T:
+        try:
+            return self._calls.run(call)
+        except OSError as error:
+            advice = _ADVICE.get(error.errno or 0, "")
+            raise StoreError(
+                f"cannot {action} {self._root / name}: {error.strerror}{advice}"
+            ) from None
+
+    @contextmanager
+    def _cleanup(self) -> Iterator[ExitStack]:
+        """An ExitStack whose callbacks may hang with the file system."""
+        cleanup = ExitStack()
+        try:
+            yield cleanup
+        finally:
+            self._calls.clean_up(cleanup.close)
+
+    def _open_root(self) -> int:
+        # The root is made only once: if it vanishes later, the archive has been lost or unmounted.
+        if self._may_create_root and not self._root.exists():
+            make_directory(self._root)
+        self._may_create_root = False
+        try:
+            return os.open(self._root, os.O_RDONLY | os.O_DIRECTORY)
+        except (FileNotFoundError, NotADirectoryError):
+            raise StoreError(
+                f"there is no directory {self._root}; check the URL, and that its volume is mounted"
+            ) from None
+
+    @contextmanager
+    def _directory(self, path: str, create: bool = False) -> Iterator[int]:
+        """Opens a directory below the root without following links."""
+        directory = self._open_root()
+        try:
+            for part in path.split("/") if path else ():
+                if create:
+                    with suppress(FileExistsError):
+                        os.mkdir(part, 0o700, dir_fd=directory)
+                    # Also if it exists: its creator may not have synced it yet.
+                    system.sync(directory)
+                flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
+                parent, directory = directory, os.open(part, flags, dir_fd=directory)
+                os.close(parent)
+            yield directory
+        finally:
+            os.close(directory)
+
+    @contextmanager
+    def _ignoring_absence(self) -> Iterator[None]:
+        """Suppresses the error for a missing file, unless the root itself is missing."""
+        try:
+            yield
+        except OSError as error:
+            if error.errno not in _ABSENT:
+                raise
+            os.close(self._open_root())
+
+    @contextmanager
+    def _existing(self, name: str) -> Iterator[tuple[int, str, os.stat_result]]:
+        """Yields an object's directory, its name there, and its status. Raises NotFoundError."""
+        parent, _, leaf = check_name(name).rpartition("/")
+        with self._ignoring_absence(), self._directory(parent) as directory:
+            status = os.lstat(leaf, dir_fd=directory)
+            if stat.S_ISREG(status.st_mode):
+                yield directory, leaf, status
+                return
+        raise NotFoundError(f"{self._root / name} does not exist")
+
+    def _scan(self, top: str, start_after: str) -> Iterator[ObjectInfo]:
+        paths = [top]
+        while paths:
+            path = paths.pop()
+            try:
+                yield from self._scan_directory(path, start_after, paths)
+            except PermissionError:
+                # The root may be shared with others. Below a prefix, everything is the archive's,
+                # and skipping a directory would silently shorten its history.
+                if top or not path:
+                    raise
+
+    def _scan_directory(
+        self, path: str, start_after: str, subdirectories: list[str]
+    ) -> Iterator[ObjectInfo]:
+        with (
+            self._ignoring_absence(),
+            self._directory(path) as directory,
+            os.scandir(directory) as entries,
+        ):
+            for entry in entries:
+                name = f"{path}/{entry.name}" if path else entry.name
+                if name.startswith(_TEMPORARY_PREFIX) or not is_valid_name(name):
+                    continue
+                if entry.is_dir(follow_symlinks=False):
+                    is_wanted = name + "/" >= start_after[: len(name) + 1]
+                    if is_wanted and entry.name != "lost+found" and name.count("/") < _MAX_DEPTH:
+                        subdirectories.append(name)
+                elif name > start_after and entry.is_file(follow_symlinks=False):
+                    with suppress(FileNotFoundError):
+                        yield _info(name, entry.stat(follow_symlinks=False))
+
+    def _open_temporary(self, cleanup: ExitStack) -> tuple[io.BufferedWriter, Path]:
+        os.close(self._open_root())
+        path = self._root / f"{_TEMPORARY_PREFIX}{secrets.token_hex(16)}"
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        cleanup.callback(path.unlink, missing_ok=True)
+        return cleanup.enter_context(io.BufferedWriter(io.FileIO(descriptor, "w"))), path
+
+    def _remove_stale_files(self, now: float) -> None:
+        """`now` is by the file system's clock, so that a member's wrong clock does not matter."""
+        for path in self._root.glob(_TEMPORARY_PREFIX + "*"):
+            with suppress(OSError):
+                if path.lstat().st_mtime < now - _STALE_AFTER_S:
+                    path.unlink()
+
+    def _publish(
+        self,
+        file: io.BufferedWriter,
+        temporary: Path,
+        name: str,
+        move: Callable[[Path, int, str], None],
+    ) -> None:
+        file.flush()
+        system.sync(file.fileno())
+        file.close()
+        parent, _, leaf = name.rpartition("/")
+        for attempt in range(1, _PUBLISH_ATTEMPTS + 1):
+            try:
+                with self._directory(parent, create=True) as directory:
+                    try:
+                        move(temporary, directory, leaf)
+                    finally:
+                        # Also if the name is taken: the caller may rely on the existing object.
+                        system.sync(directory)
+                return
+            except FileExistsError:
+                raise AlreadyExistsError(f"{self._root / name} already exists") from None
+            except FileNotFoundError:  # `delete` has just removed the empty directory
+                if attempt == _PUBLISH_ATTEMPTS:
+                    raise
+
+    def _delete(self, parent: str, leaves: list[str]) -> None:
+        with self._ignoring_absence(), self._directory(parent) as directory:
+            for leaf in leaves:
+                with suppress(FileNotFoundError, IsADirectoryError):
+                    os.unlink(leaf, dir_fd=directory)
+            system.sync(directory)
+        with suppress(OSError):  # the first directory that is not empty
+            while parent:
+                parent, _, leaf = parent.rpartition("/")
+                with self._directory(parent) as directory:
+                    os.rmdir(leaf, dir_fd=directory)
+
+
+def _info(name: str, status: os.stat_result) -> ObjectInfo:
+    # Programs can restore mtime, but not ctime. Device and inode numbers can differ between the
+    # clients of a network file system.
+    version = f"{status.st_size:x}-{status.st_mtime_ns:x}-{status.st_ctime_ns:x}"
+    return ObjectInfo(name, status.st_size, status.st_mtime, version)
+
+
+def _rename(temporary: Path, directory: int, leaf: str) -> None:
+    os.rename(temporary, leaf, dst_dir_fd=directory)
+
+
+def _link(temporary: Path, directory: int, leaf: str) -> None:
+    """Moves a file unless the name is taken. Raises FileExistsError."""
+    try:
+        os.link(temporary, leaf, dst_dir_fd=directory)
+    except OSError as error:
+        if error.errno not in _NO_HARD_LINKS:
+            raise
+    else:
+        temporary.unlink()
+        return
+    # Without hard links (FAT, some SMB and FUSE mounts), this is atomic only where locks work.
+    with suppress(OSError):
+        fcntl.flock(directory, fcntl.LOCK_EX)
+    if os.access(leaf, os.F_OK, dir_fd=directory):
+        raise FileExistsError
+    _rename(temporary, directory, leaf)

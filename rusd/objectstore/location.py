@@ -1,0 +1,56 @@
+"""Validation of store URLs and object names."""
+
+import re
+from dataclasses import dataclass
+from typing import Final
+from urllib.parse import unquote
+
+from rusd.objectstore.interface import StoreError
+
+_FILE_URL: Final = re.compile(r"file:(?://)?(/(?!/).*)", re.IGNORECASE)
+_BUCKET_URL: Final = re.compile(r"(s3|gs|az)://([\w.-]{1,255})(?:/(.*))?", re.IGNORECASE | re.ASCII)
+_FORMS: Final = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY"
+
+
+@dataclass(frozen=True, slots=True)
+class Location:
+    """A parsed store URL."""
+
+    scheme: str
+    """`file`, `s3`, `gs` or `az`."""
+    bucket: str
+    """Empty for `file`."""
+    path: str
+    """For `file`, an absolute path. Otherwise a key prefix that is empty or ends with `/`."""
+
+    def __str__(self) -> str:
+        return f"{self.scheme}://{self.bucket}/{self.path.strip('/')}"
+
+
+def parse_url(url: str) -> Location:
+    """Parses a store URL. Raises StoreError, which never quotes it: it may contain a secret."""
+    if "?" in url or "#" in url or re.match(r"\w+://([^/]*|[^/]*:.*)@", url):
+        raise StoreError(
+            "the archive URL must not contain a user, password, query or fragment, because it is"
+            " logged and sent to other members; put credentials in environment variables"
+        )
+    if unquote(url).isprintable() and url == url.strip():
+        if match := _FILE_URL.fullmatch(url):
+            return Location("file", "", unquote(match[1]))
+        if match := _BUCKET_URL.fullmatch(url):
+            prefix = unquote(match[3] or "").rstrip("/")
+            if not prefix or is_valid_name(prefix):
+                return Location(match[1].lower(), match[2], prefix and prefix + "/")
+    raise StoreError(f"the archive URL is malformed; use {_FORMS}")
+
+
+def is_valid_name(name: str) -> bool:
+    """Returns whether `name` is a printable relative path without empty, `.` or `..` segments."""
+    return name.isprintable() and not {"", ".", ".."}.intersection(name.split("/"))
+
+
+def check_name(name: str) -> str:
+    """Returns `name`. Raises StoreError if it could refer to something outside the store."""
+    if not is_valid_name(name):
+        raise StoreError(f"{name[:200]!r} is not a valid object name")
+    return name
