@@ -1,8 +1,11 @@
-"""Runs blocking calls so that their callers can be released when the store is closed."""
+"""Runs and retries blocking calls, and releases their callers when the store is closed."""
 
+import random
 import threading
+import time
 from collections.abc import Callable
 from concurrent.futures import FIRST_COMPLETED, Future, wait
+from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
 from rusd.objectstore.interface import StoreError
@@ -10,6 +13,36 @@ from rusd.objectstore.interface import StoreError
 _T = TypeVar("_T")
 
 _CLEANUP_GRACE_S: Final = 0.5
+_FIRST_BACKOFF_S: Final = 0.1
+_MAX_BACKOFF_S: Final = 5.0
+
+
+class TransientError(StoreError):
+    """A failure that may not recur if the request is repeated."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timeouts:
+    """The time limits of a remote store, in seconds. None limits a transfer that progresses."""
+
+    retry_s: float
+    """For how long after its first failure a request is retried."""
+    stall_s: float = 20.0
+    """For how long a connection may move no data."""
+    min_stream_retry_s: float = 120.0
+
+    @property
+    def stream_retry_s(self) -> float:
+        """`retry_s` for a stream that is in progress, and expensive to restart."""
+        return max(self.retry_s, self.min_stream_retry_s)
+
+    def response_s(self, sent_bytes: int) -> float:
+        """How long to wait for the response to an upload.
+
+        The upload may still be in the buffers of the kernel or of a proxy, where its progress is
+        invisible. This lets them drain at 0.5 Mbit/s.
+        """
+        return self.stall_s + sent_bytes / 62_500
 
 
 class Calls:
@@ -29,14 +62,35 @@ class Calls:
             if not self._closed.done():
                 self._closed.set_result(None)
 
+    def check_open(self) -> None:
+        """Raises StoreError after `close`."""
+        if self._closed.done():
+            raise StoreError("the object store has been closed")
+
     def run(self, call: Callable[[], _T]) -> _T:
         """Returns the result of `call`, or raises its exception."""
-        if not self._closed.done():
-            result = start(call)
-            wait((result, self._closed), return_when=FIRST_COMPLETED)
-            if result.done():
-                return result.result()
-        raise StoreError("the object store has been closed")
+        self.check_open()
+        result = start(call)
+        wait((result, self._closed), return_when=FIRST_COMPLETED)
+        if not result.done():
+            self.check_open()
+        return result.result()
+
+    def retry(self, call: Callable[[], _T], retry_s: float) -> _T:
+        """Like `run`, but repeats `call` after a TransientError, with exponential backoff and
+        jitter, until `retry_s` seconds after the first one.
+        """
+        deadline, backoff_s = None, _FIRST_BACKOFF_S
+        while True:
+            try:
+                return self.run(call)
+            except TransientError:
+                now = time.monotonic()
+                deadline = now + retry_s if deadline is None else deadline
+                if now >= deadline:
+                    raise
+            wait((self._closed,), min(backoff_s * random.uniform(0.5, 1), deadline - now))
+            backoff_s = min(2 * backoff_s, _MAX_BACKOFF_S)
 
     def clean_up(self, call: Callable[[], object]) -> None:
         """Runs `call` and ignores its errors. After `close`, waits for it only briefly."""

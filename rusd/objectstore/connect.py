@@ -3,10 +3,11 @@
 from pathlib import Path
 from typing import Final
 
+from rusd.objectstore.calls import Timeouts
 from rusd.objectstore.interface import Store, StoreError
 from rusd.objectstore.location import parse_url
 
-INSTALL_HINT: Final = "pip install obstore pyrage zstandard"
+INSTALL_HINT: Final = "pip install botocore obstore pyrage zstandard"
 
 
 def open_store(url: str, retry_s: float, create: bool = False) -> Store:
@@ -21,7 +22,18 @@ def open_store(url: str, retry_s: float, create: bool = False) -> Store:
         from rusd.objectstore.directory import DirectoryStore
 
         return DirectoryStore(Path(location.path), create)
-    raise StoreError(f"{location.scheme}:// is not supported yet (retry for {retry_s} s)")
+    try:
+        if location.scheme == "s3":
+            from rusd.objectstore.s3 import S3Store
+
+            return S3Store(location, Timeouts(retry_s))
+        from rusd.objectstore.gcs_azure import GcsAzureStore
+
+        return GcsAzureStore(location, Timeouts(retry_s))
+    except ImportError as error:
+        raise StoreError(
+            f"{location.scheme}:// needs the package {error.name}: {INSTALL_HINT}"
+        ) from None
 
 
 def check_settings(url: str) -> None:

@@ -1,7 +1,7 @@
 """The `file://` store: a directory on a local or network file system.
 
-Only regular files are objects. Symbolic links below the root are never followed, so whoever can
-write to the directory cannot make a member read, write or delete anything outside it.
+Only regular files are objects. Symbolic links below the root are never followed, so an attacker who
+can write to the directory cannot make a member read, write or delete anything outside it.
 """
 
 import errno
@@ -29,7 +29,7 @@ from rusd.objectstore.interface import (
     Writer,
 )
 from rusd.objectstore.location import check_name, is_valid_name
-from rusd.objectstore.streams import ChunkReader, ChunkWriter
+from rusd.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWriter
 from rusd.storage.folders import make_directory
 
 _T = TypeVar("_T")
@@ -37,7 +37,6 @@ _T = TypeVar("_T")
 _TEMPORARY_PREFIX: Final = ".rusd-tmp-"
 _STALE_AFTER_S: Final = 3600
 """A temporary file that has not been written for this long was left by a killed process."""
-_CHUNK_BYTES: Final = 1 << 20
 _SCAN_BATCH: Final = 1000
 _MAX_DEPTH: Final = 16
 _PUBLISH_ATTEMPTS: Final = 8
@@ -87,7 +86,7 @@ class DirectoryStore:
         with self._cleanup() as cleanup:
             file, temporary = run(lambda: self._open_temporary(cleanup))
             run(lambda: self._remove_stale_files(os.fstat(file.fileno()).st_mtime))
-            writer = ChunkWriter(lambda chunk: run(lambda: file.write(chunk)), _CHUNK_BYTES)
+            writer = ChunkWriter(lambda chunk: run(lambda: file.write(chunk)), CHUNK_BYTES)
             yield writer
             run(lambda: file.write(writer.pending))
             run(lambda: self._publish(file, temporary, name, _rename))
@@ -102,7 +101,7 @@ class DirectoryStore:
 
         with self._cleanup() as cleanup:
             file = self._run("read", name, open_file)
-            yield ChunkReader(lambda: self._run("read", name, lambda: file.read(_CHUNK_BYTES)))
+            yield ChunkReader(lambda: self._run("read", name, lambda: file.read(CHUNK_BYTES)))
 
     def delete(self, names: Sequence[str]) -> None:
         leaves = defaultdict(list)

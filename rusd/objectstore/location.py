@@ -1,4 +1,4 @@
-"""Validation of store URLs and object names."""
+"""Validation of store URLs, endpoints and object names."""
 
 import re
 from dataclasses import dataclass
@@ -9,6 +9,10 @@ from rusd.objectstore.interface import StoreError
 
 _FILE_URL: Final = re.compile(r"file:(?://)?(/(?!/).*)", re.IGNORECASE)
 _BUCKET_URL: Final = re.compile(r"(s3|gs|az)://([\w.-]{1,255})(?:/(.*))?", re.IGNORECASE | re.ASCII)
+_ENDPOINT: Final = re.compile(
+    r"https?://([\w-]{1,63}(\.[\w-]{1,63})*\.?|\[[0-9a-f:.]+\])(:(?P<port>\d{1,5}))?(/[\w./~-]*)?",
+    re.IGNORECASE | re.ASCII,
+)
 _FORMS: Final = "s3://BUCKET/PREFIX, gs://BUCKET/PREFIX, az://CONTAINER/PREFIX or file:///DIRECTORY"
 
 
@@ -42,6 +46,16 @@ def parse_url(url: str) -> Location:
             if not prefix or is_valid_name(prefix):
                 return Location(match[1].lower(), match[2], prefix and prefix + "/")
     raise StoreError(f"the archive URL is malformed; use {_FORMS}")
+
+
+def check_endpoint(setting: str, url: str) -> None:
+    """Raises StoreError, which names `setting`, unless `url` is a plain HTTP(S) URL."""
+    match = _ENDPOINT.fullmatch(url)
+    if not match or int(match["port"] or 0) > 65535:
+        raise StoreError(
+            f"{setting} must have the form https://HOST[:PORT] or http://HOST[:PORT],"
+            " without credentials or whitespace"
+        )
 
 
 def is_valid_name(name: str) -> bool:

@@ -1,6 +1,14 @@
 """Adapters between the small reads and writes of a caller and the large transfers of a store."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Generator, Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from typing import Final
+
+from rusd.objectstore.calls import Calls, Timeouts, TransientError
+from rusd.objectstore.interface import Reader, StoreError
+
+CHUNK_BYTES: Final = 1 << 20
 
 
 class ChunkReader:
@@ -44,3 +52,63 @@ class ChunkWriter:
 
     def flush(self) -> None:
         """Does nothing: the object appears only when it is complete. `pyrage` calls this."""
+
+
+@dataclass(frozen=True, slots=True)
+class Download:
+    """A response with an object's content from the requested offset to its end."""
+
+    version: str
+    size: int | None
+    """Of the whole object, in bytes, if the store has said it."""
+    chunks: Generator[bytes, None, None]
+
+
+class _ResumingDownload:
+    def __init__(self, name: str, request: Callable[[int], Download]) -> None:
+        self._name, self._request = name, request
+        self._first = request(0)
+        self._chunks: Generator[bytes, None, None] | None = self._first.chunks
+        self._offset = 0
+
+    def next_chunk(self) -> bytes:
+        """Makes one attempt. It raises only if it has received nothing."""
+        received = bytearray()
+        try:
+            while len(received) < CHUNK_BYTES and self._offset != self._first.size:
+                self._chunks = self._chunks or self._resume()
+                chunk = next(self._chunks, None)
+                if chunk is None and self._first.size is None:
+                    break
+                if chunk is None:
+                    raise TransientError(f"cannot read {self._name}: the response ended early")
+                received += chunk
+                self._offset += len(chunk)
+        except StoreError:
+            self.close()
+            if not received:
+                raise
+        return bytes(received)
+
+    def _resume(self) -> Generator[bytes, None, None]:
+        download = self._request(self._offset)
+        if not download.version or download.version != self._first.version:
+            raise StoreError(f"{self._name} was replaced while it was being read; try again")
+        return download.chunks
+
+    def close(self) -> None:
+        chunks, self._chunks = self._chunks, None
+        if chunks is not None:
+            chunks.close()
+
+
+@contextmanager
+def resuming_reader(
+    name: str, request: Callable[[int], Download], calls: Calls, timeouts: Timeouts
+) -> Iterator[Reader]:
+    """Reads one version of an object, and resumes after failures. `request` takes an offset."""
+    download = calls.retry(lambda: _ResumingDownload(name, request), timeouts.retry_s)
+    try:
+        yield ChunkReader(lambda: calls.retry(download.next_chunk, timeouts.stream_retry_s))
+    finally:
+        calls.clean_up(download.close)

@@ -64,6 +64,11 @@ class ObjectStore:
         folder.mkdir()
 
     @property
+    def port(self) -> int:
+        """Of its S3 API, on 127.0.0.1."""
+        return self._port
+
+    @property
     def variables(self) -> Mapping[str, str]:
         """What tells programs where it is, and how to log in."""
         return {

@@ -76,6 +76,18 @@ def test_the_unit_runs_the_server_and_hears_when_it_is_ready() -> None:
     assert load([], {variable: folder}).data_dir == f"/var/lib/{unit['StateDirectory']}"
 
 
+def test_unit_permits_the_documented_archive_and_wal_directories() -> None:
+    unit = (_ROOT / "cluster" / "rusd.service").read_text()
+    writable = [f"/var/lib/{name}" for name in re.findall(r"^StateDirectory=(.*)", unit, re.M)]
+    for path in " ".join(re.findall(r"^ReadWritePaths=(.*)", unit, re.M)).split():
+        assert path.startswith("-"), "a missing path would keep the unit from starting"
+        writable.append(path[1:])
+    documents = "".join(page.read_text() for page in (_ROOT / "docs").glob("*.md"))
+    paths = re.findall(r"(?:file://|--wal-dir[ =])(/[a-z][\w/-]*)", documents)
+    assert "/var/lib/rusd-wal" in paths
+    assert [path for path in paths if not any(map(Path(path).is_relative_to, writable))] == []
+
+
 def test_systemd_finds_little_to_be_exposed() -> None:
     try:
         found = subprocess.run(

@@ -36,8 +36,65 @@ _HISTORY: Final = "tests/unit/raft/test_history.py"
 _RETENTION: Final = "tests/unit/archive/test_retention.py"
 _FINALIZATION: Final = "tests/unit/upkeep/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/upkeep/test_alarm_guards.py"
+_STORE: Final = "tests/cluster/test_object_store.py"
+_DIRECTORY: Final = "tests/unit/objectstore/test_directory.py"
 
 MUTATIONS: Final = {
+    # Object stores.
+    "store-overwrite": Mutation(
+        "objectstore/s3.py",
+        'headers={"If-None-Match": "*"}, ',
+        "",
+        (f"{_STORE}::test_condition_catches_what_the_existence_check_misses",),
+    ),
+    "store-unchecked-create": Mutation(
+        "objectstore/s3.py",
+        "            raise exists\n",
+        "",
+        (f"{_STORE}::test_store_that_rejects_or_ignores_conditions",),
+    ),
+    "store-recent-upload": Mutation(
+        "objectstore/s3.py",
+        "age_s > _ABANDONED_AFTER_S and ",
+        "",
+        (f"{_STORE}::test_only_old_uploads_in_the_same_directory_are_aborted",),
+    ),
+    "store-foreign-upload": Mutation(
+        "objectstore/s3.py",
+        " + 1] == directory:",
+        " + 1]:",
+        (f"{_STORE}::test_only_old_uploads_in_the_same_directory_are_aborted",),
+    ),
+    "store-other-completion": Mutation(
+        "objectstore/s3.py",
+        "headers.get(_UPLOAD_MARKER) == upload.marker",
+        "headers",
+        (f"{_STORE}::test_upload_survives_a_lost_completion",),
+    ),
+    "store-mixed-versions": Mutation(
+        "objectstore/streams.py",
+        " or download.version != self._first.version",
+        "",
+        (f"{_STORE}::test_download_does_not_mix_versions",),
+    ),
+    "store-live-temporary": Mutation(
+        "objectstore/directory.py",
+        "path.lstat().st_mtime < now - _STALE_AFTER_S",
+        "path.lstat().st_mtime < now + 1",
+        (f"{_DIRECTORY}::test_only_stale_temporary_files_are_removed",),
+    ),
+    "store-follows-links": Mutation(
+        "objectstore/directory.py",
+        "os.O_DIRECTORY | os.O_NOFOLLOW",
+        "os.O_DIRECTORY",
+        (f"{_DIRECTORY}::test_special_files_and_links_are_not_objects",),
+    ),
+    "store-rename-overwrites": Mutation(
+        "objectstore/directory.py",
+        "if os.access(leaf, os.F_OK, dir_fd=directory):",
+        "if False:",
+        (f"{_DIRECTORY}::test_create_without_hard_links",),
+    ),
     # Bootstrap.
     "wiped-bootstrap": Mutation(
         "membership/decision.py", "if local.disk is Disk.QUARANTINED:", "if False:", (_DECISION,)

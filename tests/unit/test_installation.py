@@ -19,6 +19,9 @@ PROCESSES = ("rusd.auth.hashing", "rusd.backup.export")
 """What a member runs in processes of their own."""
 EARLY = {"cryptography", "dns", "jwt", "opentelemetry"}
 """Packages that a member imports while it reads its flags or converts its data, or never."""
+S3 = {"botocore", "urllib3"}
+"""Held only if a member has loaded them to check its flags: they would double every member's copy.
+Where they cannot be imported later, opening the store fails and can be retried."""
 COMMANDS = (["cli"], ["testing"])
 
 
@@ -57,7 +60,7 @@ def test_packages_that_are_imported_late_are_held() -> None:
     others = [
         ast.walk(tree) for name, tree in MODULES.items() if name.split(".")[1:2] not in COMMANDS
     ]
-    late = packages(chain(*others)) - packages(chain(*at_start)) - EARLY
+    late = packages(chain(*others)) - packages(chain(*at_start)) - EARLY - S3
     assert late == installation.LATE, "hold it, or import it at the start"
 
 

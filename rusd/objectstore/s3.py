@@ -1,0 +1,296 @@
+"""The `s3://` store: Amazon S3 and compatible stores. Source: "Amazon S3 API Reference"."""
+
+import secrets
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import AbstractContextManager, contextmanager, suppress
+from dataclasses import dataclass, field
+from datetime import datetime
+from email.utils import parsedate_to_datetime
+from functools import partial
+from html import escape
+from typing import Final
+from urllib.parse import unquote_plus
+from xml.etree.ElementTree import Element
+
+from rusd.objectstore.calls import Calls, Timeouts
+from rusd.objectstore.interface import (
+    AlreadyExistsError,
+    NotFoundError,
+    ObjectInfo,
+    Reader,
+    StoreError,
+    Writer,
+)
+from rusd.objectstore.location import Location, check_name, is_valid_name
+from rusd.objectstore.s3_http import RejectedError, Request, S3Http
+from rusd.objectstore.streams import ChunkWriter, Download, resuming_reader
+
+_FIRST_PART_BYTES: Final = 8 << 20
+_DELETE_BATCH: Final = 1000
+_COMPLETION_S: Final = 300
+"""For how long a store may assemble the parts of an upload without responding."""
+_ABANDONED_AFTER_S: Final = 7 * 86400
+_UPLOAD_MARKER: Final = "x-amz-meta-rusd-upload"
+_XMLNS: Final = 'xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
+
+
+def part_bytes(parts: int) -> int:
+    """The size of the part that follows `parts` others.
+
+    S3 allows 10,000 parts. The size is constant for the first 39 GiB, because some stores require
+    that, and then doubles every 500 parts, up to 4 GiB.
+    """
+    return _FIRST_PART_BYTES << min(max(0, parts // 500 - 9), 9)
+
+
+@dataclass(eq=False, slots=True)
+class _Upload:
+    key: str
+    marker: str = field(default_factory=lambda: secrets.token_hex(16))
+    """Stored with the object, to recognize it if the response to the completion is lost."""
+    upload_id: str = ""
+    """Empty until the store has started the multipart upload."""
+    etags: list[str] = field(default_factory=list)
+
+
+class S3Store:
+    """A `Store` below a key prefix of a bucket. Raises StoreError for bad settings."""
+
+    def __init__(self, location: Location, timeouts: Timeouts) -> None:
+        self._location, self._timeouts = location, timeouts
+        self._calls = Calls()
+        self._http = S3Http(location.bucket, timeouts, self._calls.check_open)
+        self._has_conditional_put = self._has_batch_delete = True
+        self._uploads: set[_Upload] = set()
+
+    def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
+        query = {"list-type": "2", "encoding-type": "url", "prefix": self._location.path + prefix}
+        if start_after:
+            query["start-after"] = self._location.path + start_after
+        while True:
+            page = self._document(Request("GET", query=query), "ListBucketResult")
+            for entry in page.iterfind("Contents"):
+                key = entry.findtext("Key", "")
+                if page.findtext("EncodingType") == "url":
+                    key = unquote_plus(key)
+                name = key.removeprefix(self._location.path)
+                if key.startswith(query["prefix"]) and name > start_after and is_valid_name(name):
+                    with self._parsing():
+                        modified = datetime.fromisoformat(entry.findtext("LastModified", ""))
+                        size, etag = entry.findtext("Size", ""), entry.findtext("ETag", "")
+                        info = _info(name, size, modified, etag)
+                    yield info
+            if page.findtext("IsTruncated") != "true":
+                return
+            token = page.findtext("NextContinuationToken")
+            if not token or token == query.get("continuation-token"):
+                raise StoreError(
+                    f"the listing of {self._location} is incomplete; the store must support"
+                    " ListObjectsV2"
+                )
+            query["continuation-token"] = token
+
+    def stat(self, name: str) -> ObjectInfo:
+        try:
+            headers = self._call(Request("HEAD", self._key(name)))
+        except RejectedError:
+            # Only the response to a GET says whether the object or the bucket is missing.
+            headers = self._calls.retry(partial(self._get_headers, name), self._timeouts.retry_s)
+        with self._parsing():
+            modified = parsedate_to_datetime(headers["Last-Modified"])
+            return _info(name, headers["Content-Length"], modified, headers.get("ETag", ""))
+
+    def create(self, name: str, data: bytes) -> None:
+        key = self._key(name)
+        # Some stores ignore If-None-Match, and nothing in their response shows it. So each attempt
+        # checks first, which leaves only a short race there.
+        self._calls.retry(lambda: self._create(key, data), self._timeouts.retry_s)
+
+    @contextmanager
+    def writer(self, name: str) -> Iterator[Writer]:
+        def write_part(part: bytes) -> None:
+            self._upload_part(upload, part)
+            writer.chunk_bytes = part_bytes(len(upload.etags))
+
+        upload = _Upload(self._key(name))
+        writer = ChunkWriter(write_part, part_bytes(0))
+        self._uploads.add(upload)
+        try:
+            yield writer
+            if not upload.upload_id:
+                self._call(Request("PUT", upload.key, body=bytes(writer.pending)))
+                return
+            if writer.pending:
+                self._upload_part(upload, bytes(writer.pending))
+            self._complete(upload)
+        except BaseException:
+            with suppress(StoreError):
+                self._calls.retry(partial(self._abort, upload), self._timeouts.retry_s)
+            raise
+        finally:
+            self._uploads.discard(upload)
+
+    def reader(self, name: str) -> AbstractContextManager[Reader]:
+        return resuming_reader(name, partial(self._download, name), self._calls, self._timeouts)
+
+    def delete(self, names: Sequence[str]) -> None:
+        keys = [self._key(name) for name in names]
+        for start in range(0, len(keys), _DELETE_BATCH):
+            batch = keys[start : start + _DELETE_BATCH]
+            is_rejected = False
+            try:
+                if self._has_batch_delete and self._delete_batch(batch):
+                    continue
+            except RejectedError:
+                is_rejected = True
+            for key in batch:
+                with suppress(NotFoundError), self._mapping_absence(key):
+                    self._call(Request("DELETE", key))
+            if is_rejected:
+                self._has_batch_delete = False
+
+    def close(self) -> None:
+        def release() -> None:
+            for upload in uploads:
+                with suppress(StoreError):
+                    self._abort(upload)
+            self._http.close()
+
+        # The process may exit before the writers' threads run again, so this aborts for them.
+        uploads = self._uploads.copy()
+        self._calls.close()
+        self._calls.clean_up(release)
+
+    def _key(self, name: str) -> str:
+        return self._location.path + check_name(name)
+
+    def _call(self, request: Request, retry_s: float = 0) -> Mapping[str, str]:
+        retry_s = retry_s or self._timeouts.retry_s
+        return self._calls.retry(lambda: self._http.call(request), retry_s)
+
+    def _document(self, request: Request, tag: str, retry_s: float = 0) -> Element:
+        retry_s = retry_s or self._timeouts.retry_s
+        return self._calls.retry(lambda: self._http.document(request, tag)[0], retry_s)
+
+    @contextmanager
+    def _parsing(self) -> Iterator[None]:
+        try:
+            yield
+        except (KeyError, OverflowError, ValueError):
+            raise StoreError(
+                f"{self._location} sent malformed metadata; check that the endpoint is an S3 API"
+            ) from None
+
+    @contextmanager
+    def _mapping_absence(self, key: str) -> Iterator[None]:
+        try:
+            yield
+        except RejectedError as error:
+            if error.code == "NoSuchKey":
+                raise NotFoundError(f"s3://{self._location.bucket}/{key} does not exist") from None
+            raise
+
+    def _get_headers(self, name: str) -> Mapping[str, str]:
+        with self._mapping_absence(key := self._key(name)):
+            response = self._http.send(Request("GET", key))
+        next(response.chunks, None)
+        response.chunks.close()
+        return response.headers
+
+    def _download(self, name: str, offset: int) -> Download:
+        headers = {"Range": f"bytes={offset}-"} if offset else {}
+        with self._mapping_absence(key := self._key(name)):
+            response = self._http.send(Request("GET", key, headers=headers))
+        content_range = response.headers.get("Content-Range", "bytes 0-")
+        if not content_range.startswith(f"bytes {offset}-"):
+            raise StoreError(f"cannot resume reading {name}: the store ignores Range; try again")
+        with self._parsing():
+            length = response.headers.get("Content-Length")
+            size = None if length is None else offset + int(length)
+        return Download(_version(response.headers.get("ETag", "")), size, response.chunks)
+
+    def _create(self, key: str, data: bytes) -> None:
+        exists = AlreadyExistsError(f"s3://{self._location.bucket}/{key} already exists")
+        with suppress(RejectedError):  # if the cause is not absence, the PUT reports it
+            self._http.call(Request("HEAD", key))
+            raise exists
+        self._calls.check_open()
+        if self._has_conditional_put:
+            try:
+                self._http.call(Request("PUT", key, headers={"If-None-Match": "*"}, body=data))
+                return
+            except RejectedError as error:
+                if error.status == 412:
+                    raise exists from None
+                if not error.may_be_unsupported:
+                    raise
+        self._http.call(Request("PUT", key, body=data))
+        self._has_conditional_put = False
+
+    def _delete_batch(self, keys: list[str]) -> bool:
+        """Returns whether all keys were deleted."""
+        objects = "".join(f"<Object><Key>{escape(key)}</Key></Object>" for key in keys)
+        body = f"<Delete {_XMLNS}><Quiet>true</Quiet>{objects}</Delete>".encode()
+        request = Request("POST", query={"delete": ""}, body=body, processing_s=_COMPLETION_S)
+        return self._document(request, "DeleteResult").find("Error") is None
+
+    def _upload_part(self, upload: _Upload, part: bytes) -> None:
+        if not upload.upload_id:
+            with suppress(StoreError):  # it needs a permission that is optional
+                self._calls.run(lambda: self._abort_abandoned(upload.key))
+            request = Request("POST", upload.key, {"uploads": ""}, {_UPLOAD_MARKER: upload.marker})
+            result = self._document(request, "InitiateMultipartUploadResult")
+            upload.upload_id = result.findtext("UploadId", "")
+            if not upload.upload_id:
+                raise StoreError(f"{self._location} does not support multipart uploads")
+        query = {"partNumber": str(len(upload.etags) + 1), "uploadId": upload.upload_id}
+        request = Request("PUT", upload.key, query, body=part)
+        headers = self._call(request, self._timeouts.stream_retry_s)
+        upload.etags.append(headers.get("ETag", "")[:256])
+
+    def _complete(self, upload: _Upload) -> None:
+        parts = "".join(
+            f"<Part><PartNumber>{number}</PartNumber><ETag>{escape(etag, False)}</ETag></Part>"
+            for number, etag in enumerate(upload.etags, 1)
+        )
+        body = f"<CompleteMultipartUpload {_XMLNS}>{parts}</CompleteMultipartUpload>".encode()
+        query, retry_s = {"uploadId": upload.upload_id}, self._timeouts.stream_retry_s
+        request = Request("POST", upload.key, query, body=body, processing_s=_COMPLETION_S)
+        try:
+            self._document(request, "CompleteMultipartUploadResult", retry_s)
+        except RejectedError:
+            with suppress(RejectedError):  # an earlier attempt may have succeeded
+                headers = self._call(Request("HEAD", upload.key), retry_s)
+                if headers.get(_UPLOAD_MARKER) == upload.marker:
+                    return
+            raise
+
+    def _abort(self, upload: _Upload) -> None:
+        if upload.upload_id:
+            self._http.call(Request("DELETE", upload.key, {"uploadId": upload.upload_id}))
+
+    def _abort_abandoned(self, key: str) -> None:
+        """Aborts the uploads that killed processes have left in the directory of `key`.
+
+        Other directories may belong to other programs. Age is measured by the store's clock.
+        """
+        directory = key[: key.rfind("/") + 1]
+        request = Request("GET", query={"uploads": "", "prefix": directory, "delimiter": "/"})
+        page, headers = self._http.document(request, "ListMultipartUploadsResult")
+        for entry in page.iterfind("Upload"):
+            other = _Upload(entry.findtext("Key", ""), upload_id=entry.findtext("UploadId", ""))
+            with self._parsing():
+                started = datetime.fromisoformat(entry.findtext("Initiated", "")).timestamp()
+                age_s = parsedate_to_datetime(headers["Date"]).timestamp() - started
+            if age_s > _ABANDONED_AFTER_S and other.key[: other.key.rfind("/") + 1] == directory:
+                with suppress(RejectedError):
+                    self._abort(other)
+
+
+def _version(etag: str) -> str:
+    return etag.removeprefix("W/").strip('"')[:256]
+
+
+def _info(name: str, size: str, modified: datetime, etag: str) -> ObjectInfo:
+    # Listings have milliseconds and headers do not, but `scan` and `stat` must agree.
+    return ObjectInfo(name, int(size), modified.timestamp() // 1, _version(etag))
