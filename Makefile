@@ -200,6 +200,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	$(BIN)/python -m tests.sim --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.core --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.disasters --compiled --minutes $(MINUTES)
+	$(BIN)/python -m tests.sim.restores --minutes $(MINUTES)
 	$(BIN)/python -m tests.fuzz --calls $(CALLS) --seed $(SEED)
 	$(BIN)/python -m tests.cluster.week --minutes $(MINUTES) --seed $(SEED)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest -m soak

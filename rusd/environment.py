@@ -14,9 +14,10 @@ from typing import Any, Final, Protocol
 
 from rusd import system
 from rusd.levels import LEVEL
+from rusd.objectstore.connect import open_store
+from rusd.objectstore.interface import Store
 from rusd.peers.asking import ask
 from rusd.peers.transport import Peers
-from rusd.storage import objects
 from rusd.wire.client import connected
 
 _RANDOM: Final = SystemRandom()
@@ -70,7 +71,7 @@ class Environment:
     queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
     hand_over: Callable[[SimpleQueue[Any], Any], None] = _hand_over
     """Puts an item into a queue, and lets the thread that waits for one take it at once."""
-    store: Callable[[str], objects.Store] = objects.opened
+    store: Callable[[str, float, bool], Store] = open_store
     """Opens the object store at a URL, for the archive."""
     level: int = LEVEL
     """The highest feature level that the member's program knows."""

@@ -26,8 +26,11 @@ _HARMLESS: Final = 1
 SINCE: Final[Mapping[str, int]] = {
     "row logged": 2,  # without it, a member whose tables are ahead of its log does not start
     "row level": _HARMLESS,  # a cluster of an older release has none
-    "entry TIMELINE": 2,
-    "row timeline": _HARMLESS,  # written by that entry
+    "entry ARCHIVE": 2,
+    "row archive/": 2,
+    "row journal/": 2,  # written while the row archive/settings exists
+    "call ARCHIVE_FLAGS": _HARMLESS,
+    "call ARCHIVE_STATUS": _HARMLESS,
     "entry LEVEL": _HARMLESS,  # written when all members know it
     "call PREPARE": _HARMLESS,  # an older member answers that it knows no such method
     "call REJOIN": _HARMLESS,  # as above

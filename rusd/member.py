@@ -11,7 +11,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from rusd import system
-from rusd.config import Config, ConfigError
+from rusd.archive.archiver import Archiver, load_keyring
+from rusd.archive.clock import CommitTimes
+from rusd.archive.context import Context, Counters
+from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
 from rusd.environment import REAL, Environment
 from rusd.lease.lessor import Lessor
@@ -72,7 +75,7 @@ from rusd.upkeep.truncation import Truncation
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
-    from rusd.archive.archiver import Archiver
+    from rusd.archive.codec import Keyring
     from rusd.tls.dialing import Dialing
 
 
@@ -117,6 +120,7 @@ class Member:
         BootstrapError, ConfigError, RestartError.
         """
         data, restart = Path(config.data_dir), restart or Restart()
+        keyring = load_keyring(config)  # before anything is created or joined
         with ExitStack() as opened:
             opened.callback(os.close, lock_directory(data))
             keep_private(data, log)
@@ -173,7 +177,18 @@ class Member:
                 replace_file(forced, "")
             limits = limits or _limits(config)
             return cls(
-                config, log, ends, status_of, own, limits, engine, wal, recovered, restart, opened
+                config,
+                log,
+                ends,
+                status_of,
+                own,
+                limits,
+                engine,
+                wal,
+                recovered,
+                restart,
+                keyring,
+                opened,
             )
 
     def __init__(
@@ -188,6 +203,7 @@ class Member:
         wal: Wal,
         recovered: Recovered,
         restart: Restart,
+        keyring: "Keyring | None",
         opened: ExitStack,
     ) -> None:
         """For `open`. `opened` closes the directory, the database and the log."""
@@ -339,9 +355,8 @@ class Member:
             partial(member_checks.check_peer_auth, config, applier.authority.store),
         ]
         """The sources of this member's findings, for `rusd doctor` and the console."""
-        self.archiver = self._archiver(data) if config.archive_url else None
-        if self.archiver is not None:
-            self.diagnostics.append(self.archiver.findings)
+        self.archiver = self._archiver(data, keyring)
+        self.diagnostics.append(self.archiver.findings)
         self.watchers = Watchers(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),
@@ -401,46 +416,25 @@ class Member:
         self.pipeline.on_epoch.append(self._identity_file.update)
         replica.on_conf_change.append(self._identity_file.update)
 
-    def _archiver(self, data: Path) -> "Archiver":
-        """Raises ConfigError."""
-        try:
-            from rusd.archive.archiver import Archiver  # few members have an archive
-            from rusd.archive.codec import Codec, KeyFileError
-            from rusd.archive.uploads import Uploads
-            from rusd.storage.objects import StoreError, check_url
-        except ImportError:
-            raise ConfigError(
-                "--archive-url needs further packages: pip install obstore pyrage zstandard"
-            ) from None
-        from rusd.backup.source import Backups
-
-        config, environment, log = self._config, self._environment, self._log
-        try:
-            check_url(config.archive_url)
-            codec = Codec.with_key(config.archive_key_file)
-        except (StoreError, KeyFileError) as error:
-            raise ConfigError(str(error)) from None
-        threads = environment.executor(_ARCHIVING, "archive")
-        uploads = Uploads(
-            partial(environment.store, config.archive_url),
-            codec,
-            data / "archive",
-            config.archive_spool,
-            threads,
-            log,
-        )
-        return Archiver(
-            config,
-            uploads,
+    def _archiver(self, data: Path, keyring: "Keyring | None") -> Archiver:
+        config, environment = self._config, self._environment
+        context = Context(
             self.applier,
+            self.engine,
             self.pipeline,
             self.replica,
-            Backups(self.engine, threads),
+            self.reads,
+            CommitTimes(self.keyspace, environment.now),
             environment,
-            self.times,
+            environment.executor(_ARCHIVE_THREADS, "archive"),
+            data / "archive",
+            config.archive_spool,
+            config.archive_key_file,
+            Counters(),
             self.acts,
-            log,
+            self._log,
         )
+        return Archiver(config, keyring, context, self.peers, self.transfer)
 
     @property
     def min_lease_ttl(self) -> int:
@@ -461,8 +455,7 @@ class Member:
             job.start()
         if self._auto_compaction is not None:
             self._auto_compaction.start()
-        if self.archiver is not None:
-            self.archiver.start()
+        self.archiver.start()
 
     async def join(self) -> None:
         """Returns when the member can serve: it has a leader and what was committed, and the
@@ -531,10 +524,10 @@ class Member:
         """Ends the requests that were taken, and has the log note what each lease has left."""
         self.leases.stop()
         await self.pipeline.stop(seconds)
-        if self.archiver is not None:
-            await self.archiver.stop()
+        await self.archiver.stop()
 
     async def disconnect(self) -> None:
+        await self.archiver.cancel()
         await asyncio.gather(self.snapshot_sender.stop(), self.snapshot_receiver.stop())
         await self.peers.stop()
 
@@ -691,8 +684,8 @@ def _policy(config: Config, now: float) -> Policy | None:
 _MOST_STAY: Final = 5.0
 """Seconds. Docker kills a container ten seconds after it has asked it to stop."""
 _LOOK: Final = 0.1
-_ARCHIVING: Final = 4
-"""Threads: a new base, old objects and changes are written at the same time."""
+_ARCHIVE_THREADS: Final = 8
+"""Uploads, checks, retention and a base backup may all wait for the store, beside compression."""
 
 GRPC_OVERHEAD: Final = 512 * 1024
 """Bytes that a gRPC message may have over --max-request-bytes."""

@@ -187,11 +187,27 @@ groups:
 
       - alert: ArchiveBehind
         expr: rusd_archive_behind_seconds > 300
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "{{ $labels.instance }}: the archive's newest restorable point is {{ $value | humanizeDuration }} old"
+
+      - alert: ArchiveFailing
+        expr: rusd_archive_failing == 1
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: the archive lacks the last {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.instance }}: archiving is failing; run `rusd archive status`'
+
+      - alert: ArchiveMemberUnable
+        expr: rusd_archive_member_unable == 1
+        for: 2m
+        labels:
+          severity: warning
+        annotations:
+          summary: "{{ $labels.instance }} could not write the cluster's archive if it were the leader"
 
       - alert: ArchiveUnrestorable
         expr: rusd_archive_unrestorable == 1

@@ -110,7 +110,7 @@ NOT_FINALIZED: Final = Status(
 # Only rusd.Insight has these.
 TOO_LARGE_FOR_YAML: Final = Status(Code.OUT_OF_RANGE, "rusd: too large to be shown as YAML")
 NO_ARCHIVE: Final = Status(
-    Code.FAILED_PRECONDITION, "rusd: this member has no archive: --archive-url names one"
+    Code.FAILED_PRECONDITION, "rusd: this cluster has no archive: --archive-url names one"
 )
 UNKNOWN_TIME: Final = Status(
     Code.OUT_OF_RANGE,

@@ -4,12 +4,13 @@ import asyncio
 import math
 import time
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import rusd
 from rusd.api.backup import BackupService
 from rusd.api.maintenance import Maintenance
 from rusd.api.parsing import parsed
+from rusd.archive.archiver import Archiver
 from rusd.node.headers import Headers
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
@@ -25,9 +26,6 @@ from rusd.upkeep.finalization import Finalization, FinalizationError
 from rusd.upkeep.upgrade import newest, steps
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
-
-if TYPE_CHECKING:
-    from rusd.archive.archiver import Archiver
 
 _SECONDS: Final = 1.0
 """Time that another member has to answer."""
@@ -47,11 +45,10 @@ class Overview:
         acts: Acts,
         diagnostics: Sequence[Source],
         backup: BackupService,
-        archiver: "Archiver | None",
-        archive_url: str,
+        archiver: Archiver,
     ) -> None:
         """Registers the method STATUS. `level` is the cluster's, `diagnostics` the member's."""
-        self._archiver, self._archive_url = archiver, archive_url
+        self._archiver = archiver
         self._acts, self._diagnostics, self._backup = acts, diagnostics, backup
         self._finalization, self._level = finalization, level
         self._maintenance, self._membership = maintenance, membership
@@ -130,11 +127,6 @@ class Overview:
             last_backup=self._backup.last,
             interpreted=not rusd.is_compiled(),
         )
-        archiver = self._archiver
-        if archiver is not None and archiver.writes:
-            report.last_backup = max(report.last_backup, int(archiver.last_base))
-            report.archive.url = self._archive_url
-            report.archive.complete_until = int(archiver.complete_until)
-            report.archive.since = int(archiver.since)
-            report.archive.size = archiver.size + archiver.uploads.written_bytes
+        if (archive := self._archiver.report()) is not None:
+            report.archive.CopyFrom(archive)
         return self._maintenance.state().SerializeToString() + report.SerializeToString()

@@ -5,7 +5,7 @@ from typing import Final
 from rusd.api import errors
 from rusd.api.identities import Identities, identity_of
 from rusd.api.parsing import parsed
-from rusd.archive.searcher import HISTORY, KEYS_AT, Searcher, SearchError
+from rusd.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
 from rusd.mvcc.keyspace import Keyspace
@@ -25,13 +25,12 @@ class PastService:
 
     def __init__(
         self,
-        searcher: Searcher | None,
+        queries: QueryClient,
         keyspace: Keyspace,
         headers: Headers,
         identities: Identities,
     ) -> None:
-        """Without a `searcher`, there is no archive."""
-        self._searcher, self._keyspace = searcher, keyspace
+        self._queries, self._keyspace = queries, keyspace
         self._headers, self._auth = headers, identities.store
         self._tasks = Tasks()
 
@@ -45,8 +44,7 @@ class PastService:
         """Ends the process, and what waits for it."""
         for task in self._tasks:
             task.cancel()
-        if self._searcher is not None:
-            self._searcher.stop()
+        self._queries.stop()
 
     def keys_at(self, calls: list[Call]) -> None:
         for caller, tag, message, request in parsed(calls, pb.KeysAtRequest.FromString):
@@ -69,14 +67,13 @@ class PastService:
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return
-        if self._searcher is None:
+        if not self._queries.has_archive:
             caller.fail(tag, errors.NO_ARCHIVE)
             return
-        self._tasks.start(self._answer(self._searcher, caller, tag, kind, message, keys))
+        self._tasks.start(self._answer(caller, tag, kind, message, keys))
 
     async def _answer(
         self,
-        searcher: Searcher,
         caller: Client,
         tag: int,
         kind: int,
@@ -85,12 +82,12 @@ class PastService:
     ) -> None:
         identity = identity_of(caller)
         try:
-            answer = await searcher.ask(kind, message)
+            answer = await self._queries.query(kind, message, self._keyspace.revision)
             # That may have taken minutes, in which users have changed, perhaps this one.
             if identity is not None:
                 identity = self._auth.identity(identity.user)
             self._may_read(identity, keys)
-        except SearchError as error:
+        except QueryError as error:
             caller.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
             return
         except AuthError as error:

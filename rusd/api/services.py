@@ -21,7 +21,7 @@ from rusd.api.overview import Overview
 from rusd.api.past import PastService
 from rusd.api.slow import SlowReads
 from rusd.api.watch import Watch
-from rusd.archive.searcher import Searcher
+from rusd.archive.query_client import QueryClient
 from rusd.auth.passwords import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
 from rusd.backup.source import Backups
 from rusd.config import Config
@@ -88,12 +88,8 @@ class Services:
             Backups(member.engine), Path(config.data_dir, "member", "last-backup"), log
         )
         self._objects = Objects()
-        searcher = (
-            Searcher(config.archive_url, config.archive_key_file, lambda: applier.timeline)
-            if config.archive_url
-            else None
-        )
-        self._past = PastService(searcher, keyspace, headers, identities)
+        queries = QueryClient(member.archiver, config.archive_key_file)
+        self._past = PastService(queries, keyspace, headers, identities)
         self.passwords = Passwords(_bcrypt_cost(config, log))
         self._locks, self._elections, self._health = Lock(), Election(), Health()
         self.checks = Checks(applier, replica, reads, member.damage, lambda: member.monitor.problem)
@@ -119,7 +115,6 @@ class Services:
                 member.diagnostics,
                 self.backup,
                 member.archiver,
-                config.archive_url,
             ).methods(),
             *Cluster(member.reconfiguration, reads, headers).methods(),
             *AuthService(

@@ -1,6 +1,9 @@
-"""An archive of all that a cluster has had, in an object store.
+"""Continuous backups to an object store, and point-in-time recovery from them (decision 0063).
 
-An archive has *timelines*, a folder each: a cluster that is restored begins a new one. A timeline
-has *bases*, which are backups in etcd's format, and the *changes* between them. `names` says what
-the objects are called and which belong together, `archiver` writes them, `contents` reads them.
+An archive contains *timelines*. A timeline is one history: a hash chain of *segments* with the
+changes between two log positions, and *base backups* from which they are replayed.
+
+- Format: `layout` (object names), `envelope` (authentication), `codec`, `payload`.
+- Reading: `catalog` (timelines and chains), `restore`, `verify`, `check`, `query_worker`.
+- In a member: `archiver` runs on every member, and `leader` on the one that writes.
 """

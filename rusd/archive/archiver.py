@@ -1,566 +1,555 @@
-"""Writes all that changes into the archive: the member that leads does it, about once a second.
+"""Every member's part in the archive, which is a property of the cluster.
 
-The next leader goes on where the archive ends, for it has the same events. What two leaders write
-at the same time is the same, too: who reads takes each event once. When the archive does not reach
-to what the tables still have, there is a gap, and a new base.
-
-No request waits for the archive: see `uploads`.
+Members agree on the settings and note commit times. The leader writes the archive (`leader.py`),
+and followers copy its status and test whether they could take over. A cluster without an archive
+runs no task here, and loads none of the optional packages.
 """
 
 import asyncio
-from asyncio.subprocess import PIPE, create_subprocess_exec
-from collections.abc import (
-    AsyncIterator,
-    Callable,
-    Coroutine,
-    Iterable,
-    Iterator,
-    Mapping,
-)
-from concurrent.futures import Future
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from hashlib import sha256
-from itertools import islice, pairwise
+from importlib import import_module
 from math import inf
-from typing import Final, NamedTuple, TypeVar
+from typing import TYPE_CHECKING, Final
 
-from rusd import installation
-from rusd.archive.changes import around
-from rusd.archive.codec import KeyFileError, UnreadableError
-from rusd.archive.names import BASES, CHANGES, Part, Timeline, line_of, parts_in, timelines
-from rusd.archive.tidying import tidy
-from rusd.archive.uploads import FullError, Uploads
-from rusd.backup.source import BackupError, Backups, OpenBackup, TooManyBackupsError
-from rusd.config import Config
-from rusd.environment import Environment
-from rusd.log import Logger
-from rusd.mvcc.hashing import HashResult, hash_keys
-from rusd.mvcc.marks import APPLIED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
-from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of
-from rusd.mvcc.records import REVISION
-from rusd.mvcc.tables import get, row_if_any, rows
-from rusd.node.pipeline import Pipeline
-from rusd.node.proposal import Proposal
-from rusd.node.replica import Replica
-from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import Kind
-from rusd.statemachine.timeline import earlier_id, new_name
-from rusd.storage.objects import Store, StoreError
-from rusd.upkeep.acts import Acts
+from rusd.archive.clock import WallClocks
+from rusd.archive.context import Context, StoreClient
+from rusd.archive.errors import ArchiveError, ConflictError
+from rusd.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
+from rusd.archive.status import Status
+from rusd.config import Config, ConfigError
+from rusd.mvcc.tables import DamagedTableError
+from rusd.node.errors import TransferError
+from rusd.node.reads import UNCONFIRMED
+from rusd.node.transfer import Transfer
+from rusd.objectstore.connect import INSTALL_HINT, check_settings
+from rusd.objectstore.interface import StoreError
+from rusd.pb import archive_pb2 as pb
+from rusd.pb.overview_pb2 import Archive
+from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import Method
+from rusd.peers.transport import Peers
+from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
+from rusd.tasks import Tasks
 from rusd.upkeep.diagnostics import Check, Finding, Severity
-from rusd.upkeep.revision_times import RevisionTimes
 
-T = TypeVar("T")
+if TYPE_CHECKING:
+    from rusd.archive.codec import Keyring
+    from rusd.archive.leader import Session
 
-_INTERVAL: Final = 1.0
-"""Seconds between two objects of changes."""
-_MOST_PAUSE: Final = 10.0
-"""Seconds between two attempts, at most."""
-_EXPECTED: Final = (
-    BackupError,
-    KeyFileError,
-    OSError,
-    StoreError,
-    TooManyBackupsError,
-    UnreadableError,
-)
-_LATE: Final = 120.0
-"""Seconds by which the archive may be behind until people should know."""
-_HASHING: Final = 3600.0
-"""Seconds between two hashes of all keys."""
-_LOOKING: Final = 60.0
-"""Seconds between two looks whether the last base is still there."""
-_TIDYING: Final = 1200.0
-"""Seconds between two looks for objects that are old."""
-_BREATH: Final = 0.002
-"""Seconds between two slices of a hash: nobody waits for it."""
-_SLICE: Final = 3000
-"""Rows that are read at once: a millisecond. With 500, each put takes a tenth more of the loop's
-time: after each pause, it finds fewer requests to handle together."""
-_MOMENTS: Final = 100
-"""Moments that can be restored of a time without a leader or without room, at least if so many
-seconds had changes.
-"""
-_MOST_BYTES: Final = 32 << 20
-"""An object of changes ends after so many."""
-_OWN_ROWS: Final = (APPLIED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW)
-"""Rows of the state table that are about one member's tables."""
+_TICK_S: Final = 1.0
+_CALL_TIMEOUT_S: Final = 2.0
+_MAX_BACKOFF_S: Final = 8.0
+_AGREEMENT_INTERVAL_S: Final = 5.0
+_FIRST_AGREEMENT_TIMEOUT_S: Final = 10.0
+"""How long a new archive waits for the flags of all voters, one of which may have a key."""
+_PROBE_INTERVAL_S: Final = 60.0
+_MAX_STATUS_AGE_S: Final = 30.0
+_YIELD_AFTER_S: Final = 15.0
+"""A leader whose store fails yields to a follower that has reached the store for this long. That
+exceeds the leader's backoff, so the end of an outage does not cause a leader transfer."""
+_WRITE_FAILURE_MEMORY_S: Final = 3600.0
+"""For this long after it has yielded, a member does not offer to take over."""
+_NEW_TIMELINE_INTERVAL_S: Final = 240.0
+_FLUSH_TIMEOUT_S: Final = 5.0
+"""Docker kills a container 10 s after SIGTERM."""
+_CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
+_WRITE_ERRORS: Final = (ArchiveError, DamagedTableError, OSError, StoreError, *UNCONFIRMED)
+_MISSING_PACKAGES: Final = f"the archive needs optional packages: {INSTALL_HINT}"
+
+
+def load_keyring(config: Config) -> "Keyring | None":
+    """Validates a member's archive flags. Returns None if it has none. Raises ConfigError."""
+    has_url = config.archive_url not in ("", DISABLED_URL)
+    if not has_url and not config.archive_key_file:
+        return None
+    if config.archive_base_interval <= 0 or config.archive_keep < 0:
+        raise ConfigError("--archive-base-interval must be positive, and --archive-keep at least 0")
+    try:
+        from rusd.archive.codec import Keyring
+
+        if has_url:
+            check_settings(config.archive_url)
+        return Keyring.load(config.archive_key_file)
+    except ImportError:
+        raise ConfigError(_MISSING_PACKAGES) from None
+    except (ArchiveError, StoreError) as error:
+        raise ConfigError(str(error)) from None
 
 
 class Archiver:
-    """One member's part in it."""
+    """Runs the archive's tasks on one member, from `start` to `stop`."""
 
     def __init__(
         self,
         config: Config,
-        uploads: Uploads,
-        applier: Applier,
-        pipeline: Pipeline,
-        replica: Replica,
-        backups: Backups,
-        environment: Environment,
-        times: RevisionTimes,
-        acts: Acts,
-        log: Logger,
+        keyring: "Keyring | None",
+        context: Context,
+        peers: Peers,
+        transfer: Transfer,
     ) -> None:
-        self._config, self.uploads = config, uploads
-        self._applier, self._keyspace = applier, applier.keyspace
-        self._pipeline, self._replica, self._backups = pipeline, replica, backups
-        self._time, self._now = environment.time, environment.now
-        self._random, self._times = environment.random, times
-        self._acts, self._log = acts, log
-        self._timeline = ""
-        self._position: int | None = None
-        """All revisions up to this one are in objects; None while another member writes them."""
-        self._taken: list[_Compressed | Packs] = []
-        """Events that are in no object yet."""
-        self._cut_at = 0.0
-        """When all changes were in objects, in seconds since 1970."""
-        self._found_until = self._time()
-        """The store had all changes before this time, in seconds since 1970, when it was read. A
-        new leader counts from its first moment until it has read it.
-        """
-        self.since = 0.0
-        """When the timeline begins, in seconds since 1970."""
-        self.size = 0
-        """Bytes of the timeline, about."""
-        self.last_base = 0.0
-        """When the last base was made, in seconds since 1970."""
-        self._has_base = False
-        """Whether the archive has a base to which the changes belong."""
-        self._gaps: list[tuple[int, int]] = []
-        """As those of a `Timeline`."""
-        self._is_shared = False
-        """Whether there was another history when this member began one."""
-        # By a clock that no one sets:
-        self._next_base = self._next_look = self._next_hash = self._next_tidying = 0.0
-        self.is_verified: bool | None = None
-        """Whether the last restoration gave what the cluster had; None if there was none."""
-        self._hashed: HashResult | None = None
-        """For the next changes: what HashKV answers."""
-        self._tasks: list[asyncio.Task[None]] = []
+        """`keyring` comes from `load_keyring`."""
+        self._context, self._peers, self._transfer = context, peers, transfer
+        self._replica, self._log = context.replica, context.log
+        self._now, self._time = context.environment.now, context.environment.time
+        self._keyring = keyring
+        self._flags = flags_of(config, self._keyring.keys[0].id if self._keyring else b"")
+        self.counters = context.counters
+        self._status = Status()
+        self._status_at = self._now()
+        """When a leader last updated the status."""
+        self._logged_failure = self._status.failure
+        self._clocks = WallClocks(self._now, self._time)
+        self._client: StoreClient | None = None
+        self._session: Session | None = None
+        self._unable = ""
+        """Why this member could not write the archive, as found before it tried."""
+        self._timelines_started: deque[float] = deque(maxlen=3)
+        self._yielded_at = -inf
+        self._able_followers: dict[int, tuple[float, float]] = {}
+        """When each follower first and last offered to take over, since writing began to fail."""
+        self._has_proposed = asyncio.Event()
+        """Set once this member has tried to bring its own flags into effect."""
+        self._tasks = Tasks()
+        self._is_started = False
+        self._changed = asyncio.Event()
+        """Set when the leader or the replicated state has changed."""
+        peers.serve(Method.ARCHIVE_FLAGS, self._serve_flags)
+        peers.serve(Method.ARCHIVE_STATUS, self._serve_status)
+        context.applier.archive.on_change.append(self._on_change)
+        self._replica.on_leader_change.append(self._changed.set)
+        self._replica.on_lead.append(self._on_lead)
 
     @property
-    def writes(self) -> bool:
-        """Whether this member writes the archive."""
-        return self._replica.in_charge
+    def settings(self) -> pb.Settings:
+        """The cluster's settings; empty if it has no archive."""
+        return pb.Settings.FromString(self._context.applier.archive.values[SETTINGS_ROW])
 
     @property
-    def writes_changes(self) -> bool:
-        """Whether it has found where the archive ends, and goes on there."""
-        return self._position is not None
+    def timeline(self) -> str:
+        """The name of the cluster's timeline; empty if it has none."""
+        return self._timeline.name
 
     @property
-    def behind(self) -> float:
-        """Age in seconds of the oldest change that the archive may lack; 0 if another member
-        writes.
-        """
-        return self._time() - self._stored_until if self.writes else 0.0
-
-    def findings(self) -> Iterator[Finding]:
-        """Yields the archive's problems, for `rusd doctor` and `rusd archive status`."""
-        warning = partial(Finding, Check.BACKUP, Severity.WARNING)
-        reason = f": {self.uploads.error}" if self.uploads.error else ""
-        remedy = "Check --archive-url, its credentials and the object store"
-        if self.behind > _LATE:
-            yield warning(f"the archive is {self.behind / 60:.0f} minutes behind{reason}", remedy)
-        elif reason and self.writes and self._position is None:
-            yield warning(f"archiving cannot start{reason}", remedy)
-        if self._is_shared:
-            yield warning(
-                "the archive also contains another history",
-                "If this cluster has lost its data, recover it with `rusd archive restore`. If the "
-                "history belongs to another cluster, use a different --archive-url",
-            )
-        for gap in self._gaps if self.writes else ():
-            yield warning(
-                "the archive has a gap: revisions {} to {} cannot be restored".format(*gap),
-                "To prevent further gaps, raise --archive-spool or compact less often",
-            )
-        if self.is_verified is False:
-            yield warning(
-                "the last test restore of the archive failed",
-                "Run `rusd archive verify` for details",
-            )
-
-    @property
-    def complete_until(self) -> float:
-        """Seconds since 1970: the archive has all that was before. 0 if another member writes."""
-        return 0.0 if self._position is None or not self._has_base else self._stored_until
-
-    @property
-    def _stored_until(self) -> float:
-        """Seconds since 1970: what the store does not have yet was changed later."""
-        if self._position is None or not self._has_base:
-            return self._found_until
-        return min([self._cut_at, *(part.since for part in self.uploads.waiting[:1])])
+    def _timeline(self) -> pb.Timeline:
+        return pb.Timeline.FromString(self._context.applier.archive.values[TIMELINE_ROW])
 
     def start(self) -> None:
-        work = self.uploads.send(), self._repeat(self._follow), self._repeat(self._tend)
-        self._tasks = [asyncio.get_running_loop().create_task(each) for each in work]
+        """Starts the tasks, now or when the cluster gets an archive."""
+        self._is_started = True
+        self._on_change()
+
+    def _on_change(self) -> None:
+        self._changed.set()
+        is_needed = self.settings.url or differing_flags(self.settings, self._flags)
+        if self._is_started and is_needed and not self._tasks:
+            for job in (self._agree_on_settings, self._note_times, self._work, self._supervise):
+                self._tasks.start(self._keep_running(job))
+
+    def _on_lead(self) -> None:
+        self._changed.set()
+        raw, applied = self._replica.raw, self._context.applier.keyspace.log_extent.position
+        if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
+            self._context.times.confirm(self._now())
+
+    async def _keep_running(self, job: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await job()
+            except Exception as error:
+                self._status.failure = f"internal error: {error!r}"
+                self._log.error("an archive task failed; restarting it", error=error)
+                await asyncio.sleep(_MAX_BACKOFF_S)
+
+    async def _wait(self, seconds: float) -> None:
+        """Waits for `seconds`, or until the leader or the replicated state changes."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._changed.wait()
+        self._changed.clear()
+
+    # Reports.
+
+    def report(self) -> Archive | None:
+        """Returns this member's view of the archive; None if the cluster has none."""
+        settings, flags = self.settings, self._flags
+        if not settings.url:
+            if flags.url in ("", DISABLED_URL):
+                return None
+            failure = "the members have not agreed on its settings yet"
+            if not self._context.applier.level.has("entry ARCHIVE"):
+                failure = "archiving starts when the upgrade is finalized"
+            return Archive(url=flags.url, failure=failure)
+        if self._session is not None:
+            self._session.update_status()
+        report = self._status.encode(self._now(), self._time(), self.counters.written_bytes)
+        if not report.failure and self._now() - self._status_at > _MAX_STATUS_AGE_S:
+            report.failure = "this member has no contact with a leader that writes the archive"
+        report.url, report.encrypted = settings.url, bool(settings.key_id)
+        report.member_failure = self._unable
+        return report
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields this member's problems with the archive. Those of the cluster are in `report`."""
+        if self._unable:
+            yield Finding(
+                Check.BACKUP,
+                Severity.CRITICAL,
+                f"it cannot write the cluster's archive: {self._unable}",
+                "Give it the same packages, credentials and --archive-key-file as the other "
+                "members. Until then, it yields leadership when it can",
+            )
+        if self.settings.url and (names := differing_flags(self.settings, self._flags)):
+            yield Finding(
+                Check.BACKUP,
+                Severity.WARNING,
+                f"its {' and '.join(names)} differs from the cluster's setting, and is ignored",
+                "Restart all members with the same archive flags",
+            )
+        if self._session is not None:
+            yield from self._session.findings()
+
+    # Settings.
+
+    async def _agree_on_settings(self) -> None:
+        """Proposes new settings while this member's flags are not in effect."""
+        waiting_since = inf
+        if not self._context.applier.level.has("entry ARCHIVE"):
+            self._log.info("archiving starts when the upgrade is finalized")
+        while True:
+            has_entry = self._context.applier.level.has("entry ARCHIVE")
+            if has_entry and self._replica.leader and differing_flags(self.settings, self._flags):
+                waiting_since = min(waiting_since, self._now())
+                with suppress(ArchiveError, *UNCONFIRMED):
+                    await self._propose_settings(self._now() - waiting_since)
+                    self._has_proposed.set()
+            is_urgent = not self.settings.url and has_entry and self._flags.url != DISABLED_URL
+            await asyncio.sleep(_TICK_S / 10 if is_urgent else _TICK_S)
+            if self.settings.url and waiting_since < inf:
+                await asyncio.sleep(_AGREEMENT_INTERVAL_S)
+
+    async def _propose_settings(self, waited_s: float) -> None:
+        await self._context.reads.confirm()
+        membership = self._context.applier.membership
+        expected, current = self._context.applier.archive.values[SETTINGS_ROW], self.settings
+        members = sorted(membership.members)
+        learners = {each.ID for each in membership.members.values() if each.isLearner}
+        responses = await asyncio.gather(*map(self._request_flags, members))
+        flags = dict(zip(members, responses, strict=True))
+        is_complete = all(flags.get(voter.ID) is not None for voter in membership.voters)
+        if not current.url and not is_complete and waited_s < _FIRST_AGREEMENT_TIMEOUT_S:
+            return
+        # A learner's key counts, but it cannot change the settings of the cluster that it joins.
+        known = [
+            pb.Settings(key_id=each.key_id) if member in learners else each
+            for member, each in flags.items()
+            if each is not None
+        ]
+        agreed = agreed_settings(current, known, is_complete)
+        if agreed != current:
+            await self._context.update_row(
+                Update(SETTINGS_ROW, expected, agreed.SerializeToString())
+            )
+            self._log.info(
+                "changed the cluster's archive settings",
+                url=agreed.url or DISABLED_URL,
+                encrypted=bool(agreed.key_id),
+            )
+
+    async def _request_flags(self, member: int) -> pb.Settings | None:
+        if member == self._replica.id:
+            return self._flags
+        try:
+            body = await self._peers.call(member, Method.ARCHIVE_FLAGS, b"", _CALL_TIMEOUT_S)
+        except _CALL_ERRORS:
+            return None
+        return pb.Settings.FromString(body)
+
+    async def _serve_flags(self, _member: int, _body: bytes) -> bytes:
+        return self._flags.SerializeToString()
+
+    async def _note_times(self) -> None:
+        """Confirms once a second that this member's state is current."""
+        while True:
+            began = self._now()
+            if self.settings.url:
+                with suppress(*UNCONFIRMED):
+                    await self._context.reads.confirm()
+                    self._context.times.confirm(began)
+            await asyncio.sleep(max(0.0, began + _TICK_S - self._now()))
+
+    # Writing, or following the member that does.
+
+    async def _work(self) -> None:
+        """Leads or follows, and starts over when the leader or the settings change."""
+        while True:
+            settings, is_leading, _ = role = self._role()
+            if not settings.url:
+                self._status, self._unable = Status(), ""
+                await self._wait(_TICK_S)
+                continue
+            task = asyncio.ensure_future((self._lead if is_leading else self._follow)(settings))
+            try:
+                while self._role() == role and not task.done():
+                    await self._wait(_TICK_S)
+            finally:
+                task.cancel()
+                await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+            if (self.settings.url, self.settings.key_id) != (settings.url, settings.key_id):
+                self._status, self._unable = Status(), ""
+
+    def _role(self) -> tuple[pb.Settings, bool, int]:
+        is_leading = self._replica.in_charge
+        return self.settings, is_leading, self._replica.raw.term if is_leading else 0
+
+    async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
+        """Raises ArchiveError if this member lacks a package or the cluster's key."""
+        try:
+            await self._context.run(partial(import_module, "rusd.archive.leader"))
+        except ImportError:
+            raise ArchiveError(_MISSING_PACKAGES) from None
+        from rusd.archive.codec import Keyring
+
+        keyring = self._keyring or Keyring()
+        if settings.key_id and keyring.find(settings.key_id) is None:
+            raise ArchiveError("the archive is encrypted, and its --archive-key-file lacks the key")
+        if not settings.key_id and self._flags.key_id:
+            raise ArchiveError("it has a key, and the cluster has not started to encrypt yet")
+        if self._client is None or self._client.url != settings.url:
+            if self._client is not None:
+                self._client.close()
+            # Once the cluster has used a directory, its absence means that it is not mounted.
+            may_create = self._flags.url == settings.url != self._timeline.url
+            self._client = StoreClient(self._context, settings.url, may_create)
+        return self._client, keyring
+
+    async def _lead(self, settings: pb.Settings) -> None:
+        self._able_followers.clear()
+        if differing_flags(settings, self._flags):
+            await self._has_proposed.wait()  # a copied disk must not write to the original's URL
+        if self._unable and not self._replica.is_only_voter:
+            await asyncio.sleep(3 * _TICK_S)  # its store may be another one: try to yield first
+        backoff = _TICK_S / 4
+        while True:
+            began = self._now()
+            try:
+                await self._write(settings)
+            except ConflictError as error:
+                # After a failover, the previous leader's last upload may still arrive.
+                self._log.warn("the archive has another writer; reading it again", error=str(error))
+                await self._limit_new_timelines(str(error))
+            except _WRITE_ERRORS as error:
+                self._status.failure = str(error) or type(error).__name__
+            if self._now() - began > 2 * _MAX_BACKOFF_S:
+                backoff = _TICK_S / 4
+            await asyncio.sleep(backoff * self._context.environment.random.uniform(0.5, 1))
+            backoff = min(2 * backoff, _MAX_BACKOFF_S)
+
+    async def _limit_new_timelines(self, reason: str) -> None:
+        """Waits if this member keeps starting timelines. Each forged object can force a new one,
+        and with it a base backup.
+        """
+        started, now = self._timelines_started, self._now()
+        if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
+            self._status.failure = reason
+            await asyncio.sleep(started[-1] + _NEW_TIMELINE_INTERVAL_S - now)
+
+    async def _write(self, settings: pb.Settings) -> None:
+        try:
+            client, keyring = await self._connect(settings)
+        except ArchiveError as error:
+            self._unable = str(error)
+            raise ArchiveError(f"the leader cannot write the archive: {error}") from None
+        from rusd.archive.leader import Session
+        from rusd.archive.takeover import take_over
+
+        self._unable, context, status = "", self._context, self._status
+        previous = self.timeline
+        timeline, end = await take_over(context, client, settings, keyring)
+        if timeline.name != previous:
+            self._timelines_started.append(self._now())
+        if timeline.name != status.timeline:
+            status = self._status = Status()
+        self._session = Session(
+            context, client, settings, keyring, self._clocks, status, timeline, end
+        )
+        try:
+            await self._session.run()
+        finally:
+            self._session = None
+
+    async def _follow(self, settings: pb.Settings) -> None:
+        """Tests whether this member could take over. Followers never write to the store."""
+        next_probe = -inf
+        while True:
+            if self._now() >= next_probe or self._status.failure or self._unable:
+                next_probe = self._now() + _PROBE_INTERVAL_S
+                self._set_unable(await self._probe(settings))
+            await asyncio.sleep(2 * _TICK_S)
+
+    async def _probe(self, settings: pb.Settings) -> str:
+        try:
+            client, _ = await self._connect(settings)
+            from rusd.archive.leader import sees_base_backup
+
+            if timeline := self.timeline:
+                has_base = self._status.timeline == timeline and not self._status.failure
+                if not await client.run(partial(sees_base_backup, timeline)) and has_base:
+                    return f"it does not see the cluster's base backups at {settings.url}"
+        except (ArchiveError, StoreError) as error:
+            return str(error)
+        return ""
+
+    def _set_unable(self, reason: str) -> None:
+        if reason and reason != self._unable:
+            self._log.error("this member cannot write the cluster's archive", reason=reason)
+        self._unable = reason
+
+    # Status, and leader transfers.
+
+    async def _supervise(self) -> None:
+        while True:
+            self._context.times.note()
+            if self.settings.url:
+                await (self._yield_if_failing() if self._replica.in_charge else self._poll_leader())
+                self._log_status()
+            await asyncio.sleep(_TICK_S)
+
+    def _log_status(self) -> None:
+        report = self.report()
+        failure = "" if report is None else report.failure
+        is_starting = self._status.recovery_point_at == -inf and not self.counters.failures
+        if self._replica.in_charge and failure != self._logged_failure:
+            if failure and not (is_starting and self._session is not None):
+                self._log.warn("archiving is failing", reason=failure)
+            elif not failure:
+                self._log.info("the archive is up to date", timeline=self._status.timeline)
+            self._logged_failure = failure
+
+    async def _poll_leader(self, stopping_at_index: int = 0) -> bool:
+        """Copies the leader's status. Returns whether the leader has responded."""
+        leader, sent = self._replica.leader, self._now()
+        if leader in (0, self._replica.id):
+            return False
+        has_yielded = sent - self._yielded_at < _WRITE_FAILURE_MEMORY_S
+        can_archive = self._client is not None and not self._unable and not has_yielded
+        request = pb.StatusRequest(can_archive=can_archive, stopping_at_index=stopping_at_index)
+        try:
+            body = await self._peers.call(
+                leader, Method.ARCHIVE_STATUS, request.SerializeToString(), _CALL_TIMEOUT_S
+            )
+        except _CALL_ERRORS:
+            return False
+        if not self._replica.in_charge:
+            written = self.counters.written_bytes
+            self._status.copy_from(Archive.FromString(body), sent, written)
+            self._status_at = sent
+        return True
+
+    async def _serve_status(self, member: int, body: bytes) -> bytes:
+        request, now = pb.StatusRequest.FromString(body), self._now()
+        first, _ = self._able_followers.pop(member, (now, now))
+        if request.stopping_at_index:
+            # This member will archive what it has applied, at the latest when it stops itself.
+            applied = self._context.applier.keyspace.log_extent.position
+            if not self._is_started or self._unable or applied < request.stopping_at_index:
+                raise PeerCallError("this member may not archive these changes")
+        elif request.can_archive:
+            self._able_followers[member] = first, now
+        report = self.report()
+        if report is None or not self._replica.in_charge:
+            raise PeerCallError("this member does not write the archive")
+        return report.SerializeToString()
+
+    async def _yield_if_failing(self) -> None:
+        """Transfers the leadership to a voter that can write the archive, if this member cannot."""
+        now = self._status_at = self._now()
+        error = self._status.failure if self._session is None else self._session.store_error
+        if not error and not self._unable:
+            self._able_followers.clear()
+            return
+        needed_s = 0.0 if self._unable else _YIELD_AFTER_S
+        voters = self._replica.raw.conf_state.voters
+        for member, (first, last) in self._able_followers.items():
+            if member in voters and last - first >= needed_s and now - last < 2 * _TICK_S:
+                self._context.events.note(
+                    "archive-yield",
+                    "transferring leadership, because this member cannot write the archive",
+                    to=f"{member:x}",
+                    reason=self._unable or error,
+                )
+                self._yielded_at = -inf if self._unable else now
+                with suppress(TransferError):
+                    await self._transfer.to(member)
+                return
+
+    # Shutdown.
 
     async def stop(self) -> None:
-        """Ends this member's part. What waits is kept for its next start."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
-        with suppress(OSError):
-            await self.uploads.keep()
-
-    async def _repeat(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
-        """Does something once a second. What fails is tried again, ever more seldom."""
-        pause, told = _INTERVAL, ""
-        while True:
-            await asyncio.sleep(pause)
+        """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops."""
+        is_settled = self._has_proposed.is_set() or not differing_flags(self.settings, self._flags)
+        if self._tasks and self.settings.url and is_settled:
+            errors: list[str] = []
             try:
-                await work()
-            except Exception as error:
-                pause = min(2 * pause, _MOST_PAUSE)
-                is_expected = isinstance(error, _EXPECTED)
-                text = str(error) if is_expected else repr(error)
-                if not isinstance(error, StoreError) and text != told:  # the log has those
-                    told = text
-                    say = self._log.warn if is_expected else self._log.error
-                    say("the archive waits; trying again", error=text)
-            else:
-                pause, told = _INTERVAL, ""
+                async with asyncio.timeout(_FLUSH_TIMEOUT_S):
+                    await self._flush(errors)
+            except TimeoutError:
+                errors.append(self._status.failure or "the object store is too slow")
+            if errors:
+                self._report_unflushed(errors[0])
+        await self.cancel()
 
-    async def _follow(self) -> None:
-        """Makes objects of all changes, while this member leads."""
-        if not self._replica.in_charge:
-            self._rest()
-            self._found_until = self._time()
+    async def cancel(self) -> None:
+        """Stops without archiving anything more."""
+        self._is_started = False
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        if self._client is not None:
+            self._client.close()  # threads that wait for the store hold up the tasks
+            self._client = None
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _flush(self, errors: list[str]) -> None:
+        """Appends to `errors` why changes remain unarchived, if they do."""
+        settings, context = self.settings, self._context
+        if (session := self._session) is not None:
+            flushing = asyncio.ensure_future(session.flush())
+            try:
+                while self._session is session and not flushing.done():
+                    await asyncio.wait([flushing], timeout=_TICK_S / 10)
+                if flushing.done() and flushing.exception() is None:
+                    return None
+            finally:
+                flushing.cancel()
+        elif await self._poll_leader(context.applier.keyspace.log_extent.position):
+            return None
+        await self.cancel()
+        while True:
+            try:
+                client, keyring = await self._connect(settings)
+                from rusd.archive.leader import flush_without_leader
+
+                arguments = settings, keyring, self._clocks, self._status
+                return await flush_without_leader(context, client, *arguments)
+            except ConflictError:  # other members are stopping too
+                await asyncio.sleep(context.environment.random.uniform(0, _TICK_S / 4))
+            except _WRITE_ERRORS as error:
+                return errors.append(str(error))
+
+    def _report_unflushed(self, reason: str) -> None:
+        keyspace = self._context.applier.keyspace
+        if self._status.index == keyspace.log_extent.position:
             return
-        try:
-            await (self._take_over() if self._position is None else self._cut())
-        except FullError:
-            self._rest()
-            self._log.warn("the archive's store has failed for too long: giving up what waits")
-            await self.uploads.give_up()
-        except Exception:
-            self._rest()
-            raise
-
-    def _rest(self) -> None:
-        """Writes no changes any more. To begin anew, the archive's end is to be found."""
-        self._found_until = self._stored_until
-        self._position = self._keyspace.recorder = None
-        self._taken = []
-
-    async def _tend(self) -> None:
-        """Makes bases, and keeps the archive small."""
-        now = self._now()
-        if self._position is None:
-            return
-        if not self._has_base or now >= self._next_base:
-            if self._config.archive_verify and self._has_base:
-                await self._verify()
-            await self._make_base()
-        elif now >= self._next_look:
-            self._next_look = now + _LOOKING
-            await self._look()
-        elif now >= self._next_hash:
-            self._next_hash = now + _HASHING
-            await self._hash()
-        elif now >= self._next_tidying:
-            self._next_tidying = now + _TIDYING
-            codec, keep, time = self.uploads.codec, self._config.archive_keep, self._time()
-
-            def note(done: str, number: int) -> None:
-                self._log.info(f"{done} old objects of the archive", number=number)
-
-            name = self._timeline
-            await self.uploads.run(lambda store: tidy(store, codec, keep, time, note, name))
-            await self._listed()
-
-    # A leader begins.
-
-    async def _take_over(self) -> None:
-        """Finds where the archive ends, and goes on there."""
-        self._timeline = self._applier.timeline
-        found = await self._listed()
-        end = found.end()
-        if not self._timeline or (end is not None and end > self._keyspace.revision):
-            # A new cluster, or its members have data of an earlier moment than the archive.
-            await self._begin_timeline()
-            end = None
-        encrypts = self.uploads.codec.encrypts
-        self._has_base = (
-            end is not None
-            and self._keyspace.compacted <= end
-            and found.bases[-1].is_encrypted >= encrypts
+        self._log.warn(
+            "stopping before the archive has all changes; keep this member's data directory",
+            reason=reason,
+            archived_revision=self._status.revision,
+            revision=keyspace.revision,
+            archived_index=self._status.index,
+            index=keyspace.log_extent.position,
         )
-        if end is not None:
-            waiting = self.uploads.waiting
-            stored = [part for part in found.chain(found.bases[-1]) if part not in waiting]
-            is_all = end == self._keyspace.revision and not waiting
-            last = max(part.time for part in stored)  # by the clock of another member
-            self._found_until = self._time() if is_all else min(self._found_until, last)
-        self._cut_at = self._found_until
-        if end is None:
-            self._position = self._keyspace.revision
-        elif self._keyspace.compacted > end:
-            self._acts.note(
-                "archive-gap",
-                "the archive has a gap: changes were compacted before it had them",
-                after=end,
-                compacted=self._keyspace.compacted,
-            )
-            self._position = self._keyspace.revision
-        else:
-            self._position = end
-            interval = self._config.archive_base_interval
-            age = min(max(self._time() - found.bases[-1].time, 0.0), interval)
-            self._next_base = self._now() + interval - age
-        await self._catch_up()
-
-    async def _catch_up(self) -> None:
-        """Makes objects of the events that no leader has brought into the archive, and of the whole
-        state table. From now on, the keyspace records what changes.
-        """
-        keyspace, after = self._keyspace, self._position
-        assert after is not None
-        while not keyspace.content.unwritten.batch.is_empty():
-            await asyncio.sleep(_INTERVAL)  # a long request is being applied
-        # All show the tables as of now, whatever is written or swept meanwhile.
-        time, last, tables = self._time(), keyspace.revision, keyspace.tables
-        moments = [*self._times.between(after, last, _MOMENTS), (last, time)]
-        bounds = [REVISION.pack(each + 1, 0) for each in (after, *(each for each, _ in moments))]
-        events = [rows(tables.events, *each) for each in pairwise(bounds)]
-        state = rows(tables.state, b"", None)
-        self._taken = []
-        keyspace.recorder = Recorder(self._take)
-        found: dict[bytes, bytes | None] = {}
-        async for each in _in_slices(state):
-            found.update(each)
-        for name in _OWN_ROWS:
-            found.pop(name, None)
-        for some, (until, moment) in zip(events, moments[:-1], strict=False):
-            await self._write(_in_pieces(some), {}, False, until, moment)
-        await self._write(_in_pieces(events[-1]), found, True, last, time)
-
-    async def _listed(self) -> Timeline:
-        """What the store has of the present timeline, or is going to have."""
-        prefix = f"{self._timeline}/"
-        names = await self.uploads.run(lambda store: store.listed(prefix))
-        parts = [*parts_in(names), *self.uploads.waiting]
-        found = next(
-            (each for each in timelines(parts) if each.name == self._timeline),
-            Timeline(self._timeline),
-        )
-        self.size = found.size
-        self.since, self.last_base = (
-            (found.bases[0].time, found.bases[-1].time) if found.bases else (0.0, 0.0)
-        )
-        self._gaps = found.gaps()
-        return found
-
-    async def _begin_timeline(self) -> None:
-        """Agrees with the other members on the name of a new timeline."""
-        if not self._applier.level.has("entry TIMELINE"):
-            raise BackupError("the archive begins when the upgrade is finalized")
-        earlier = self._applier.last_timeline
-        name = new_name(self._time(), self._random.getrandbits(32), earlier)
-        proposal, message = Proposal(), name.encode()
-        self._pipeline.propose(Kind.TIMELINE, message, message, proposal, 0)
-        if await proposal.failure is not None or self._applier.timeline != name:
-            raise BackupError("the cluster did not take the archive's name")
-        self._timeline = name
-        listing = await self.uploads.run(lambda store: store.listed())
-        found = timelines(parts_in(listing))
-        self._is_shared = len(line_of(found, earlier_id(name))) < len(found)
-
-    # Changes.
-
-    async def _cut(self) -> None:
-        """Makes an object of what has changed."""
-        keyspace, time = self._keyspace, self._time()
-        changed, hashed = keyspace.recorder, self._hashed
-        assert changed is not None
-        if not keyspace.content.unwritten.batch.is_empty():
-            return  # a long request is being applied
-        changed.cut()
-        taken, names = self._taken, changed.state
-        if not (taken or names or hashed):
-            self._cut_at = time
-            return
-        last, table = keyspace.revision, keyspace.tables.state
-        self._taken, changed.state, self._hashed = [], set(), None
-        found: dict[bytes, bytes | None] = {}
-        if len(names) <= _SLICE:
-            found.update({name: get(table, name) for name in names})
-        else:
-            # Once a snapshot is gone, RocksDB writes files again: so there is none for few.
-            state = table.snapshot()
-            async for some in _in_slices(names):
-                found.update({name: row_if_any(state, name) for name in some})
-        await self._write(_without_packs(taken), found, False, last, time, hashed)
-
-    def _take(self, events: Piece | Packs) -> None:
-        """Gets events from the recorder. They are compressed meanwhile, so that they take little
-        memory, and not much of the processor at a time.
-        """
-        self._taken.append(events if isinstance(events, Packs) else self._compressed(events))
-
-    def _compressed(self, piece: Piece) -> "_Compressed":
-        codec, recorder = self.uploads.codec, self._keyspace.recorder
-
-        def compress() -> bytes:
-            frame = codec.pack(piece.data)
-            if recorder is not None:
-                recorder.reuse(piece)
-            return frame
-
-        return _Compressed(len(piece.data), piece.first, self.uploads.threads.submit(compress))
-
-    async def _write(
-        self,
-        events: AsyncIterator["Piece | _Compressed"],
-        state: Mapping[bytes, bytes | None],
-        is_whole: bool,
-        last: int,
-        time: float,
-        hashed: HashResult | None = None,
-    ) -> None:
-        """Makes an object of changes, or several if they are large."""
-        frames: list[bytes] = []
-        size = 0
-        async for each in events:
-            piece = self._compressed(each) if isinstance(each, Piece) else each
-            if size > _MOST_BYTES and piece.first:
-                until = piece.first - 1
-                await self._keep(frames, around(size, {}, False, until, time), until, time)
-                frames, size = [], 0
-            frames.append(await asyncio.wrap_future(piece.frame))
-            size += piece.size
-        end = around(size, state, is_whole, last, time, hashed)
-        await self._keep(frames, end, last, time)
-        self._cut_at = time
-
-    async def _keep(
-        self, events: list[bytes], others: tuple[bytes, bytes], last: int, time: float
-    ) -> None:
-        """Makes an object of compressed events and of what stands `around` them: the changes up to
-        a revision.
-        """
-        assert self._position is not None
-        codec, (before, after) = self.uploads.codec, others
-        content = await asyncio.get_running_loop().run_in_executor(
-            self.uploads.threads,
-            lambda: codec.seal((codec.pack(before), *events, codec.pack(after))),
-        )
-        part = Part.of(self._timeline, CHANGES, self._position, last, time, codec.encrypts)
-        await self.uploads.add(part._replace(since=self._cut_at), content)
-        self._position = last
-
-    # Bases.
-
-    async def _look(self) -> None:
-        """Makes another base soon if the last one is gone: a folder may have been removed, or a
-        disk be missing beneath it.
-        """
-        prefix = f"{self._timeline}/{BASES}/"
-        names = await self.uploads.run(lambda store: store.listed(prefix))
-        if max((part.time for part in parts_in(names)), default=-inf) < self.last_base - 1:
-            self._found_until, self._has_base = self._stored_until, False
-            self._acts.note("archive-lost", "the archive has lost its last base: making another")
-
-    async def _make_base(self) -> None:
-        """Puts a backup of this member into the archive."""
-        time, after, timeline = self._time(), self._keyspace.revision, self._timeline
-        async with self._backups.open() as backup:
-            last, encrypts = self._keyspace.revision, self.uploads.codec.encrypts
-            part = Part.of(timeline, BASES, after, last, time, encrypts)
-            await self.uploads.run(partial(self._send, part, backup))
-        self.since, self.last_base = self.since or time, time
-        if timeline == self._timeline:
-            self._has_base = True
-            self._next_base = self._now() + self._config.archive_base_interval
-        self._log.info("the archive has a new base", revision=last)
-
-    async def _verify(self) -> None:
-        """Restores the last base with its changes in another process, and tells the result."""
-        key = self._config.archive_key_file
-        command, files = installation.command(
-            "rusd.archive.verifying", self._config.archive_url, key, self._timeline
-        )
-        process = await create_subprocess_exec(*command, stdout=PIPE, pass_fds=files)
-        output, _ = await process.communicate()
-        found = (output.decode().splitlines() or ["the program failed"])[-1]
-        self.is_verified = process.returncode == 0
-        if self.is_verified:
-            self._log.info("the archive can be restored", found=found)
-        else:
-            self._acts.note("archive-unverified", "the archive cannot be restored", error=found)
-
-    async def _hash(self) -> None:
-        """Notes the hash of all keys, so that a restoration can be compared."""
-        hashing = hash_keys(self._keyspace, 0)
-        try:
-            while True:
-                next(hashing)
-                await asyncio.sleep(_BREATH)
-        except StopIteration as done:
-            self._hashed = done.value
-
-    def _send(self, part: Part, backup: OpenBackup, store: Store) -> None:
-        """On a thread."""
-        target = store.writer(part.name)
-        self.uploads.codec.write(_WithDigest(backup), target)
-        target.close()
-
-
-class _WithDigest:
-    """A backup as a file, with the checksum at its end that etcdutl looks for."""
-
-    def __init__(self, backup: OpenBackup) -> None:
-        self._backup, self._left, self._digest = backup, backup.size, sha256()
-
-    def read(self, size: int = -1, /) -> bytes:
-        if self._left <= 0:
-            rest = b"" if self._left < 0 else self._digest.digest()
-            self._left = -1
-            return rest
-        piece = self._backup.read(self._left if size < 0 else min(size, self._left))
-        self._left -= len(piece)
-        self._digest.update(piece)
-        return piece
-
-
-async def _in_slices(found: Iterable[T]) -> AsyncIterator[list[T]]:
-    """Some rows at a time, with other work in between."""
-    remaining = iter(found)
-    while some := list(islice(remaining, _SLICE)):
-        yield some
-        await asyncio.sleep(0)
-
-
-async def _in_pieces(found: Iterable[tuple[bytes, bytes]]) -> AsyncIterator[Piece]:
-    reached = b""
-    async for some in _in_slices(found):
-        first = some[0][0][:8]
-        yield piece_of(some, 0 if first == reached else int.from_bytes(first, "big"))
-        reached = some[-1][0][:8]
-
-
-async def _without_packs(
-    events: Iterable["_Compressed | Packs"],
-) -> AsyncIterator["Piece | _Compressed"]:
-    for each in events:
-        if isinstance(each, Packs):
-            for piece in each.pieces():
-                yield piece
-                await asyncio.sleep(0)
-        else:
-            yield each
-
-
-class _Compressed(NamedTuple):
-    """A piece of events on its way into an object."""
-
-    size: int
-    """Bytes before it was compressed."""
-    first: int
-    """As that of a `Piece`."""
-    frame: Future[bytes]

@@ -1,123 +1,199 @@
-"""`rusd archive`: what an archive has, and a cluster as it was at any moment."""
+"""`rusd archive`: the status of an archive, and point-in-time recovery from it."""
 
+import json
+import os
 import tempfile
 import time
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager, suppress
+from contextlib import closing, contextmanager
+from dataclasses import replace
 from hashlib import sha256
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from rusd.cli.ctl.archived import archive_lines, span
+from rusd.cli.ctl.archive_status import cluster_status, finite
 from rusd.cli.ctl.clicked import Program, as_click, option
 from rusd.cli.ctl.commands import command
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.flags import MOMENT
-from rusd.cli.ctl.moments import moment, shown
+from rusd.cli.ctl.errors import Exit, bad_arguments, unsupported
+from rusd.cli.ctl.flags import MOMENT, TEXT, flag
+from rusd.cli.ctl.moments import moment
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.snapshot import OF_NEW_MEMBER, founding, progress
 from rusd.cli.table import human
+from rusd.objectstore.connect import INSTALL_HINT, open_store
+from rusd.upkeep.archive_status import describe_recovery_point
 
 if TYPE_CHECKING:
-    from rusd.archive.codec import Codec
-    from rusd.archive.contents import Archived
-    from rusd.archive.names import Plan, Timeline
-    from rusd.storage.objects import Store
+    from rusd.archive.catalog import Catalog
+    from rusd.archive.inspection import TimelineReport
+    from rusd.archive.restore import Target
+    from rusd.backup.restore import Bump
+    from rusd.pb.archive_pb2 import Header
 
-_AHEAD: Final = 1_000_000
+_UNARCHIVED_REVISIONS: Final = 1_000_000
 """Revisions that clients may have seen after the last one that the archive has."""
-_ROUND: Final = 10_000_000
-"""A restored cluster goes on with a multiple of this revision: with the same one at all members,
-though another cluster may write to the archive meanwhile.
-"""
-_GAP: Final = "has a gap: revisions {} to {} cannot be restored"
+_REVISION_STEP: Final = 10_000_000
+"""A restored cluster continues at a multiple of this, so that all members get the same revision
+even if another cluster writes to the archive meanwhile."""
+_STATUS_RETRY_S: Final = 10.0
+_RESTORE_RETRY_S: Final = 120.0
+_KEY_VARIABLE: Final = "ETCD_ARCHIVE_KEY_FILE"
+_KEY_HELP: Final = "The key of an encrypted archive."
+_TIMELINE_HELP: Final = "One of the timelines that `status URL` lists."
+
+_URL: Final = click.argument("url", envvar="ETCD_ARCHIVE_URL")
+_KEY: Final = click.option(
+    "--archive-key-file", "key_file", default="", envvar=_KEY_VARIABLE, help=_KEY_HELP
+)
+_TIMELINE: Final = click.option("--timeline", default="", help=_TIMELINE_HELP)
 
 
 @click.group(cls=Program)
 def archive() -> None:
-    """Look at the archive that --archive-url keeps, and bring back any moment of it."""
+    """Check the archive that --archive-url names, and restore any point in time from it."""
 
 
-_URL: Final = click.argument("url", envvar="ETCD_ARCHIVE_URL")
-_KEY: Final = click.option(
-    "--archive-key-file",
-    "key",
-    default="",
-    envvar="ETCD_ARCHIVE_KEY_FILE",
-    help="The key of an encrypted archive.",
+@command(
+    "status",
+    "[url]",
+    flag("archive-key-file", TEXT, "", f"{_KEY_HELP} Without it, objects are not authenticated."),
+    flag("timeline", TEXT, "", _TIMELINE_HELP),
 )
+def status(session: Session, words: tuple[str, ...], archive_key_file: str, timeline: str) -> None:
+    """Show the age of the archive's newest restorable point. Exit with 1 if archiving is failing.
 
-
-_TIMELINE: Final = click.option(
-    "--timeline", default="", help="One that `status` lists, if there are several clusters'."
-)
-
-
-@command("status", "[url]")
-def status(session: Session, words: tuple[str, ...]) -> None:
-    """Show until when an archive is complete, how far it reaches back, and its size.
-
-    Without a URL, the members say it of theirs.
+    With a URL, read the object store. Without one, show what the members have found there.
     """
-    if not words:
-        found = list(archive_lines(session))
-        if not found:
-            raise Exit("the members keep no archive: --archive-url names one")
-        click.echo("\n".join(found))
-        return
-    with _opened(words[0], "") as (_, __, timelines):
-        for timeline in timelines:
-            end = timeline.end()
-            click.echo(timeline.name)
-            if end is None:
-                click.echo("  has no base yet")
-                continue
-            first, base = timeline.bases[0], timeline.bases[-1]
-            last = max(part.time for part in timeline.chain(base))
-            click.echo(
-                f"  has all changes until {shown(int(last))} ({span(time.time() - last)} ago), "
-                f"revision {end}\n"
-                f"  reaches back to {shown(int(first.time))}, revision {first.last}\n"
-                f"  {len(timeline.bases)} bases, {human(timeline.size)}"
-            )
-            for gap in timeline.gaps():
-                click.echo(f"  {_GAP.format(*gap)}")
+    form = session.printer.name
+    if form not in ("simple", "json"):
+        raise unsupported(form)
+    if len(words) > 1 or (not words and (archive_key_file or timeline)):
+        raise bad_arguments("--archive-key-file and --timeline need exactly one URL")
+    if words:
+        key_file = archive_key_file or os.environ.get(_KEY_VARIABLE, "")
+        lines, document = _store_status(words[0], key_file, timeline)
+    elif (cluster := cluster_status(session)) is not None:
+        lines, document = list(cluster.lines()), cluster.document()
+    else:
+        raise Exit("the cluster has no archive. Start its members with --archive-url")
+    click.echo(json.dumps(document) if form == "json" else "\n".join(lines))
+    if not document["healthy"]:
+        raise Exit
 
 
 archive.add_command(as_click(status))
 
 
+def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[str, object]]:
+    """Returns the text and the JSON form of an archive's status."""
+    with _catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
+        from rusd.archive.inspection import inspect_timeline
+
+        timelines = [catalog.choose(name)] if name else list(catalog.timelines.values())
+        reports = [inspect_timeline(catalog, each, time.time()) for each in timelines]
+        details = [line for each in reports for line in _timeline_lines(catalog, each)]
+    current = [each for each in reports if name or each.is_candidate]
+    age_s, failure = current[0].age_s if current else float("inf"), ""
+    if len(current) == 1:
+        failure = current[0].failure
+        summary = f"{f'FAILING: {failure}' if failure else 'OK'}; {describe_recovery_point(age_s)}"
+    else:
+        failure = f"there are {len(current)} candidate timelines. Choose one with --timeline NAME"
+        summary, age_s = f"AMBIGUOUS: {failure}", float("inf")
+    document: dict[str, object] = {
+        "url": url,
+        "healthy": not failure,
+        "failure": failure or None,
+        "recovery_point_age_seconds": finite(age_s),
+        "timelines": [_timeline_document(each, bool(key_file)) for each in reports],
+    }
+    return [f"{url}: {summary}", *details], document
+
+
+def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[str]:
+    from rusd.archive.catalog import describe_end
+
+    timeline, header = report.timeline, report.timeline.header
+    yield f"timeline {timeline.name}{'' if report.is_candidate else ' (superseded)'}"
+    yield f"  {catalog.explain(timeline)}"
+    if report.newest is not None:
+        yield f"  newest restorable point: {describe_end(report.newest)}"
+    if report.oldest is not None:
+        yield f"  oldest restorable point: {describe_end(report.oldest)}"
+    security = "not encrypted"
+    if header is not None and header.key_id:
+        has_key = catalog.keyring.find(header.key_id) is not None
+        security = "encrypted" if has_key else "encrypted, not authenticated without the key"
+    yield f"  base backups: {report.bases}; {human(timeline.listing.size)}; {security}"
+    if report.failure and report.is_candidate:
+        yield f"  problem: {report.failure}"
+    yield from (f"  gap: {gap}" for gap in report.gaps)
+
+
+def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, object]:
+    def point(header: "Header | None") -> dict[str, int] | None:
+        if header is None:
+            return None
+        end = header.end
+        return {"index": end.index, "revision": end.revision, "time": header.time // 1000}
+
+    header = report.timeline.header
+    return {
+        "name": report.timeline.name,
+        "parent": (header.parent.name if header is not None else "") or None,
+        "candidate": report.is_candidate,
+        "failure": report.failure or None,
+        "recovery_point_age_seconds": finite(report.age_s),
+        "newest": point(report.newest),
+        "oldest": point(report.oldest),
+        "base_backups": report.bases,
+        "size_bytes": report.timeline.listing.size,
+        "encrypted": header is not None and bool(header.key_id),
+        "authenticated": has_key and header is not None,
+        "gaps": report.gaps,
+    }
+
+
 @archive.command(params=[*map(option, OF_NEW_MEMBER)])
 @_URL
 @_KEY
-@click.option("--at", help=f"The moment to bring back: {MOMENT}.  [default: the last one]")
+@click.option("--at", help=f"The point to restore: {MOMENT}.  [default: the newest]")
+@click.option("--at-index", type=click.IntRange(1, 2**62), help="Restore this log index instead.")
 @_TIMELINE
+@click.option(
+    "--accept-data-loss",
+    is_flag=True,
+    help="If the point is behind a gap, restore the last point before the gap.",
+)
 @click.option(
     "--output", type=click.Path(dir_okay=False, path_type=Path), help="Make a backup file instead."
 )
 @click.option(
     "--bump-revision",
     type=click.IntRange(0, 2**62),
-    help="How much to raise the latest revision.  [default: over all that clients have seen]",
+    help="How much to raise the latest revision.  [default: above all that clients have seen]",
 )
 def restore(
     url: str,
-    key: str,
+    key_file: str,
     at: str | None,
+    at_index: int | None,
     timeline: str,
+    accept_data_loss: bool,
     output: Path | None,
     wal_dir: str,
     bump_revision: int | None,
     **of_member: Any,
 ) -> None:
-    """Make the data directory of a member of a new cluster, as the cluster was at a moment.
+    """Create the data directory of a member of a new cluster, with the state at a point in time.
 
-    Run it for every member, with the same moment; then start rusd with the same names and URLs.
+    Run it for every member with the same point, then start them with the same names and URLs. It
+    restores exactly the state at one log position, which it prints, or it fails.
     """
-    from rusd.backup.restore import Bump, RestoreError, must_be_free
-    from rusd.backup.restore import restore as make
+    from rusd.backup.restore import RestoreError, must_be_free
+    from rusd.backup.restore import restore as create_data_directory
     from rusd.statemachine.identity import cluster_id
 
     data, identity = founding(**of_member)
@@ -125,137 +201,139 @@ def restore(
         if output is None:
             must_be_free(data, "data-dir")
         elif output.exists():
-            raise RestoreError(f"{output} is there already")
+            raise RestoreError(f"{output} already exists")
+        with _catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
+            from rusd.archive.restore import prepare_recovery
+
+            chosen, target = catalog.choose(timeline), _target(at, at_index)
+            with _scratch((output or data).parent) as scratch:
+                recovery = prepare_recovery(
+                    catalog, chosen, target, scratch, progress, accept_data_loss
+                )
+                chain, point = recovery.chain, recovery.point
+                bump = _bump(catalog, point.revision, bump_revision, is_default=output is None)
+                # The others reject a member that was restored to another point.
+                state = f"{chain.timeline.name} {point.index} {point.revision} {bump.least}"
+                salt = int.from_bytes(sha256(state.encode()).digest()[:8], "big")
+                identity = identity._replace(cluster_id=cluster_id([identity.cluster_id, salt]))
+                created, wal = (scratch / "restored", "") if output else (data, wal_dir)
+                with (
+                    chain.open(point, keeps_history=not bump.mark_compacted) as backup,
+                    progress("Restoring", backup.size) as advance,
+                ):
+                    marks = create_data_directory(backup, identity, created, wal, bump, advance)
+                if output:
+                    _export(created, output)
     except RestoreError as error:
         raise Exit(str(error)) from None
-    with ExitStack() as stack:
-        store, codec, found = stack.enter_context(_opened(url, key))
-        line, plan = _planned(found, at, timeline)
-        end = line.end()
-        assert end is not None
-        for gap in line.gaps():
-            if gap[0] > end and not at:
-                click.echo(f"the archive {_GAP.format(*gap)}", err=True)
-        scratch = stack.enter_context(_scratch(output.parent if output else data.parent))
-        plan, content = _fetched(store, codec, line, plan, scratch)
-        stack.enter_context(content)
-        bump = Bump(bump_revision or 0, mark_compacted=bool(bump_revision))
-        if output is None and bump_revision is None:
-            seen = max(each.last for each in found) + _AHEAD
-            bump = Bump(mark_compacted=True, least=-(-seen // _ROUND) * _ROUND)
-        content.has_history = not bump.mark_compacted  # else nobody could read it
-        revision, reached = max([(plan.base.last, plan.base.time), *content.times])
-        # A member that was restored to another moment is not of this cluster: the others refuse it.
-        state = revision, int(1000 * reached), bump.revisions, bump.least
-        identity = identity._replace(cluster_id=cluster_id([identity.cluster_id, *state]))
-        made = scratch / "restored" if output else data
-        with progress("Restoring", content.size) as advance:
-            try:
-                marks = make(content, identity, made, "" if output else wal_dir, bump, advance)
-            except RestoreError as error:
-                raise Exit(str(error)) from None
-        if output:
-            _export(made, output)
+    for warning in recovery.warnings:
+        click.echo(f"Warning: {warning}", err=True)
     click.echo(
-        f"Restored {shown(int(reached))}, revision {revision}, to {output or data}"
-        + (f"; it goes on with revision {marks.revision}" if bump.mark_compacted else "")
+        f"Restored timeline {chain.timeline.name} at {point} to {output or data}"
+        + (f"; it continues at revision {marks.revision}" if bump.mark_compacted else "")
     )
+
+
+def _target(at: str | None, at_index: int | None) -> "Target":
+    from rusd.archive.restore import Target
+
+    if at is None:
+        return Target(index=at_index)
+    if at_index is not None:
+        raise bad_arguments("--at and --at-index exclude each other")
+    wanted = moment(at)
+    if wanted.WhichOneof("moment") == "time":
+        return Target(time_ms=1000 * wanted.time)
+    return Target(revision=wanted.revision)
+
+
+def _bump(catalog: "Catalog", revision: int, amount: int | None, is_default: bool) -> "Bump":
+    """Returns how to raise the restored `revision`, given --bump-revision."""
+    from rusd.backup.restore import Bump
+
+    if amount is not None or not is_default:
+        return Bump(mark_compacted=bool(amount), least=revision + (amount or 0))
+    headers = [each.header for each in catalog.timelines.values() if each.header is not None]
+    seen = max([revision, *(each.end.revision for each in headers)]) + _UNARCHIVED_REVISIONS
+    return Bump(mark_compacted=True, least=-(-seen // _REVISION_STEP) * _REVISION_STEP)
 
 
 @archive.command()
 @_URL
 @_KEY
 @_TIMELINE
-def verify(url: str, key: str, timeline: str) -> None:
-    """Restore the last backup with its changes into a temporary folder, and compare it.
+def verify(url: str, key_file: str, timeline: str) -> None:
+    """Restore the newest point into a temporary directory, and compare it with the cluster's state.
 
-    A member notes the hash of all its keys with each base: the restored ones must have the same.
+    It covers the newest base backup and all later changes: keys, leases, users and roles.
     """
-    from rusd.archive.codec import Codec
-    from rusd.archive.verifying import FAILURES
-    from rusd.archive.verifying import verify as check
-    from rusd.storage.objects import opened
+    with (
+        _catalog(url, key_file, _RESTORE_RETRY_S) as catalog,
+        tempfile.TemporaryDirectory(prefix="rusd-archive-") as scratch,
+    ):
+        from rusd.archive.verify import verify as verify_timeline
 
+        click.echo(str(verify_timeline(catalog, timeline, Path(scratch), progress)))
+
+
+@archive.command()
+@_URL
+@_KEY
+@click.option("--timeline", required=True, help=_TIMELINE_HELP)
+@click.option("--force", is_flag=True, help="Even if it is in use, or the last usable one.")
+@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> None:
+    """Delete a timeline that is no longer needed. Retention never does that."""
+    with _catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
+        from rusd.archive.errors import ArchiveError
+        from rusd.archive.inspection import check_deletable, delete_timeline
+
+        chosen = catalog.choose(timeline)
+        try:
+            if not force:
+                check_deletable(catalog, chosen, time.time())
+        except ArchiveError as error:
+            raise Exit(f"{error}. To delete it anyway, pass --force") from None
+        size = human(chosen.listing.size)
+        if not yes:
+            click.echo(f"Timeline {timeline} ({size}) {catalog.explain(chosen)}.", err=True)
+            click.confirm("Delete it permanently?", abort=True, err=True)
+        delete_timeline(catalog, chosen)
+    click.echo(f"Deleted timeline {timeline} ({size})")
+
+
+@contextmanager
+def _catalog(
+    url: str, key_file: str, retry_s: float, needs_key: bool = True
+) -> Iterator["Catalog"]:
+    """Lists an archive. Any error in reading it, also within the block, ends the command."""
     try:
-        found = check(opened(url, makes_folder=False), Codec.with_key(key), timeline, progress)
-    except FAILURES as error:
-        raise Exit(str(error)) from None
-    click.echo(str(found))
-
-
-def _planned(found: "list[Timeline]", at: str | None, name: str) -> "tuple[Timeline, Plan]":
-    """What to read for a moment; raise Exit."""
-    from rusd.archive.names import GapError, Moment, chosen
-
-    if name and name not in [each.name for each in found]:
-        raise Exit(f"there is no timeline {name}: `rusd archive status` lists them")
-    until = Moment()
-    if at is not None:
-        wanted = moment(at)
-        is_time = wanted.WhichOneof("moment") == "time"
-        until = Moment(time=wanted.time) if is_time else Moment(wanted.revision)
+        from rusd.archive.catalog import Catalog
+        from rusd.archive.codec import Keyring
+        from rusd.archive.restore import READ_ERRORS
+    except ImportError:
+        raise Exit(f"the archive needs optional packages: {INSTALL_HINT}") from None
     try:
-        timeline = chosen(found, until, name)
-        return timeline, timeline.plan(until)
-    except GapError as error:
+        keyring = replace(Keyring.load(key_file), skips_authentication=not (needs_key or key_file))
+        with closing(open_store(url, retry_s)) as store:
+            catalog = Catalog(store, keyring)
+            if not catalog.timelines:
+                raise Exit(f"there is no archive at {url}")
+            yield catalog
+    except READ_ERRORS as error:
         raise Exit(str(error)) from None
 
 
 @contextmanager
-def _opened(url: str, key: str) -> "Iterator[tuple[Store, Codec, list[Timeline]]]":
-    """Open an archive; an error of its store ends the command."""
-    from rusd.archive.codec import Codec, KeyFileError, UnreadableError
-    from rusd.archive.contents import listed
-    from rusd.backup.schema import SchemaError
-    from rusd.bbolt import BboltError
-    from rusd.storage.objects import StoreError, opened
-
-    try:
-        store = opened(url, makes_folder=False)
-        found = listed(store)
-        if not found:
-            raise Exit(f"there is no archive at {url}")
-        yield store, Codec.with_key(key), found
-    except (StoreError, KeyFileError, UnreadableError, BboltError, SchemaError, OSError) as error:
-        raise Exit(str(error)) from None
-
-
-@contextmanager
-def _scratch(folder: Path) -> Iterator[Path]:
-    """A folder on the disk that the result needs, too; it is removed at the end."""
-    folder.mkdir(parents=True, exist_ok=True)
-    with tempfile.TemporaryDirectory(prefix=".archive-", dir=folder) as path:
+def _scratch(parent: Path) -> Iterator[Path]:
+    """Provides a temporary directory on the disk that the result goes to."""
+    parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(prefix=".archive-", dir=parent) as path:
         yield Path(path)
 
 
-def _fetched(
-    store: "Store", codec: "Codec", timeline: "Timeline", plan: "Plan", folder: Path
-) -> "tuple[Plan, Archived]":
-    """What a plan names. Other parts take the place of a damaged one, if they have the same."""
-    from rusd.archive.contents import DamagedPartError, fetch
-    from rusd.archive.names import GapError, Moment
-
-    damaged = []
-    while True:
-        try:
-            with progress("Fetching", plan.size) as advance:
-                return plan, fetch(store, codec, plan, Path(tempfile.mkdtemp(dir=folder)), advance)
-        except DamagedPartError as error:
-            damaged.append(error.part)
-            other = timeline.plan_without(damaged, plan)
-            if other is None:
-                with suppress(GapError):
-                    timeline.plan(Moment(error.part.before))
-                    raise Exit(
-                        f"{error}; to do without this object: --at {error.part.before}"
-                    ) from None
-                raise
-            plan = other
-            click.echo(f"{error.part.name} is damaged: other objects take its place", err=True)
-
-
 def _export(data: Path, output: Path) -> None:
-    """Make a backup file, with its checksum, from a data directory."""
+    """Writes a data directory as a backup file with a checksum."""
     from rusd.backup.content import export
     from rusd.storage.folders import current
     from rusd.system import private_files
@@ -264,6 +342,6 @@ def _export(data: Path, output: Path) -> None:
         export(current(data / "member"), file, int)
     digest = sha256()
     with output.open("rb+") as file:
-        while piece := file.read(1 << 20):
-            digest.update(piece)
+        while chunk := file.read(1 << 20):
+            digest.update(chunk)
         file.write(digest.digest())

@@ -345,21 +345,19 @@ class Config(NamedTuple):
     archive_url: str = _archive(
         TEXT,
         "",
-        "where to keep all that the cluster ever had: file:///..., s3://..., gs://... or az://...; "
-        "the same for all members",
+        "continuous backup of the cluster: file:///..., s3://..., gs://... or az://...; members "
+        "without it inherit the cluster's archive flags; `none` on all members turns it off",
     )
     archive_key_file: str = _archive(
-        TEXT, "", "encrypt the archive with the key in this file, which age-keygen has made"
+        TEXT, "", "age-keygen key that encrypts and authenticates the archive; not inherited"
     )
-    archive_keep: float = _archive(DAYS, "30d", "how far back the archive reaches; 0 for all")
-    archive_base_interval: float = _archive(
-        DAYS, "1d", "time between two whole backups in the archive"
-    )
+    archive_keep: float = _archive(DAYS, "30d", "the archive's recovery window; 0 keeps everything")
+    archive_base_interval: float = _archive(DAYS, "1d", "time between two base backups")
     archive_verify: bool = _archive(
-        BOOL, "false", "before each of them, restore the last one with its changes, and compare"
+        BOOL, "false", "run `rusd archive verify` before each base backup"
     )
     archive_spool: int = _archive(
-        INT, "1073741824", "how many bytes may wait on this disk while the archive takes none"
+        INT, "1073741824", "bytes that may wait on this disk while the object store is unavailable"
     )
 
     enable_pprof: str = _monitoring(BOOL, "false", "py-spy profiles a running member", IGNORED)

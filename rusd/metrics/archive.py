@@ -1,44 +1,53 @@
 """Metrics of the archive."""
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
+from rusd.archive.archiver import Archiver
 from rusd.metrics.family import Family, counter, gauge
+from rusd.pb.overview_pb2 import Archive
+from rusd.upkeep.archive_status import recovery_point_age
 
-if TYPE_CHECKING:
-    from rusd.archive.archiver import Archiver
 
+def archive_families(archiver: Archiver) -> list[Family]:
+    """All are 0 in a cluster without an archive."""
 
-def archive_families(archiver: "Archiver | None") -> list[Family]:
-    """All are 0 for a member without an archive."""
-
-    def of(read: "Callable[[Archiver], float]") -> Callable[[], float]:
-        return lambda: 0.0 if archiver is None else read(archiver)
+    def reported(read: Callable[[Archive], float]) -> Callable[[], float]:
+        return lambda: 0.0 if (report := archiver.report()) is None else read(report)
 
     return [
         gauge(
             "rusd_archive_behind_seconds",
-            "Age of the oldest change that the archive does not have; 0 where another one writes.",
-            of(lambda each: each.behind),
+            "Recovery point objective: age of the newest restorable point; +Inf if none is known.",
+            reported(recovery_point_age),
+        ),
+        gauge(
+            "rusd_archive_failing",
+            "Whether archiving is failing: 1, or 0.",
+            reported(lambda report: bool(report.failure)),
+        ),
+        gauge(
+            "rusd_archive_member_unable",
+            "Whether this member could not write the archive as the leader: 1, or 0.",
+            reported(lambda report: bool(report.member_failure)),
         ),
         gauge(
             "rusd_archive_waiting_bytes",
-            "Bytes that wait on this member's disk until the archive's store takes them.",
-            of(lambda each: each.uploads.waiting_bytes),
+            "Bytes of segments that wait on this member for their upload.",
+            lambda: archiver.counters.spooled_bytes,
         ),
         counter(
             "rusd_archive_written_bytes_total",
-            "Bytes of changes that this member has written to the archive.",
-            of(lambda each: each.uploads.written_bytes),
+            "Bytes of segments that this member has uploaded.",
+            lambda: archiver.counters.written_bytes,
         ),
         counter(
             "rusd_archive_failures_total",
-            "Calls of the archive's store that have failed.",
-            of(lambda each: each.uploads.failures),
+            "Failed operations on the archive's object store.",
+            lambda: archiver.counters.failures,
         ),
         gauge(
             "rusd_archive_unrestorable",
-            "Whether the last attempt to restore the archive has failed: 1, or 0.",
-            of(lambda each: each.is_verified is False),
+            "Whether the last test restore (--archive-verify) has failed: 1, or 0.",
+            reported(lambda report: report.unrestorable),
         ),
     ]

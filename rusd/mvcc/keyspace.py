@@ -14,6 +14,7 @@ from rocksdict import WriteBatch
 from rusd.mvcc import packs
 from rusd.mvcc.content import Change, Content
 from rusd.mvcc.deletion import Deletion
+from rusd.mvcc.journal import Journal
 from rusd.mvcc.keys import Keys
 from rusd.mvcc.marks import (
     APPLIED,
@@ -112,7 +113,9 @@ class Keyspace:
         """Transactions that the watchers were not given yet; kept only while `watched`."""
         self.watched = False
         self.recorder: Recorder | None = None
-        """Replaced by the archive, which wants to know all changes; None if nobody does."""
+        """Copies all events while this member writes the archive."""
+        self.journal: Journal | None = None
+        """Set while the cluster has an archive."""
 
     def exchange(self, other: "Keyspace") -> None:
         """Swaps contents with another keyspace. Reads under way finish on the old one."""
@@ -299,9 +302,11 @@ class Keyspace:
 
     def set_state(self, name: bytes, row: bytes | None) -> None:
         """Sets a row of the state table, or removes it with None, in the next `write`."""
-        if self.recorder is not None:
-            self.recorder.state.add(name)
         batch = self.content.unwritten.batch
+        if self.journal is not None:
+            self.journal.add_change(
+                batch, self.log_extent.position + 1, self.revision + 1, name, row
+            )
         if row is None:
             batch.delete(name)
         else:

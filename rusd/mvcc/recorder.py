@@ -1,4 +1,4 @@
-"""Notes what changes in a keyspace, for the archive."""
+"""Copies the events of a keyspace as they are written, for the archive."""
 
 from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
@@ -28,18 +28,16 @@ class Piece(NamedTuple):
     """
 
     data: bytes | memoryview
-    first: int
-    """The revision that begins with them; 0 if they go on with one."""
     buffer: BytesIO | None = None
     """Has the data, if a recorder wants it back."""
 
 
-def piece_of(events: Iterable[tuple[bytes, bytes]], first: int) -> Piece:
-    """Makes a piece of rows that were read from the table; `first` is as in `Piece`."""
+def piece_of(events: Iterable[tuple[bytes, bytes]]) -> Piece:
+    """Makes a piece of rows that were read from the table."""
     parts: list[bytes] = []
     for row, value in events:
         parts += row, varint(len(value)), value
-    return Piece(b"".join(parts), first)
+    return Piece(b"".join(parts))
 
 
 class Packs(NamedTuple):
@@ -52,19 +50,17 @@ class Packs(NamedTuple):
     def pieces(self) -> Iterator[Piece]:
         """Reads them, one after the other. Raises DamagedTableError."""
         for row in self.rows:
-            yield piece_of([(row, row_in(self.events, row))], 0)
+            yield piece_of([(row, row_in(self.events, row))])
 
 
 class Recorder:
-    """Notes all changes since it was made. Events are copied at once: soon, their memory would have
+    """Notes all events since it was made. Events are copied at once: soon, their memory would have
     left the processor's cache.
     """
 
     def __init__(self, take: Callable[[Piece | Packs], None]) -> None:
         """`take` gets events that were written, some at a time."""
         self._take = take
-        self.state: set[bytes] = set()
-        """Names of the rows of the state table that were set or removed."""
         self._free: list[BytesIO] = []
         """Buffers that were used. The kernel needs longer to give new memory than it takes to fill
         it.
@@ -100,7 +96,7 @@ class Recorder:
         self._following = 0
 
     def undo(self) -> None:
-        """Forgets the events since `settle`. Names of state rows stay: rows are read later."""
+        """Forgets the events since `settle`."""
         self._packs.clear()
         self._buffer.seek(self._written)
         self._following = 0
@@ -117,17 +113,16 @@ class Recorder:
             return
         start, buffer, size = 0, self._buffer, self._written
         with buffer.getbuffer() as content:
-            first = int.from_bytes(content[:8], "big")
             for end, packs in self._packs:
                 if end > start:
-                    self._take(Piece(bytes(content[start:end]), first))
+                    self._take(Piece(bytes(content[start:end])))
                 self._take(packs)
-                start, first = end, 0
+                start = end
             rest = content[start:size]
         self._packs.clear()
         self._written = 0
         self._next_buffer()
-        self._take(Piece(rest, first, buffer))
+        self._take(Piece(rest, buffer))
 
     def reuse(self, piece: Piece) -> None:
         """Takes the buffer of a piece back, which nobody reads any more; on any thread."""

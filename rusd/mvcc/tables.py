@@ -153,6 +153,22 @@ def rows_under(table: Rdict, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     return rows(table, prefix, prefix[:-1] + b"0")
 
 
+def forwards(table: Rdict, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    """Like `rows`, but slower per row and without a snapshot, whose release makes RocksDB rewrite
+    files. For frequent short reads. Raises DamagedTableError.
+    """
+    walked = table.iter()
+    walked.seek(start)
+    return _forwards(walked, end)
+
+
+def _forwards(walked: RdictIter, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    while walked.valid() and (key := walked.key()) < end:
+        yield key, walked.value()
+        walked.next()
+    _check(walked)
+
+
 def backwards(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
     """The rows of [start, last] as of now, the last first. Raises DamagedTableError."""
     # With a lower bound, rocksdict 0.3.29 sets the upper one.

@@ -369,6 +369,7 @@ class Pipeline:
         else:
             requests = self._applier.understood(batch.requests)
             work = Work(entry.term, entry.index, requests)
+            work.data = data
         steps = self._applier.apply(work)
         try:
             next(steps)
@@ -456,7 +457,7 @@ class Pipeline:
             refusal = self._applier.change_members(wanted)
         conf_state = self._replica.raw.apply_conf_change(None if refusal else change)
         self._applier.set_conf_state(conf_state)
-        self._applier.finish(entry.term, entry.index)
+        self._applier.finish(entry.term, entry.index, entry.data)
         self._replica.conf_changed()
         waiting = self._changes.pop(sequence, None) if origin == self._replica.id else None
         if waiting is not None and not waiting.done.done():

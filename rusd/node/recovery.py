@@ -19,7 +19,6 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, changed, is_joint
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, EntryKind, HardState, Persisted, Snapshot
-from rusd.statemachine import timeline
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
 from rusd.statemachine.level import level_row
@@ -219,9 +218,6 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
     if then.members[local].isLearner:
         changes.append(_alone(Action.PROMOTE, local))
     changes += [_alone(Action.REMOVE, other) for other in sorted(then.members) if other != local]
-    # The member may lack what the archive has.
-    applier.keyspace.set_state(timeline.ROW, timeline.id_of(applier.last_timeline).encode() or None)
-    applier.keyspace.write()
     term, index = max(wal.hard_state.term, FIRST.term), wal.last_index
     added = [(change.encode(), EntryKind.CONF_CHANGE) for change in changes]
     if has_epochs:

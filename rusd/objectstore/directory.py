@@ -21,6 +21,7 @@ from typing import Final, TypeVar
 from rusd import system
 from rusd.objectstore.calls import Calls
 from rusd.objectstore.interface import (
+    UNREADABLE,
     AlreadyExistsError,
     NotFoundError,
     ObjectInfo,
@@ -194,6 +195,7 @@ class DirectoryStore:
                 # and skipping a directory would silently shorten its history.
                 if top or not path:
                     raise
+                yield ObjectInfo(f"{path}/", 0, 0.0, UNREADABLE)
 
     def _scan_directory(
         self, path: str, start_after: str, subdirectories: list[str]

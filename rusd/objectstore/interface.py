@@ -6,7 +6,10 @@ The store's content is untrusted: no operation holds more than a few MiB of it i
 from collections.abc import Iterator, Sequence
 from contextlib import AbstractContextManager
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Final, Protocol
+
+UNREADABLE: Final = "unreadable"
+"""The `version` with which a scan of the whole store reports a directory that it may not read."""
 
 
 class StoreError(Exception):

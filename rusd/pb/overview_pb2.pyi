@@ -98,13 +98,35 @@ class Report(_message.Message):
     def __init__(self, rusd_version: _Optional[str] = ..., level: _Optional[int] = ..., finalizes_in: _Optional[int] = ..., acts: _Optional[_Iterable[_Union[Act, _Mapping]]] = ..., findings: _Optional[_Iterable[_Union[Finding, _Mapping]]] = ..., checks: _Optional[_Iterable[str]] = ..., time: _Optional[int] = ..., last_backup: _Optional[int] = ..., archive: _Optional[_Union[Archive, _Mapping]] = ..., interpreted: _Optional[bool] = ...) -> None: ...
 
 class Archive(_message.Message):
-    __slots__ = ("url", "complete_until", "since", "size")
+    __slots__ = ("url", "complete_until", "since", "size", "recovery_point_age_ms", "failure", "member_failure", "timeline", "index", "revision", "check_age_ms", "last_base", "encrypted", "unrestorable", "needs_base")
     URL_FIELD_NUMBER: _ClassVar[int]
     COMPLETE_UNTIL_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     SIZE_FIELD_NUMBER: _ClassVar[int]
+    RECOVERY_POINT_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    FAILURE_FIELD_NUMBER: _ClassVar[int]
+    MEMBER_FAILURE_FIELD_NUMBER: _ClassVar[int]
+    TIMELINE_FIELD_NUMBER: _ClassVar[int]
+    INDEX_FIELD_NUMBER: _ClassVar[int]
+    REVISION_FIELD_NUMBER: _ClassVar[int]
+    CHECK_AGE_MS_FIELD_NUMBER: _ClassVar[int]
+    LAST_BASE_FIELD_NUMBER: _ClassVar[int]
+    ENCRYPTED_FIELD_NUMBER: _ClassVar[int]
+    UNRESTORABLE_FIELD_NUMBER: _ClassVar[int]
+    NEEDS_BASE_FIELD_NUMBER: _ClassVar[int]
     url: str
     complete_until: int
     since: int
     size: int
-    def __init__(self, url: _Optional[str] = ..., complete_until: _Optional[int] = ..., since: _Optional[int] = ..., size: _Optional[int] = ...) -> None: ...
+    recovery_point_age_ms: int
+    failure: str
+    member_failure: str
+    timeline: str
+    index: int
+    revision: int
+    check_age_ms: int
+    last_base: int
+    encrypted: bool
+    unrestorable: bool
+    needs_base: bool
+    def __init__(self, url: _Optional[str] = ..., complete_until: _Optional[int] = ..., since: _Optional[int] = ..., size: _Optional[int] = ..., recovery_point_age_ms: _Optional[int] = ..., failure: _Optional[str] = ..., member_failure: _Optional[str] = ..., timeline: _Optional[str] = ..., index: _Optional[int] = ..., revision: _Optional[int] = ..., check_age_ms: _Optional[int] = ..., last_base: _Optional[int] = ..., encrypted: _Optional[bool] = ..., unrestorable: _Optional[bool] = ..., needs_base: _Optional[bool] = ...) -> None: ...

@@ -109,6 +109,10 @@ class Method(IntEnum):
     """Public: returns the state of the process and compares histories (`membership.proto`)."""
     REPLACE = 13
     """A member with corrupt data requests that the leader replace it with a learner."""
+    ARCHIVE_FLAGS = 14
+    """Returns the archive settings that the member's flags ask for (`archive.proto`)."""
+    ARCHIVE_STATUS = 15
+    """Returns the leader's archive status."""
 
 
 class Reason(IntEnum):

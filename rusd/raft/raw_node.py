@@ -302,6 +302,10 @@ class RawNode:
         log = self._core.log
         return log.history.position(log.commit)
 
+    def position_at(self, index: int) -> Position:
+        """Returns the position of a committed entry, even if the log no longer has it."""
+        return self._core.log.history.position(index)
+
     def log_end(self) -> tuple[int, int]:
         """Returns term and index of the last entry, which may not be committed."""
         log = self._core.log

@@ -50,8 +50,9 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.raft.message import ConfState
-from rusd.statemachine import authority, timeline
+from rusd.statemachine import authority
 from rusd.statemachine.alarms import AlarmError, Alarms, CorruptError
+from rusd.statemachine.archive import ArchiveRows, Update
 from rusd.statemachine.authority import ADMIN_KINDS, Authority
 from rusd.statemachine.entry import MEMBER, Kind, decode, decode_identity
 from rusd.statemachine.level import Level, level_row
@@ -88,11 +89,13 @@ def without_frames(error: ErrorT) -> ErrorT:
 class Work:
     """An entry that is being applied, and the results of its requests so far."""
 
-    __slots__ = ("done", "failures", "position", "requests", "results", "term")
+    __slots__ = ("data", "done", "failures", "position", "requests", "results", "term")
 
     def __init__(self, term: int, position: int, requests: list[Request], done: int = 0) -> None:
         """`done` requests are in the tables already: the member stopped within the entry."""
         self.term, self.position, self.requests, self.done = term, position, requests, done
+        self.data = b""
+        """The entry's data, for the journal's checksum."""
         self.results: list[tuple[Any, int, int, bytes]] = []
         """Caller, tag, revision for the answer's header, and the answer's body."""
         self.failures: list[tuple[Any, int, Exception]] = []
@@ -122,7 +125,7 @@ PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
     Kind.DOWNGRADE: rpc_pb2.DowngradeInfo.FromString,
     Kind.IDENTITY: decode_identity,
     Kind.LEVEL: ord,
-    Kind.TIMELINE: bytes,
+    Kind.ARCHIVE: Update.decode,
     **authority.PARSE,
 }
 
@@ -158,6 +161,7 @@ class Applier:
         self.level = Level(keyspace.tables.state.get(Level.ROW))
         self.rights = Rights(store, lessor)
         self.writers = Writers(keyspace)
+        self.archive = ArchiveRows(keyspace)
         self.commits = Histogram(DISK_SECONDS)
         """Seconds that handing an entry's changes to the tables took."""
         self.caller: Identity | None = None
@@ -180,7 +184,7 @@ class Applier:
             Kind.IDENTITY: self._identity,
             Kind.DOWNGRADE: self._downgrade,
             Kind.LEVEL: self._raise_level,
-            Kind.TIMELINE: self._name_timeline,
+            Kind.ARCHIVE: self._update_archive,
             **self.authority.handlers,
             Kind.AUTH_ENABLE: partial(self._switch_auth, Kind.AUTH_ENABLE),
             Kind.AUTH_DISABLE: partial(self._switch_auth, Kind.AUTH_DISABLE),
@@ -208,6 +212,7 @@ class Applier:
         self.rights.forget()
         self.alarms.reload(state.get(Alarms.ROW))
         self.level.reload(state.get(Level.ROW))
+        self.archive.reload()
         self._guard()
 
     def replay(self, term: int, position: int, data: bytes) -> None:
@@ -221,7 +226,9 @@ class Applier:
         requests: list[Request] = [
             (kind, message, PARSE[kind](message), None, 0) for kind, message in decode(data)
         ]
-        return Work(term, position, self.understood(requests), self.keyspace.log_extent.requests)
+        work = Work(term, position, self.understood(requests), self.keyspace.log_extent.requests)
+        work.data = data
+        return work
 
     def understood(self, requests: list[Request]) -> list[Request]:
         """Requests as the cluster's feature level understands them."""
@@ -260,7 +267,7 @@ class Applier:
                 work.results.append((caller, tag, revision, body))
             work.done = number + 1
             self._write(work.position, number + 1)
-        self.finish(work.term, work.position)
+        self.finish(work.term, work.position, work.data)
 
     def _carry_out(self, work: Work) -> Steps[Result] | None:
         """Returns the steps of a request that takes long, or None at the end of the entry."""
@@ -325,8 +332,12 @@ class Applier:
             self.keyspace.log_extent.term, position - 1, requests
         )
 
-    def finish(self, term: int, position: int) -> None:
+    def finish(self, term: int, position: int, data: bytes = b"") -> None:
         """Notes that the entry is applied, and hands everything to the tables."""
+        journal = self.keyspace.journal
+        if journal is not None:
+            batch = self.keyspace.content.unwritten.batch
+            journal.mark_entry(batch, position, self.keyspace.revision, data)
         self.keyspace.content.log_extent = LogExtent(term, position)
         began = monotonic()
         self.keyspace.write()
@@ -425,21 +436,8 @@ class Applier:
             self.level.set(number)
         return self.keyspace.revision, b""
 
-    @property
-    def timeline(self) -> str:
-        """The name of the archive's present timeline; empty if there is none."""
-        name = self.last_timeline
-        return "" if name == timeline.id_of(name) else name
-
-    @property
-    def last_timeline(self) -> str:
-        """The same, or the id of the one that ended with the return to an earlier moment."""
-        return (self.keyspace.tables.state.get(timeline.ROW) or b"").decode()
-
-    def _name_timeline(self, name: bytes) -> Result:
-        # Of two leaders that have begun one, only the first has named it.
-        if timeline.earlier_id(name.decode()) == timeline.id_of(self.last_timeline):
-            self.keyspace.set_state(timeline.ROW, name)
+    def _update_archive(self, update: Update) -> Result:
+        self.archive.apply(update)
         return self.keyspace.revision, b""
 
     def _switch_auth(self, kind: int, request: Any) -> Result:

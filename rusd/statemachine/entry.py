@@ -55,8 +55,8 @@ class Kind(IntEnum):
     """A downgrade of etcd's kind (etcdserverpb.DowngradeInfo), which only 0.1.0 proposes."""
     LEVEL = 25
     """Raises the cluster's feature level to the number in the one byte of its message."""
-    TIMELINE = 26
-    """Names the timeline that the archive has from now on (`rusd.archive`)."""
+    ARCHIVE = 26
+    """Changes the archive's settings or its timeline (`rusd.statemachine.archive.Update`)."""
 
 
 _KINDS: Final = [bytes((kind,)) for kind in range(256)]

@@ -21,6 +21,12 @@ def writer_of(state: Rdict, revision: int) -> str:
     return _at(state, revision)[1]
 
 
+def current_row(state: Rdict) -> tuple[bytes, bytes] | None:
+    """Returns name and value of the row that names the current writer, if there is one."""
+    name, user = _at(state, 2**64 - 1)
+    return (name, user.encode()) if name else None
+
+
 def _at(state: Rdict, revision: int) -> tuple[bytes, str]:
     for name, user in backwards(state, ROWS, ROWS + U64.pack(revision)):
         return name, user.decode()

@@ -10,6 +10,7 @@ from typing import Final
 
 from rusd.pb.overview_pb2 import MembersResponse, MemberState
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, HashKVResponse
+from rusd.upkeep.archive_status import cluster_archive, describe_recovery_point, recovery_point_age
 from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity, display_name
 from rusd.upkeep.hash_comparison import UNKNOWN, corrupt
 
@@ -291,16 +292,19 @@ def _check_clocks(view: MembersResponse, now_ms: int) -> Iterator[Finding]:
 
 
 def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
-    reports = [each.report for each in view.members]
-    latest = max(max(each.last_backup, each.archive.complete_until) for each in reports)
+    if (archive := cluster_archive(view)) is not None:
+        if archive.failure:
+            age = describe_recovery_point(recovery_point_age(archive))
+            message = f"archiving is failing: {archive.failure} ({age})"
+            remedy = "Run `rusd archive status`, and check the leader's log and the object store"
+            yield Finding(Check.BACKUP, Severity.CRITICAL, message, remedy)
+        return
+    latest = max(each.report.last_backup for each in view.members)
     if latest >= now - _MAX_BACKUP_AGE_S:
         return
     if latest:
         message = f"the last backup is {(now - latest) / 3600:.0f} hours old"
     else:
         message = "no backup of this cluster is known"
-    if any(each.HasField("archive") for each in reports):
-        remedy = "Check the archive with `rusd archive status`"
-    else:
-        remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` daily"
+    remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` daily"
     yield Finding(Check.BACKUP, Severity.WARNING, message, remedy)

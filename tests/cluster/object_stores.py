@@ -1,7 +1,7 @@
 """Real object stores for an archive: MinIO and SeaweedFS, on this machine."""
 
+import json
 import os
-import re
 import shutil
 import subprocess
 import time
@@ -9,7 +9,7 @@ from collections.abc import Iterator, Mapping
 from contextlib import contextmanager
 from functools import cache
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import pytest
 
@@ -43,14 +43,21 @@ def program(name: str) -> str:
     return str(path / "bin" / name)
 
 
-def archived_until(endpoints: str, *flags: str) -> float:
-    """Until when the members say that their archive is complete, in seconds since 1970; 0 if it is
-    not.
-    """
-    command = (*rusd_command(), "archive", "status", "--endpoints", endpoints, *flags)
+def archive_status(endpoints: str, *flags: str) -> dict[str, Any]:
+    """Returns the JSON of `rusd archive status`; empty if the members do not respond."""
+    command = (*rusd_command(), "archive", "status", "-w", "json", "--endpoints", endpoints, *flags)
     done = subprocess.run(command, capture_output=True, text=True, check=False)
-    found = re.search(r"complete until (\d+) s ago", done.stdout)
-    return time.time() - int(found[1]) - 1 if found else 0.0
+    status: dict[str, Any] = json.loads(done.stdout or "{}")
+    assert bool(done.returncode) != bool(status.get("healthy")), done
+    return status
+
+
+def archived_until(endpoints: str, *flags: str) -> float:
+    """Returns a Unix time up to which the members report a restorable archive, or 0."""
+    before, status = time.time(), archive_status(endpoints, *flags)
+    if not status or status["failure"]:
+        return 0.0
+    return before - float(status["recovery_point_age_seconds"])
 
 
 class ObjectStore:

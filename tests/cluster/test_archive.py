@@ -6,6 +6,7 @@ import shutil
 import subprocess
 import threading
 import time
+from collections import Counter
 from contextlib import closing, suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -16,6 +17,7 @@ import pytest
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import Connection, ask, ask_until
 from tests.cluster.object_stores import URL, archived_until, object_store
+from tests.cluster.store_proxy import Request, Response, error, store_proxy
 from tests.members import Cluster, Member, rusd_command, wait_for
 
 _ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
@@ -135,3 +137,34 @@ def test_all_disks_are_lost(program: str, tmp_path: Path) -> None:
                 with closing(member.start()):
                     answer = ask(member, _ALL, rpc.RangeResponse)
                     assert {kv.key: kv.value for kv in answer.kvs} == load.moments[revision]
+
+
+def test_archive_works_over_a_slow_and_unreliable_link(tmp_path: Path) -> None:
+    """Every kind of request fails a few times, in the member and in the restore."""
+    seen: Counter[tuple[str, bool]] = Counter()
+
+    def busy_at_first(request: Request) -> Response | None:
+        kind = request.method, "/changes/" in request.path
+        seen[kind] += 1
+        return error(503, "SlowDown") if seen[kind] <= 3 else None
+
+    value = random.randbytes(1_000_000)
+    with object_store("minio", tmp_path / "store") as store, store_proxy(store.port) as proxy:
+        variables = {**store.variables, "AWS_ENDPOINT_URL": proxy.url}
+        proxy.rule, proxy.bytes_per_s = busy_at_first, 1_000_000
+        member = Member(rusd_command(), tmp_path / "member", (f"--archive-url={URL}",))
+        member.environment = variables
+        with closing(member.start()):
+            ask(member, rpc.PutRequest(key=b"k", value=value), rpc.PutResponse)
+            written = time.time()
+            wait_for(lambda: archived_until(member.endpoint) > written, 120, "the archive")
+            proxy.rule = proxy.hang
+            ask(member, rpc.PutRequest(key=b"unarchived"), rpc.PutResponse)
+            member.stop()
+        assert "stopping before the archive has all changes" in member.log
+        assert store.variables["AWS_SECRET_ACCESS_KEY"] not in member.log
+        seen.clear()
+        proxy.rule = busy_at_first
+        member = restored({**os.environ, **variables}, tmp_path / "restored")
+    with closing(member.start()):
+        assert [kv.value for kv in ask(member, _ALL, rpc.RangeResponse).kvs] == [value]

@@ -1,4 +1,3 @@
-# ruff: noqa: E501  # source lines and test IDs are kept whole, so that a search finds them
 """One-line bugs, each of which disables a safety check, and the tests that must catch them.
 
 Add a mutation with every new condition that prevents a destructive or irreversible action.
@@ -34,6 +33,10 @@ _DECISION: Final = "tests/unit/membership/test_decision.py"
 _CONFLICTS: Final = "tests/unit/membership/test_conflicts.py"
 _HISTORY: Final = "tests/unit/raft/test_history.py"
 _RETENTION: Final = "tests/unit/archive/test_retention.py"
+_TAKEOVER: Final = "tests/unit/archive/test_takeover.py"
+_CATALOG: Final = "tests/unit/archive/test_catalog.py"
+_LEADER: Final = "tests/unit/archive/test_leader.py"
+_RESTORE: Final = "tests/unit/archive/test_restore.py"
 _FINALIZATION: Final = "tests/unit/upkeep/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/upkeep/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
@@ -467,108 +470,148 @@ MUTATIONS: Final = {
     ),
     # The archive.
     "retention": Mutation(
-        "archive/tidying.py",
-        "part.last < first.after",
-        "part.last <= first.last",
-        (f"{_RETENTION}::test_retention_keeps_everything_that_the_recovery_window_needs",),
-    ),
-    "retention-deletes-needed-base": Mutation(
-        "archive/tidying.py",
-        "*older[:-1]",
-        "*older",
+        "archive/retention.py",
+        "each.last < kept.first",
+        "each.last <= kept.last",
         (f"{_RETENTION}::test_retention_keeps_everything_that_the_recovery_window_needs",),
     ),
     "retention-ignores-window": Mutation(
-        "archive/tidying.py",
-        "if base.time <= since]",
-        "if base.time]",
+        "archive/retention.py",
+        "modified) <= cutoff",
+        "modified)",
         (f"{_RETENTION}::test_retention_deletes_no_history",),
     ),
     "retention-when-disabled": Mutation(
-        "archive/tidying.py",
-        "now - keep if keep else 0.0",
-        "now - keep",
+        "archive/leader.py",
+        "if keep and time is not None",
+        "if time is not None",
         (f"{_RETENTION}::test_retention_deletes_no_history",),
     ),
-    "retention-trusts-clock": Mutation(
-        "archive/tidying.py",
-        "    now = min(now, max((each.written_at for each in found), default=now))\n",
-        "",
-        (f"{_RETENTION}::test_retention_deletes_no_history",),
+    "retention-trusts-one-clock": Mutation(
+        "archive/clock.py",
+        "return now + offsets.earliest if",
+        "return now + offsets.latest if",
+        (f"{_RETENTION}::test_clock_that_is_ahead_does_not_delete_early",),
     ),
-    "retention-of-other-cluster": Mutation(
-        "archive/tidying.py",
-        "in line_of(everything, name):",
-        "in everything:",
-        (f"{_RETENTION}::test_retention_leaves_the_backups_of_another_cluster_alone",),
+    "retention-trusts-stepped-clock": Mutation(
+        "archive/clock.py",
+        "if now - self._stepped_at >= seconds",
+        "if True",
+        (f"{_RETENTION}::test_clock_that_is_ahead_does_not_delete_early",),
     ),
-    "retention-of-live-source": Mutation(
-        "archive/tidying.py",
-        "if timeline.name != name and timeline in ends:",
-        "if False:",
-        (f"{_RETENTION}::test_restored_cluster_leaves_the_backups_of_its_source_alone",),
+    "retention-trusts-label": Mutation(
+        "archive/retention.py",
+        "/ 1000, base.listed.info.modified)",
+        "/ 1000, 0)",
+        (f"{_RETENTION}::test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock",),
     ),
-    "retention-of-recent-source": Mutation(
-        "archive/tidying.py",
-        " and timeline.written_at < since",
-        "",
-        (f"{_RETENTION}::test_restored_cluster_leaves_the_backups_of_its_source_alone",),
+    "retention-during-gap": Mutation(
+        "archive/leader.py",
+        "        while not self._is_intact:\n",
+        "        while False:\n",
+        (f"{_RETENTION}::test_retention_waits_while_the_newest_point_is_not_restorable",),
     ),
-    "retention-of-own-timeline": Mutation(
-        "archive/tidying.py",
-        "bool(keep) and timeline.name != name and",
-        "bool(keep) and",
-        (
-            "tests/unit/archive/test_names.py::test_retention_keeps_the_last_base_of_a_cluster_that_was_down_too_long",
-        ),
+    "retention-of-other-timeline": Mutation(
+        "archive/leader.py",
+        "catalog.timelines.get(name)",
+        "min(catalog.timelines.values(), key=lambda each: each.name == name)",
+        (f"{_RETENTION}::test_retention_never_deletes_another_timeline",),
     ),
-    "merge-across-gap": Mutation(
-        "archive/tidying.py",
-        "part.after > max(each.last for each in group)",
-        "False",
-        (
-            f"{_RETENTION}::test_gap_in_the_archive_is_followed_by_a_base_backup_and_is_never_restored",
-        ),
+    "retention-trusts-corrupt-base": Mutation(
+        "archive/retention.py",
+        "if not expired or is_intact(base):",
+        "if True:",
+        (f"{_RETENTION}::test_corrupt_base_backup_does_not_replace_an_older_one",),
     ),
     "merge-deletes-unmerged": Mutation(
-        "archive/names.py",
-        "return joined.after <= self.after and self.last <= joined.last and self.time <= joined.time",
-        "return True",
-        (f"{_RETENTION}::test_change_that_arrives_after_its_hour_was_merged_is_kept",),
+        "archive/retention.py",
+        "timeline, merged).error:",
+        "timeline, merged) is None:",
+        (f"{_RETENTION}::test_merge_deletes_nothing_without_a_valid_replacement",),
     ),
-    "base-after-gap": Mutation(
-        "archive/archiver.py",
-        "and self._keyspace.compacted <= end",
-        "and True",
-        (
-            f"{_RETENTION}::test_gap_in_the_archive_is_followed_by_a_base_backup_and_is_never_restored",
-        ),
+    "compaction-gap-ignored": Mutation(
+        "archive/writer.py",
+        "if keyspace.compacted > start.revision:",
+        "if False:",
+        (f"{_LEADER}::test_gap_is_followed_by_a_base_backup_and_is_never_restored",),
     ),
-    "plaintext-base-kept": Mutation(
+    "journal-gap-ignored": Mutation(
+        "archive/writer.py",
+        "self._covered) is None:",
+        "self._covered) == 0:",
+        (f"{_LEADER}::test_gap_is_followed_by_a_base_backup_and_is_never_restored",),
+    ),
+    "lost-tail-unnoticed": Mutation(
+        "archive/leader.py",
+        "if result.last_sequence < own and not result.failure:",
+        "if False:",
+        (f"{_LEADER}::test_lost_or_corrupt_object_is_reported_and_closed_by_a_base_backup",),
+    ),
+    "no-flush-at-stop": Mutation(
         "archive/archiver.py",
-        "and found.bases[-1].is_encrypted >= encrypts",
-        "and True",
-        (f"{_RETENTION}::test_no_plaintext_is_uploaded_or_needed_once_encryption_is_enabled",),
+        "await self._flush(errors)",
+        "pass",
+        (f"{_LEADER}::test_stop_archives_the_last_writes",),
     ),
     "old-disk-continues-timeline": Mutation(
-        "archive/archiver.py",
-        " or (end is not None and end > self._keyspace.revision)",
+        "archive/takeover.py",
+        "is not None and not is_own:",
+        "is not None and False:",
+        (f"{_TAKEOVER}::test_rolled_back_member_starts_a_new_timeline",),
+    ),
+    "forced-copy-supersedes": Mutation(
+        "archive/takeover.py",
+        "if old.incarnation == incarnation:",
+        "if True:",
+        (f"{_TAKEOVER}::test_forced_copy_does_not_replace_production",),
+    ),
+    "grown-parent-stays-superseded": Mutation(
+        "archive/catalog.py",
+        "return parent if is_whole else None",
+        "return parent",
+        (f"{_TAKEOVER}::test_superseded_timeline_that_grows_is_a_candidate_again",),
+    ),
+    "plaintext-beside-encrypted": Mutation(
+        "archive/takeover.py",
+        "and not settings.key_id:",
+        "and False:",
+        (f"{_TAKEOVER}::test_member_without_the_key_writes_nothing",),
+    ),
+    "forged-header-accepted": Mutation(
+        "archive/envelope.py",
+        "if not hmac.compare_digest(",
+        "if False and max(",
+        (f"{_CATALOG}::test_forged_segment_is_rejected",),
+    ),
+    "chain-hash-ignored": Mutation(
+        "archive/envelope.py",
+        "self.first.previous == previous.hash and ",
         "",
-        (
-            f"{_RETENTION}::test_member_on_an_old_disk_copy_does_not_mix_its_history_into_the_archive",
-        ),
+        (f"{_CATALOG}::test_authentic_segment_of_another_writer_is_not_spliced",),
     ),
-    "spool-plaintext": Mutation(
-        "archive/uploads.py",
-        "if part is None or part.is_encrypted < codec.encrypts:",
-        "if part is None:",
-        (f"{_RETENTION}::test_no_plaintext_is_uploaded_or_needed_once_encryption_is_enabled",),
+    "restore-ignores-gap": Mutation(
+        "archive/restore.py",
+        "return None if self.gap else end_of",
+        "return end_of",
+        (f"{_CATALOG}::test_gap_needs_a_flag_that_accepts_the_loss",),
     ),
-    "restore-one-more": Mutation(
-        "archive/contents.py",
-        "REVISION.pack(self._until.revision + 1, 0)",
-        "REVISION.pack(self._until.revision + 2, 0)",
-        ("tests/unit/archive/test_archiver.py::test_each_moment_comes_back",),
+    "restore-later-rows": Mutation(
+        "archive/restore.py",
+        "or row.next_revision <= self.revision",
+        "or True",
+        (f"{_RESTORE}::test_rows_after_the_revision_in_the_same_entry_are_left_out",),
+    ),
+    "restore-guesses-time": Mutation(
+        "archive/restore.py",
+        "if time_ms - current_until > RESOLUTION_MS or",
+        "if",
+        (f"{_RESTORE}::test_restore_refuses_a_time_at_which_changes_were_not_dated",),
+    ),
+    "base-before-floor": Mutation(
+        "archive/writer.py",
+        "max(offsets.upper_ms(now), floor + 1), digest",
+        "offsets.upper_ms(now), digest",
+        (f"{_RESTORE}::test_wrong_clock_changes_neither_the_order_nor_other_times",),
     ),
     # Finalization.
     "manual-finalize": Mutation(

@@ -1,131 +1,203 @@
-"""An object store that fails, and what an archive in it must have."""
+"""A simulated object store, and a judge of an archive's keys for `cluster.py`."""
 
 from __future__ import annotations
 
 import io
-from typing import TYPE_CHECKING, Final
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager, closing, contextmanager, nullcontext
+from dataclasses import dataclass
+from typing import TYPE_CHECKING, Any, Final
 
-from rusd.archive.codec import Codec
-from rusd.archive.names import GapError, Moment
-from rusd.archive.search import Past
-from rusd.storage.objects import Reader, Stored, StoreError, Writer
+from rusd.archive import archiver, leader, retention, spool, status
+from rusd.archive.catalog import Catalog
+from rusd.archive.codec import Keyring
+from rusd.archive.errors import GapError, TargetError
+from rusd.archive.query_worker import ArchivedRange
+from rusd.archive.restore import Target
+from rusd.objectstore.interface import (
+    AlreadyExistsError,
+    NotFoundError,
+    ObjectInfo,
+    Reader,
+    StoreError,
+    Writer,
+)
 from tests.sim.violation import require
 
 if TYPE_CHECKING:
-    from collections.abc import Callable
-
     from tests.sim.history import History
     from tests.sim.machines import Machine, World
 
-URL: Final = "sim://store"
-_SECONDS: Final = 0.02
-"""That a call takes on average."""
-_PATIENCE: Final = 2.0
-"""Seconds after which a caller gives up."""
+URL: Final = "s3://simulated/archive"
+START: Final = 1.75e9
+"""The Unix time at which a simulation begins."""
+FIVE_MINUTES_S: Final = 30.0
+"""What five minutes are in `FAST_ARCHIVE`."""
+FAST_ARCHIVE: Final[tuple[tuple[Any, str, float], ...]] = (
+    (status, "MAX_RECOVERY_POINT_AGE_S", FIVE_MINUTES_S),
+    (leader, "_HEARTBEAT_INTERVAL_S", 6.0),
+    (leader, "_CHECK_INTERVAL_S", 3.0),
+    (leader, "_MAX_CHECK_AGE_S", 12.0),
+    (leader, "_RETENTION_INTERVAL_S", 4.0),
+    (leader, "_RETRY_INTERVAL_S", 0.5),
+    (leader, "_MIN_DIGEST_INTERVAL_S", 6.0),
+    (archiver, "_PROBE_INTERVAL_S", 6.0),
+    (archiver, "_MAX_BACKOFF_S", 2.0),
+    (archiver, "_YIELD_AFTER_S", 4.0),
+    (spool, "_MAX_BACKOFF_S", 2.0),
+    (archiver, "_NEW_TIMELINE_INTERVAL_S", 8.0),
+    (retention, "_MERGED_SEGMENTS", 4),
+    (retention, "_UNMERGED_SEGMENTS", 3),
+)
+"""The archive's intervals at about a tenth, and small merged objects."""
+_LATENCY_S: Final = 0.02
+_TIMEOUT_S: Final = 2.0
+
+
+@dataclass(frozen=True, slots=True)
+class StoredObject:
+    content: bytes
+    modified: float
+    version: str
 
 
 class ObjectStore:
-    """All members reach it, and the judge."""
+    """The store itself. The judge uses it directly, and members through a `StoreConnection`."""
 
     def __init__(self, world: World) -> None:
         self.world = world
-        self.objects: dict[str, tuple[bytes, float]] = {}
-        """Content, and when it was written."""
+        self.objects: dict[str, StoredObject] = {}
         self.down_until = 0.0
         self.lost = 0.0
-        """Probability that a caller gets no answer."""
+        """The probability that a request gets no response."""
+        self.clock_error = 0.0
+        """Seconds."""
+        self.is_conditional = True
+        """Whether it has conditional puts. Otherwise, a put overwrites."""
+        self.denied: set[str] = set()
+        """The machines whose credentials it rejects."""
+        self.on_write: Callable[[Machine, str, bytes], None] = lambda *_: None
+        self.on_delete: Callable[[Machine, Sequence[str]], None] = lambda *_: None
+        self._writes = 0
 
-    def listed(self, prefix: str = "") -> list[Stored]:
-        return [
-            Stored(name, len(content), at)
-            for name, (content, at) in sorted(self.objects.items())
-            if name.startswith(prefix)
-        ]
+    def put(self, name: str, content: bytes) -> None:
+        """Writes an object unconditionally."""
+        self._writes += 1
+        modified = int(START + self.world.now + self.clock_error)
+        self.objects[name] = StoredObject(content, modified, str(self._writes))
 
-    def put(self, name: str, data: bytes) -> None:
-        before = self.objects.get(name)
-        require(before is None or before[0] == data, name, "is written again, with another content")
-        self.objects[name] = data, self.world.now
+    def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
+        names = [name for name in self.objects if name.startswith(prefix) and name > start_after]
+        return iter([ObjectStore.stat(self, name) for name in sorted(names)])
 
-    def get(self, name: str) -> bytes:
-        if name not in self.objects:
-            raise StoreError(f"there is no {name}")
-        return self.objects[name][0]
+    def stat(self, name: str) -> ObjectInfo:
+        stored = self._get(name)
+        return ObjectInfo(name, len(stored.content), stored.modified, stored.version)
 
-    def delete(self, names: list[str]) -> None:
+    def create(self, name: str, data: bytes) -> None:
+        raise AssertionError(f"the judge writes {len(data)} bytes to {name}")
+
+    def writer(self, name: str) -> AbstractContextManager[Writer]:
+        raise AssertionError(f"the judge writes to {name}")
+
+    def reader(self, name: str) -> AbstractContextManager[Reader]:
+        return nullcontext(io.BytesIO(self._get(name).content))
+
+    def delete(self, names: Sequence[str]) -> None:
         for name in names:
             self.objects.pop(name, None)
 
-    def reader(self, name: str) -> Reader:
-        return io.BytesIO(self.get(name))
+    def close(self) -> None:
+        pass
 
-    def writer(self, name: str) -> Writer:
-        return _Written(lambda data: self.put(name, data))
+    def _get(self, name: str) -> StoredObject:
+        if name not in self.objects:
+            raise NotFoundError(f"{name} does not exist")
+        return self.objects[name]
 
 
-class Reached(ObjectStore):
-    """The same store, as the threads of a machine reach it."""
+class StoreConnection:
+    """The store as a machine's threads reach it: requests arrive at once, late, twice or never."""
 
     def __init__(self, store: ObjectStore, machine: Machine) -> None:
         self._store, self._machine = store, machine
 
-    def _call(self, work: Callable[[], object]) -> None:
-        """Lets a call arrive: at once, late, twice, or never."""
+    def _request(self, change: Callable[[], object] = lambda: None) -> None:
         store, world = self._store, self._store.world
-        self._machine.sleep(world.draw.expovariate(1 / _SECONDS))
+        self._machine.sleep(world.draw.expovariate(1 / _LATENCY_S))
+        if self._machine.name in store.denied:
+            raise StoreError("access denied")
         if world.now < store.down_until or world.draw.random() < store.lost:
             if world.draw.random() < 0.5:
-                world.after(world.draw.expovariate(1 / 5), work)
-            self._machine.sleep(_PATIENCE)
-            raise StoreError("no answer in time")
-        work()
+                world.after(world.draw.expovariate(1 / 5), change)
+            self._machine.sleep(_TIMEOUT_S)
+            raise StoreError("timeout")
+        change()
         if world.draw.random() < store.lost:
-            world.after(world.draw.expovariate(1 / 5), work)
+            world.after(world.draw.expovariate(1 / 5), change)
 
-    def listed(self, prefix: str = "") -> list[Stored]:
-        self._call(lambda: None)
-        return self._store.listed(prefix)
+    def _put(self, name: str, data: bytes, is_conditional: bool) -> bool:
+        """Returns whether the first arrival of the request has written the object."""
+        store, written = self._store, list[bool]()
 
-    def put(self, name: str, data: bytes) -> None:
-        self._call(lambda: self._store.put(name, data))
+        def change() -> None:
+            written.append(not (is_conditional and name in store.objects))
+            if written[-1]:
+                store.on_write(self._machine, name, data)
+                store.put(name, data)
 
-    def get(self, name: str) -> bytes:
-        self._call(lambda: None)
-        return self._store.get(name)
+        self._request(change)
+        return written[0]
 
-    def delete(self, names: list[str]) -> None:
-        self._call(lambda: self._store.delete(names))
+    def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
+        self._request()
+        return self._store.scan(prefix, start_after)
 
+    def stat(self, name: str) -> ObjectInfo:
+        self._request()
+        return self._store.stat(name)
 
-class _Written(io.BytesIO):
-    """A file that becomes an object when it is closed."""
+    def create(self, name: str, data: bytes) -> None:
+        if not self._put(name, data, self._store.is_conditional):
+            raise AlreadyExistsError(f"{name} exists")
 
-    def __init__(self, put: Callable[[bytes], None]) -> None:
-        super().__init__()
-        self._put = put
+    @contextmanager
+    def writer(self, name: str) -> Iterator[Writer]:
+        content = io.BytesIO()
+        yield content
+        self._put(name, content.getvalue(), is_conditional=False)
+
+    def reader(self, name: str) -> AbstractContextManager[Reader]:
+        self._request()
+        return self._store.reader(name)
+
+    def delete(self, names: Sequence[str]) -> None:
+        self._store.on_delete(self._machine, names)
+        self._request(lambda: self._store.delete(names))
 
     def close(self) -> None:
-        if not self.closed:
-            data = self.getvalue()
-            super().close()
-            self._put(data)
+        pass
 
 
-def judge(store: ObjectStore, history: History, revisions: list[int]) -> int:
-    """Requires that the archive has what the keys were at revisions, or says that it has a gap, but
-    not at the last one. Returns how many of them it has.
+def judge(store: ObjectStore, timeline: str, history: History, revisions: list[int]) -> int:
+    """Requires that the archive has the keys of each revision, or reports that it lacks it. It must
+    have the last one. Returns how many it has.
     """
     found = 0
     for revision in revisions:
-        moment = Moment(revision)
+        target = Target(revision=revision)
         try:
-            chain, reached = Past(store, Codec(), b"", None, moment).chain_at(moment)
-        except GapError as error:
+            archived = ArchivedRange(Catalog(store, Keyring()), timeline, b"", None, target)
+            with closing(archived):
+                contiguous, reached = archived.locate(target, history.revision)
+        except (GapError, TargetError) as error:
             require(revision < history.revision, "the archive lacks the end:", error)
             continue
         require(reached == revision, "the archive has", reached, "for", revision)
-        archived = list(chain.keys_at(revision, b""))
-        expected = history.range(b"", b"\xff", revision)
-        require(archived == expected, "at", revision, "the archive has", archived, expected)
+        keys, expected = (
+            list(contiguous.keys_at(revision, b"")),
+            history.range(b"", b"\xff", revision),
+        )
+        require(keys == expected, "at", revision, "the archive has", keys, expected)
         found += 1
     return found

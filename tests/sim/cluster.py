@@ -22,7 +22,6 @@ from unittest.mock import patch
 
 from rocksdict import Env
 
-from rusd.archive import archiver, names, tidying
 from rusd.backup.source import OpenBackup
 from rusd.levels import LEVEL
 from rusd.member import Member
@@ -36,14 +35,15 @@ from rusd.storage import engine, wal
 from rusd.storage.engine import Engine
 from rusd.storage.format import claim
 from rusd.upkeep import truncation
+from rusd.upkeep.archive_status import recovery_point_age
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
-from tests.sim.archive import URL, judge
+from tests.sim.archive import FAST_ARCHIVE, URL, judge
 from tests.sim.clients import KEYS, LEASED, Holder, Watcher, Writer
 from tests.sim.guests import Guest
 from tests.sim.history import History
 from tests.sim.machines import Machine, World
-from tests.sim.members import START, SimulatedLog, SimulatedMember, one_clock
+from tests.sim.members import SimulatedLog, SimulatedMember, one_clock
 from tests.sim.network import Network
 from tests.sim.operator import Operator
 from tests.sim.runs import Result
@@ -64,10 +64,7 @@ _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (long_txn, "LARGE", 3),
     (apply, "LARGE", 3),
     (deletion, "_STEP", 2),
-    *((module, "HOUR", 10.0) for module in (names, tidying)),
-    (tidying, "_REST", 3.0),
-    (archiver, "_TIDYING", 5.0),
-    (archiver, "_HASHING", 5.0),
+    *FAST_ARCHIVE,
     (truncation, "_MARK_ENTRIES", 3),
     (truncation, "_KEPT_MARKS", 1),
     (truncation, "_KEPT_MARKS_AT_MOST", 10),
@@ -829,7 +826,7 @@ class Cluster:
             )
             last = self.history.revision
             moments = [last, *(self.world.draw.randint(1, last) for _ in range(3))]
-            self.count("archived moments", judge(self.network.store, self.history, moments))
+            self.count("archived moments", self._judge_archive(moments))
         for watcher in self._watchers:
             require(
                 watcher.next == self.history.revision + 1,
@@ -849,14 +846,17 @@ class Cluster:
 
     def _is_archived(self, moment: float) -> bool:
         """Whether the archive has all that was there at a moment."""
-        leading = [each for each in self.members.values() if _leads(each)]
+        leaders = [each.member for each in self.members.values() if each.member and _leads(each)]
+        reports = [each.archiver.report() for each in leaders]
         return any(
-            each.member is not None
-            and each.member.archiver is not None
-            and not each.member.archiver.uploads.waiting
-            and each.member.archiver.complete_until - each.machine.wall - START > moment
-            for each in leading
+            report and not report.failure and self.world.now - recovery_point_age(report) > moment
+            for report in reports
         )
+
+    def _judge_archive(self, revisions: list[int]) -> int:
+        member = next(each.member for each in self.members.values() if _leads(each))
+        assert member is not None
+        return judge(self.network.store, member.archiver.timeline, self.history, revisions)
 
     def _is_finalized(self) -> bool:
         levels = [each.member.applier.level for each in self.members.values() if each.member]

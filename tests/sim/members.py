@@ -30,14 +30,11 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.loopback import Origin, Receiver
 from rusd.wire.service import RequestHead
 from tests.files import copy_at_one_moment
-from tests.sim.archive import Reached
+from tests.sim.archive import START, StoreConnection
 from tests.sim.machines import Machine
 from tests.sim.network import Network, SimulatedPeers
 from tests.sim.violation import require
 from tests.unit.running import called_inside
-
-START: Final = 1.75e9
-"""Seconds since 1970 when a simulation begins."""
 
 _MAX_LIVES: Final = 200
 _VARYING: Final = ("bytes", "path", "size")
@@ -78,7 +75,7 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
         connect_client=lambda _host, port, *_: _ClientConnection(network, machine, port),
         queue=machine.queue,
         hand_over=lambda queue, item: queue.put(item),
-        store=lambda _: Reached(network.store, machine),
+        store=lambda *_: StoreConnection(network.store, machine),
         level=level,
         machine=machine,
     )

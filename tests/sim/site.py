@@ -32,9 +32,10 @@ from rusd.storage.engine import Engine
 from rusd.upkeep import truncation
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
+from tests.sim.archive import START
 from tests.sim.cluster import _fast_folder
 from tests.sim.machines import World
-from tests.sim.members import START, SimulatedLog, SimulatedMember, one_clock
+from tests.sim.members import SimulatedLog, SimulatedMember, one_clock
 from tests.sim.network import Network
 from tests.sim.runs import Result
 from tests.sim.safety import Copy, Judge, Tip, serves

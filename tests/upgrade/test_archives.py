@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat.backup_versions import check, start
 from tests.members import Member, rusd_command
-from tests.unit.archive.test_archiver import restored
+from tests.unit.archive.harness import Archive
 from tests.upgrade.keep import ARCHIVES
 
 
@@ -18,7 +18,8 @@ def test_an_archive_is_restored(path: Path, tmp_path: Path) -> None:
         packed.extractall(tmp_path, filter="data")
     content = json.loads((tmp_path / "content.json").read_text())
     member = Member(rusd_command(), tmp_path / "member")
-    restored(f"file://{tmp_path / 'archive'}", f"--data-dir={member.data_dir}", "--bump-revision=0")
+    done = Archive(tmp_path).run("restore", f"--data-dir={member.data_dir}", "--bump-revision=0")
+    assert not done.exit_code, done.output
     try:
         # A new cluster begins without an alarm that was raised after the base.
         check(start(member), {**content, "alarms": []})

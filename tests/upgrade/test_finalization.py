@@ -69,11 +69,11 @@ def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
         restart(first, rusd_command())
         restart(second, rusd_command())
         lead(cluster, first)
-        wait_for(lambda: "begins when the upgrade is finalized" in first.log, SECONDS, "a reason")
+        wait_for(lambda: "starts when the upgrade is finalized" in first.log, SECONDS, "a reason")
         assert "m3 must be upgraded before" in upgrade(first, "finalize")
         restart(third, rusd_command())
         assert {format_of(member) for member in cluster.members} == {before}
-        assert not [*archive.iterdir()]
+        assert not archive.exists()
 
         wait_for(lambda: "is finalized" in upgrade(first, "finalize"), SECONDS, "the finalization")
         assert "is finalized" in upgrade(second, "status")

@@ -10,13 +10,13 @@ from typing import Final
 from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.auth.store import REVISION_ROW as AUTH_REVISION_ROW
 from rusd.lease.lessor import ROW_PREFIX
+from rusd.mvcc.journal import JOURNAL_PREFIX
 from rusd.mvcc.marks import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
 from rusd.mvcc.tables import EVENTS, HISTORY, LATEST
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import FrameKind, Method, Purpose, Reason
 from rusd.raft.message import EntryKind, MessageKind
 from rusd.snapshots.protocol import RefusalCode, SnapshotFrame
-from rusd.statemachine import timeline
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.epochs import EPOCH_PREFIX
@@ -69,7 +69,8 @@ ROWS: Final = (
         Level.ROW,
         Alarms.ROW,
         b"downgrade",
-        timeline.ROW,
+        b"archive/",
+        JOURNAL_PREFIX,
         EPOCH_PREFIX,
     ),
     *(ROW_PREFIX, ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),

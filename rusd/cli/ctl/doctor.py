@@ -18,6 +18,7 @@ from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
+from rusd.upkeep.archive_status import cluster_archive, describe_recovery_point, recovery_point_age
 from rusd.upkeep.cluster_checks import Diagnosis, Outcome, best_view, diagnose
 from rusd.upkeep.diagnostics import Check, Finding
 
@@ -139,7 +140,9 @@ def _hash(client: Client, revision: int) -> HashKVResponse:
 
 
 def _notes(view: MembersResponse) -> Iterator[str]:
-    """Yields advice that is not a finding: an interpreted member is slower, but healthy."""
+    """Yields what is worth knowing, but not a finding."""
+    if (archive := cluster_archive(view)) is not None and not archive.failure:
+        yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
     if names := [each.member.name for each in view.members if each.report.interpreted]:
         yield (
             f"running interpreted, so writes take about twice the CPU: {', '.join(names)}. "

@@ -95,10 +95,11 @@ def health(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # 
     else:
         session.printer.endpoints(table, rows)
     if session.printer.name == "table":
-        from rusd.cli.ctl.archived import archive_lines
+        from rusd.cli.ctl.archive_status import cluster_status
 
         with suppress(Failure):  # etcd has none
-            write("".join(f"archive {line}\n" for line in archive_lines(session)))
+            if (archive := cluster_status(session)) is not None:
+                write(f"archive {archive.summary()}\n")
     if any("error" in row for row in rows):
         raise Exit("unhealthy cluster")
 

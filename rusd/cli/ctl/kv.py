@@ -148,10 +148,16 @@ def get(
         from rusd.cli.ctl.moments import moment  # few calls need them, and they take time to load
         from rusd.cli.ctl.past import keys_at
 
-        if request != rpc.RangeRequest(key=request.key, range_end=request.range_end):
-            raise bad_arguments("`--at` goes with `--prefix` and `--from-key` alone")
+        plain = rpc.RangeRequest(key=request.key, range_end=request.range_end)
+        plain.keys_only = request.keys_only
+        if request != plain:
+            raise bad_arguments(
+                "`--at` can only be combined with `--prefix`, `--from-key` and `--keys-only`"
+            )
         answer = keys_at(session.client, request.key, request.range_end, moment(at))
-        printer.as_manifests = True
+        for kv in answer.kvs if request.keys_only else ():
+            kv.ClearField("value")
+        printer.as_manifests = not request.keys_only
     else:
         answer = _streamed(session, request) if stream else session.call(RANGE, request)
     printer.show(answer, lambda: got(printer, answer, print_value_only))

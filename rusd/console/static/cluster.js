@@ -5,7 +5,7 @@ import { linkTo, visit } from './arrival.js';
 import { ask, note } from './dialogs.js';
 import { h, show } from './dom.js';
 import { ago, count, hex, many, now, size } from './format.js';
-import { beat, consoleOf, follow, named, newest, pulse, spare, troubles } from './pulse.js';
+import { beat, consoleOf, follow, named, newest, pulse, recoveryPoint, spare, troubles } from './pulse.js';
 import { learn, rights } from './rights.js';
 
 export function mount(page, signal) {
@@ -214,6 +214,7 @@ function figures() {
       ['Database', size(own.size)],
       ['In use', size(own.used)],
       ['Tolerates', spare() > 0 ? many(spare(), 'failure') : 'no failure'],
+      ...(pulse.archive ? [['Recovery point', recoveryPoint(pulse.archive)]] : []),
     ].map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
   );
 }

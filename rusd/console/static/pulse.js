@@ -1,7 +1,7 @@
 // The cluster's state, asked for every second or two while the page is seen, and what is wrong with it in words.
 
 import { call, Failure, UNREACHABLE, wantsLogin } from './api.js';
-import { count, many, size } from './format.js';
+import { count, many, size, span } from './format.js';
 
 export const pulse = { archive: null, members: [], alarms: [], step: '', revision: 0, self: '0', leader: '0', failure: null, at: 0, seen: 0 };
 const listeners = new Set();
@@ -11,6 +11,14 @@ export function follow(listener, signal) {
   listeners.add(listener);
   signal.addEventListener('abort', () => listeners.delete(listener));
 }
+
+// The leader's report about the archive, or else any member's copy of it.
+const archiveOf = (members, leader) =>
+  (members.find(({ id, archive }) => archive && id === leader) ?? members.find(({ archive }) => archive))?.archive;
+
+// The recovery point objective: the age of the archive's newest restorable point.
+export const recoveryPoint = ({ recovery_point_age_ms: age }) =>
+  age === undefined ? 'none' : `${span(Math.round(Number(age) / 1000))} old`;
 
 export async function beat() {
   clearTimeout(timer);
@@ -27,6 +35,7 @@ export async function beat() {
         error: error ?? '',
         version: version ?? '',
         findings: report.findings ?? [],
+        archive: report.archive,
         acts: (report.acts ?? []).map(({ time, text }) => ({ time: Number(time), text })),
         status: status && numbers(status),
       }))
@@ -34,7 +43,7 @@ export async function beat() {
     const self = answer.header.member_id;
     const own = members.find(({ id }) => id === self)?.status;
     Object.assign(pulse, {
-      archive: (answer.members ?? []).map(({ report }) => report?.archive).find(Boolean) ?? pulse.archive,
+      archive: archiveOf(members, own?.leader),
       members,
       self,
       alarms: answer.alarms ?? [],
@@ -131,6 +140,13 @@ export function troubles() {
   }
   if (pulse.step && !down.length) {
     found.push({ level: 'warn', text: 'An upgrade is under way.', advice: pulse.step.replaceAll('`', '') });
+  }
+  if (pulse.archive?.failure) {
+    found.push({
+      level: 'bad',
+      text: `Archiving is failing: ${pulse.archive.failure.replaceAll('`', '')}.`,
+      advice: `Newest restorable point: ${recoveryPoint(pulse.archive)}. Run rusd archive status, and check the leader's log.`,
+    });
   }
   const findings = members.flatMap((member) => member.findings);
   const conflict = findings.some(({ check }) => check === 'history');

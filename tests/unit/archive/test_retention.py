@@ -1,127 +1,15 @@
-"""The conditions that keep retention from deleting, and the archiver from spoiling, a backup.
+"""The conditions that keep retention and merging from spoiling a backup."""
 
-Each test runs a whole member on an adjustable clock, and checks what `rusd archive restore`
-restores afterwards.
-"""
-
-import asyncio
-import random
-import shutil
-import time
-from collections.abc import Iterator
-from contextlib import AbstractAsyncContextManager, contextmanager
-from dataclasses import replace
-from itertools import count
-from pathlib import Path
-from typing import Final
-from unittest.mock import Mock, patch
-
-import pyrage
 import pytest
-from click.testing import CliRunner
 
-from rusd.cli.archive import archive as archive_command
-from rusd.environment import REAL
-from rusd.pb.rpc_pb2 import (
-    AuthRoleAddRequest,
-    AuthRoleListRequest,
-    CompactionRequest,
-    PutRequest,
-    RangeRequest,
-)
-from rusd.storage.objects import StoreError, opened
-from tests.unit.running import SECONDS, Running, running, until
-
-HOUR_S: Final = 3600.0
-DAY_S: Final = 24 * HOUR_S
-
-
-class Archive:
-    """An archive in a directory, and the clock of the members that write to it.
-
-    The clock starts 30 days in the past, because retention never goes by a time that is ahead of
-    the store's own clock.
-    """
-
-    def __init__(self, root: Path) -> None:
-        self.root, self.url = root, f"file://{root / 'archive'}"
-        self._store = Mock(wraps=opened(self.url))
-        self._elapsed_s = 0.0
-        self._restores = count()
-
-    def time(self) -> float:
-        return time.time() - 30 * DAY_S + self._elapsed_s
-
-    def reset_clock(self) -> None:
-        """Undoes every `advance`. No member may be running."""
-        self._elapsed_s = 0.0
-
-    def member(self, name: str, *flags: str) -> AbstractAsyncContextManager[Running]:
-        """Runs a single-member cluster with the data directory `name`."""
-        environment = replace(
-            REAL,
-            store=lambda _: self._store,
-            time=self.time,
-            now=lambda: time.monotonic() + self._elapsed_s,
-        )
-        return running(
-            self.root / name, f"--archive-url={self.url}", *flags, environment=environment
-        )
-
-    def objects(self) -> set[Path]:
-        return set((self.root / "archive").rglob("*.zst*"))
-
-    async def caught_up(self, member: Running) -> None:
-        """Waits until everything that the member has applied is archived."""
-        archiver, now = member.archiver, self.time()
-        assert archiver is not None
-        await until(lambda: archiver.complete_until > now, "the archive has caught up")
-
-    async def put(self, member: Running, value: bytes) -> int:
-        """Writes the key `k` and waits until that is archived. Returns the revision."""
-        response = await member.ask(PutRequest(key=b"k", value=value))
-        await self.caught_up(member)
-        return int(response.header.revision)
-
-    async def advance(self, seconds: float) -> None:
-        """Moves the clock, and waits until a running member has applied retention at that time."""
-        # Each pass starts by listing the whole store, and shows that the previous one is complete.
-        for step_s in (seconds, HOUR_S, HOUR_S):
-            self._store.listed.reset_mock()
-            self._elapsed_s += step_s
-            await until(
-                lambda: any(not call.args for call in self._store.listed.call_args_list),
-                "a retention pass",
-            )
-
-    @contextmanager
-    def offline(self) -> Iterator[None]:
-        """Makes the store fail."""
-        failing = Mock(side_effect=StoreError("offline"))
-        with patch.multiple(self._store, put=failing, writer=failing, listed=failing):
-            yield
-
-    def restore(self, *flags: str) -> Path | None:
-        """Restores into a new data directory. Returns None if the command refuses."""
-        data = self.root / f"restored-{next(self._restores)}"
-        arguments = ["restore", self.url, f"--data-dir={data}", *flags]
-        done = CliRunner().invoke(archive_command, arguments, catch_exceptions=False)
-        return None if done.exit_code else data
-
-    async def restored_value(self, *flags: str) -> bytes | None:
-        """Returns the value of `k` after a restore, or None if the command refuses."""
-        data = self.restore(*flags)
-        if data is None:
-            return None
-        async with running(data) as member:
-            (kv,) = (await member.ask(RangeRequest(key=b"k"))).kvs
-            return bytes(kv.value)
-
-
-@pytest.fixture
-def archive(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Archive:
-    monkeypatch.setattr("rusd.archive.archiver._INTERVAL", 0.02)  # only to be faster
-    return Archive(tmp_path)
+from rusd.archive import leader, retention
+from rusd.archive.codec import Keyring
+from rusd.archive.layout import list_archive
+from rusd.objectstore.connect import open_store
+from rusd.pb.rpc_pb2 import AuthRoleAddRequest
+from tests.unit.archive.harness import DAY_S, Archive, findings_of, report_of
+from tests.unit.archive.test_leader import flip_bit
+from tests.unit.running import until
 
 
 async def test_retention_keeps_everything_that_the_recovery_window_needs(archive: Archive) -> None:
@@ -132,157 +20,163 @@ async def test_retention_keeps_everything_that_the_recovery_window_needs(archive
     async with archive.member("data", "--archive-keep=4d", "--archive-base-interval=3d") as member:
         expired = await archive.put(member, b"expired")
         await archive.put(member, b"in the second base backup")
-        await archive.advance(3 * DAY_S)
+        await archive.advance(member, 3 * DAY_S)
         await member.ask(AuthRoleAddRequest(name="role"))
-        await archive.caught_up(member)
-        await archive.advance(2 * DAY_S)
+        await archive.advance(member, 2 * DAY_S)
         oldest = await archive.put(member, b"oldest")
         await archive.put(member, b"in the third base backup")
-        await archive.advance(DAY_S)
+        await archive.advance(member, DAY_S)
         await archive.put(member, b"newest")
-        await archive.advance(2 * DAY_S)
-    assert await archive.restored_value(f"--at={expired}") is None
-    assert await archive.restored_value(f"--at={oldest}") == b"oldest"
-    assert await archive.restored_value() == b"newest"
-    data = archive.restore(f"--at={oldest}")
-    assert data is not None
-    async with running(data) as member:
-        assert list((await member.ask(AuthRoleListRequest())).roles) == ["role"]
+        await archive.advance(member, 2 * DAY_S)
+    assert "starts at log index" in archive.refusal(f"--at={expired}")
+    state = archive.state(f"--at={oldest}")
+    assert (state.keys[b"k"].value, [*state.roles]) == (b"oldest", ["role"])
+    assert archive.value() == b"newest"
 
 
 @pytest.mark.parametrize(
-    ("flags", "days"),
+    "flags",
     [
-        pytest.param(["--archive-keep=0"], 5, id="retention-disabled"),
-        pytest.param(["--archive-keep=20d"], 5, id="within-the-window"),
-        pytest.param(["--archive-keep=1d", "--archive-base-interval=20d"], 5, id="only-base"),
-        pytest.param(["--archive-keep=40d"], 100, id="clock-ahead-of-the-store"),
+        pytest.param(["--archive-keep=0"], id="retention-disabled"),
+        pytest.param(["--archive-keep=20d"], id="within-the-window"),
+        pytest.param(["--archive-keep=1d", "--archive-base-interval=20d"], id="only-base"),
     ],
 )
-async def test_retention_deletes_no_history(archive: Archive, flags: list[str], days: int) -> None:
+async def test_retention_deletes_no_history(archive: Archive, flags: list[str]) -> None:
     async with archive.member("data", *flags) as member:
         first = await archive.put(member, b"first")
         await archive.put(member, b"second")
         for _ in range(2):
-            await archive.advance(days * DAY_S)
-    assert await archive.restored_value(f"--at={first}") == b"first"
-    assert await archive.restored_value() == b"second"
-
-
-async def test_retention_leaves_the_backups_of_another_cluster_alone(archive: Archive) -> None:
-    async with archive.member("other") as other:
-        await archive.put(other, b"other")
-        timeline = other.applier.timeline
-    data = archive.restore()
-    assert data is not None
-    async with archive.member(data.name) as other:
-        await archive.put(other, b"other, restored")
-        successor = other.applier.timeline
-    async with archive.member("data", "--archive-keep=1d") as member:
-        await archive.put(member, b"own")
-        await archive.advance(5 * DAY_S)
-    assert await archive.restored_value(f"--timeline={timeline}") == b"other"
-    assert await archive.restored_value(f"--timeline={successor}") == b"other, restored"
-
-
-async def test_change_that_arrives_after_its_hour_was_merged_is_kept(archive: Archive) -> None:
-    async with archive.member("data") as member:
-        for _ in range(2):
-            await archive.put(member, b"merged")
-        await archive.advance(2 * HOUR_S)
-    archive.reset_clock()
-    async with archive.member("data") as member:
-        await archive.put(member, b"late")
-        await archive.advance(2 * HOUR_S)
-    assert await archive.restored_value() == b"late"
+            await archive.advance(member, 5 * DAY_S)
+    assert archive.value(f"--at={first}") == b"first"
+    assert archive.value() == b"second"
 
 
 @pytest.mark.parametrize(
-    ("source_continues", "keep"),
-    [
-        pytest.param(True, "1d", id="source-outlived-the-restore"),
-        pytest.param(False, "20d", id="source-within-the-window"),
-        pytest.param(False, "0", id="retention-disabled"),
-    ],
+    ("member_error", "store_error", "steady_s"),
+    [(100 * DAY_S, 0, 700), (0, 100 * DAY_S, 700), (100 * DAY_S, 100 * DAY_S, 0)],
+    ids=["member", "store", "both-briefly"],
 )
-async def test_restored_cluster_leaves_the_backups_of_its_source_alone(
-    archive: Archive, source_continues: bool, keep: str
-) -> None:
-    async with archive.member("source") as source:
-        await archive.put(source, b"source")
-        timeline = source.applier.timeline
-    data = archive.restore()
-    assert data is not None
-    async with archive.member(data.name) as copy:
-        await archive.put(copy, b"copy")
-    if source_continues:
-        async with archive.member("source") as source:
-            await archive.put(source, b"source")
-    async with archive.member(data.name, f"--archive-keep={keep}") as copy:
-        await archive.caught_up(copy)
-        await archive.advance(5 * DAY_S)
-    assert await archive.restored_value(f"--timeline={timeline}") == b"source"
-
-
-async def test_member_on_an_old_disk_copy_does_not_mix_its_history_into_the_archive(
-    archive: Archive,
+async def test_clock_that_is_ahead_does_not_delete_early(
+    archive: Archive, member_error: float, store_error: float, steady_s: float
 ) -> None:
     async with archive.member("data") as member:
-        await archive.put(member, b"shared")
-    shutil.copytree(archive.root / "data", archive.root / "copy")
+        first = await archive.put(member, b"first")
+        await archive.put(member, b"second")
+        await archive.advance(member, DAY_S)
+    archive.member_error_s, archive.store_error_s = member_error, store_error
     async with archive.member("data") as member:
-        await archive.put(member, b"original")
-        await archive.put(member, b"original")
-        timeline = member.applier.timeline
-    async with archive.member("copy") as member:
         await archive.caught_up(member)
-        for _ in range(3):
-            await archive.put(member, b"copy")
-    assert await archive.restored_value(f"--timeline={timeline}") == b"original"
+        await archive.advance(member, steady_s)
+    assert archive.value(f"--at={first}") == b"first"
 
 
-async def test_gap_in_the_archive_is_followed_by_a_base_backup_and_is_never_restored(
+async def test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock(
     archive: Archive,
 ) -> None:
-    """The store was offline until the spool overflowed, and the history was compacted meanwhile."""
-    async with archive.member("data", "--archive-spool=10000") as member:
-        before = await archive.put(member, b"before")
-        with archive.offline():
-            async with asyncio.timeout(SECONDS):
-                while member.archiver is not None and member.archiver.writes_changes:
-                    await member.ask(PutRequest(key=b"filler", value=random.randbytes(5000)))
-                    await asyncio.sleep(0.01)
-            lost = (await member.ask(PutRequest(key=b"k", value=b"lost"))).header.revision
-            await member.ask(PutRequest(key=b"k", value=b"compacted"))
-            await member.ask(CompactionRequest(revision=lost + 1))
-        await archive.caught_up(member)
-        await archive.put(member, b"after")
-        assert await archive.restored_value() == b"after"
-        await archive.advance(2 * HOUR_S)  # merges the small objects on both sides of the gap
-    assert await archive.restored_value(f"--at={before}") == b"before"
-    assert await archive.restored_value(f"--at={lost}") is None
-    assert await archive.restored_value() == b"after"
-
-
-async def test_no_plaintext_is_uploaded_or_needed_once_encryption_is_enabled(
-    archive: Archive,
-) -> None:
+    archive.member_error_s = archive.store_error_s = -100 * DAY_S
     async with archive.member("data") as member:
-        await archive.put(member, b"uploaded")
-        with archive.offline():
-            await member.ask(PutRequest(key=b"k", value=b"spooled"))
-            await until(lambda: any(member.directory.rglob("*.zst")), "it is in the spool")
-            member.crash_copy(archive.root / "crashed")
-            plaintext = archive.objects()
-    for path in archive.objects() - plaintext:
-        path.unlink()  # uploaded after the crash
-
-    key = archive.root / "key"
-    key.write_text(f"{pyrage.x25519.Identity.generate()}\n")
-    async with archive.member("crashed", f"--archive-key-file={key}") as member:
+        first = await archive.put(member, b"first")
+        await archive.put(member, b"second")
+        await archive.advance(member, DAY_S)
+    archive.member_error_s = archive.store_error_s = 0
+    for path in archive.objects():
+        path.touch()  # as after a copy to another bucket
+    async with archive.member("data") as member:
         await archive.caught_up(member)
-    for path in archive.objects() - plaintext:
-        assert path.read_bytes().startswith(b"age-encryption.org/"), path
-    for path in plaintext:
-        path.unlink()
-    assert await archive.restored_value(f"--archive-key-file={key}") == b"spooled"
+        await archive.advance(member, 700)
+    assert archive.value(f"--at={first}") == b"first"
+
+
+async def test_retention_waits_while_the_newest_point_is_not_restorable(archive: Archive) -> None:
+    async with archive.member("data", "--archive-keep=2d") as member:
+        await archive.put(member, b"v")
+        await archive.advance(member, DAY_S)
+        await archive.put(member, b"later")
+        with archive.offline("writer"):
+            needed = archive.objects("*.manifest")[-1].name.split("-")[1]
+            archive.objects(f"v1-{needed}-*.segments")[0].unlink()
+            await until(lambda: report_of(member).failure, "a failure")
+            archive.elapsed_s += 3 * DAY_S
+            failures = member.archiver.counters.failures
+            await until(lambda: member.archiver.counters.failures > failures + 5, "some retries")
+            assert len(archive.objects("*.manifest")) == 2
+            await member.archiver.cancel()
+    assert archive.value("--accept-data-loss") == b"v"
+
+
+async def test_corrupt_base_backup_does_not_replace_an_older_one(archive: Archive) -> None:
+    async with archive.member("data", "--archive-keep=2d") as member:
+        first = await archive.put(member, b"first")
+        await archive.put(member, b"second")
+        for _ in range(2):
+            await archive.advance(member, 1.1 * DAY_S)
+        flip_bit(archive.objects("*.zst")[1])
+        await archive.advance(member, 1.1 * DAY_S)
+    assert archive.value(f"--at={first}") == b"first"
+
+
+async def test_retention_never_deletes_another_timeline(archive: Archive) -> None:
+    """Neither that of the cluster from which this one was restored, nor an unrelated one."""
+    for name in ("unrelated", "source"):
+        async with archive.member(name) as member:
+            await archive.put(member, name.encode())
+            await archive.advance(member, DAY_S)
+    others = archive.objects()
+    drill = archive.restore(f"--timeline={member.archiver.timeline}")
+    async with archive.member(drill, "--archive-keep=1h") as member:
+        await archive.put(member, b"drill")
+        own = set(archive.objects()) - set(others)
+        for _ in range(2):
+            await archive.advance(member, 2 * DAY_S)
+    assert not own & set(archive.objects())
+    assert set(others) <= set(archive.objects())
+
+
+async def test_failed_deletion_is_a_warning_and_archiving_goes_on(archive: Archive) -> None:
+    async with archive.member("data", "--archive-keep=1h") as member:
+        await archive.caught_up(member)
+        with archive.offline("delete"):
+            for _ in range(2):
+                await archive.advance(member, 2 * DAY_S)
+            assert "retention fails: delete is unavailable" in findings_of(member)
+            await archive.put(member, b"v")
+        await until(lambda: not findings_of(member), "retention works again")
+
+
+@pytest.fixture
+def small_merges(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(retention, "_MERGED_SEGMENTS", 4)
+    monkeypatch.setattr(retention, "_UNMERGED_SEGMENTS", 2)
+
+
+@pytest.mark.usefixtures("small_merges")
+async def test_merged_segments_restore_and_check_as_before(archive: Archive) -> None:
+    async with archive.member("data") as member:
+        revisions = [await archive.put(member, b"%d" % number) for number in range(14)]
+        await archive.advance(member, 1)
+        assert len(archive.objects("*.segments")) < 10
+        assert not member.acts.counts
+    for number in (0, 5, 13):
+        assert archive.value(f"--at={revisions[number]}") == b"%d" % number
+
+
+@pytest.mark.usefixtures("small_merges")
+@pytest.mark.parametrize("problem", ["missing-source", "corrupt-source", "corrupt-target"])
+async def test_merge_deletes_nothing_without_a_valid_replacement(
+    archive: Archive, monkeypatch: pytest.MonkeyPatch, problem: str
+) -> None:
+    monkeypatch.setattr(leader, "merge_segments", lambda *_: 0)
+    async with archive.member("data") as member:
+        for number in range(8):
+            await archive.put(member, b"%d" % number)
+    group, store = archive.objects("*.segments")[:4], open_store(archive.url, 0)
+    if problem == "corrupt-target":
+        group[0].with_name(f"v1-{4:019}-{1:019}.segments").write_bytes(group[0].read_bytes())
+    elif problem == "corrupt-source":
+        flip_bit(group[1])
+    (listing,) = list_archive(store).values()
+    if problem == "missing-source":
+        group.pop(1).unlink()
+    assert retention.merge_segments(store, Keyring(), listing)
+    assert all(path.exists() for path in group)

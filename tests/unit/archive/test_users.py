@@ -1,15 +1,10 @@
 """Users and roles in the archive, and who may read what it has."""
 
-from pathlib import Path
 from typing import Any
 from unittest.mock import patch
 
 from rusd.api import errors
-from rusd.archive.codec import Codec
-from rusd.archive.contents import listed
-from rusd.archive.names import CHANGES, Part
-from rusd.archive.searcher import Searcher
-from rusd.auth.store import USER_PREFIX
+from rusd.archive.query_client import QueryClient
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.rpc_pb2 import (
     AuthUserAddRequest,
@@ -19,12 +14,10 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
 )
 from rusd.statemachine.entry import Kind
-from rusd.storage.objects import opened
 from rusd.wire.grpc import Status
 from rusd.wire.service import UnaryMethod
 from tests.unit.api.test_auth import Service
-from tests.unit.archive.objects import object_of
-from tests.unit.archive.test_archiver import archived, restored
+from tests.unit.archive.harness import Archive
 from tests.unit.running import Running, call, running
 from tests.unit.users import RIGHTS, Calling, Users
 
@@ -37,49 +30,38 @@ async def logs_in(member: Running, password: str) -> bool:
     return not isinstance(await Service(member).log_in("ann", password), Status)
 
 
-async def changed(users: Users, archive: str) -> int:
+async def changed(users: Users, archive: Archive) -> int:
     """Changes users after a revision, which is returned. Just after it, a lease ends."""
     member, root = users.member, Calling(users.identity("root"))
     await users.ask("root", Kind.LEASE_GRANT, LeaseGrantRequest(ID=LEASE, TTL=1000))
-    await archived(member)
+    await archive.caught_up(member)
     await member.ask(AuthUserAddRequest(name="ann", password=BEFORE), root)
     for key in (b"a", b"pq", b"z"):
         await users.ask("root", Kind.PUT, PutRequest(key=key, value=key, lease=LEASE))
     then = member.keyspace.revision
     await users.ask("root", Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=LEASE))
-    await archived(member)
+    await archive.caught_up(member)
     root = Calling(users.identity("root"))
     await member.ask(AuthUserChangePasswordRequest(name="ann", password=AFTER), root)
-    both = member.keyspace.tables.state.get(USER_PREFIX + b"both")
     await users.delete("both")
     await users.revoke("reader", b"p", b"q")
     for _ in range(3):
         await users.ask("root", Kind.PUT, PutRequest(key=b"a", value=b"new"))
-    await archived(member)
-    # Another leader had noted a user just before it was deleted, and its store was slow.
-    store = opened(archive)
-    (timeline,) = listed(store)
-    time = max(part.time for part in timeline.changes) - 0.1
-    late = Part.of(timeline.name, CHANGES, then + 1, then + 2, time, encrypted=False)
-    state = {USER_PREFIX + b"both": both}
-    store.put(late.name, Codec().close([object_of([], state, late.last, time)]))
+    await archive.caught_up(member)
     return then
 
 
-async def test_a_restored_cluster_has_the_users_of_its_moment(tmp_path: Path) -> None:
-    url = f"file://{tmp_path / 'archive'}"
-    async with running(tmp_path / "data", f"--archive-url={url}") as member:
+async def test_a_restored_cluster_has_the_users_of_its_moment(archive: Archive) -> None:
+    async with archive.member("data") as member:
         users = Users(member)
         await users.set_up()
-        then = await changed(users, url)
+        then = await changed(users, archive)
         await only_present_rights_count(users)
     for moment, password, names in (
         ([f"--at={then}"], BEFORE, {"ann", "root", *RIGHTS}),
         ([], AFTER, {"ann", "root", *RIGHTS} - {"both"}),
     ):
-        data = tmp_path / password
-        restored(url, f"--data-dir={data}", *moment)
-        async with running(data) as member:
+        async with running(archive.root / archive.restore(*moment)) as member:
             store = member.applier.rights.store
             assert store.enabled
             assert set(store.users()) == names
@@ -115,11 +97,11 @@ async def only_present_rights_count(users: Users) -> None:
             assert await seen(user, "KeysAt", request) is (user in readers), (user, key, end)
         history = pb.ArchivedHistoryRequest(key=b"pq")
         assert await seen(user, "ArchivedHistory", history) is (user == "root")
-    ask = Searcher.ask
+    ask = QueryClient.query
 
-    async def slow(searcher: Searcher, kind: int, request: bytes) -> bytes:
+    async def slow(client: QueryClient, kind: int, request: bytes, revision: int) -> bytes:
         await users.revoke("reader", b"a")
-        return await ask(searcher, kind, request)
+        return await ask(client, kind, request, revision)
 
-    with patch.object(Searcher, "ask", slow):
+    with patch.object(QueryClient, "query", slow):
         assert not await seen("reader", "KeysAt", pb.KeysAtRequest(key=b"a"))

@@ -8,13 +8,12 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rusd.archive.changes import unpacked
+from rusd.archive.payload import decode_events, events_prefix
 from rusd.mvcc import deletion, long_txn, packs
 from rusd.mvcc import recorder as recorder_module
 from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of
 from rusd.mvcc.tables import rows
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from tests.unit.archive.objects import object_of
 from tests.unit.mvcc.opened import Opened, fresh_directory
 from tests.unit.mvcc.requests import KEYS, LEASES, changes
 
@@ -33,13 +32,8 @@ def recorded(taken: list[Piece | Packs]) -> Iterator[tuple[bytes, bytes]]:
     pieces: list[Piece] = []
     for found in taken:
         pieces += found.pieces() if isinstance(found, Packs) else [found]
-    last = 0
-    for data, first, _ in pieces:
-        assert first in (0, int.from_bytes(data[:8]))
-        assert first == 0 or first > last
-        last = int.from_bytes(data[:8])
-    for each in unpacked(object_of([each.data for each in pieces], {}, 1, 0.0)):
-        yield from each.events
+    for piece in pieces:
+        yield from decode_events(events_prefix(len(piece.data)) + piece.data)
 
 
 ALL = TxnRequest(success=[RequestOp(request_put=PutRequest(key=key)) for key in KEYS])
@@ -93,4 +87,4 @@ def test_a_put_that_begins_the_next_revision_is_noted_without_its_key() -> None:
         first, (_, value) = rows(keyspace.tables.events, b"", None)
         (piece,) = taken
         assert isinstance(piece, Piece)
-        assert bytes(piece.data) == bytes(piece_of([first], 0).data) + value
+        assert bytes(piece.data) == bytes(piece_of([first]).data) + value

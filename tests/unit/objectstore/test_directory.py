@@ -15,7 +15,13 @@ import pytest
 
 from rusd import system
 from rusd.objectstore.connect import open_store
-from rusd.objectstore.interface import AlreadyExistsError, NotFoundError, Store, StoreError
+from rusd.objectstore.interface import (
+    UNREADABLE,
+    AlreadyExistsError,
+    NotFoundError,
+    Store,
+    StoreError,
+)
 from tests.members import wait_for
 
 
@@ -119,7 +125,7 @@ def test_special_files_and_links_are_not_objects(store: Store, root: Path) -> No
     assert sorted(os.listdir(root.parent)) == ["archive", "outside"]
 
 
-def test_unreadable_directory_is_ignored_unless_asked_for(
+def test_unreadable_directory_is_reported_and_fails_only_if_asked_for(
     store: Store, root: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     real_open = os.open
@@ -133,7 +139,9 @@ def test_unreadable_directory_is_ignored_unless_asked_for(
     for name in ("lost+found", "a/lost+found", "private", "b/private"):
         (root / name).mkdir(parents=True)
     monkeypatch.setattr(os, "open", deny)
-    assert names(store) == names(store, "a/") == ["a/1"]
+    assert names(store, "a/") == ["a/1"]
+    assert sorted(names(store)) == ["a/1", "b/private/", "private/"]
+    assert {each.version for each in store.scan() if each.name.endswith("/")} == {UNREADABLE}
     for prefix in ("private/", "b/"):
         with pytest.raises(StoreError, match="Permission denied"):
             names(store, prefix)

@@ -88,8 +88,11 @@ def test_backup_check_needs_a_recent_snapshot_or_archive() -> None:
     for report.last_backup, text in (0, "no backup"), (NOW - 48 * 3600, "48 hours old"):
         (finding,) = run(response).findings
         assert text in finding.message
-    report.archive.complete_until = NOW
+    report.archive.recovery_point_age_ms = 1000
     assert not run(response).findings
+    report.last_backup, report.archive.failure = NOW, "access denied"
+    (finding,) = run(response).findings
+    assert "access denied (the newest restorable point is 1 s old)" in finding.message
 
 
 def test_upgrade_check_reports_the_next_step() -> None:

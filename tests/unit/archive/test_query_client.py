@@ -2,11 +2,13 @@
 
 import tarfile
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
-from rusd.archive.searcher import KEYS_AT, Searcher
+from rusd.archive.query_client import KEYS_AT, QueryClient
 from rusd.pb import insight_pb2 as pb
+from rusd.pb.archive_pb2 import Settings
 from tests.unit.running import until
 from tests.upgrade.keep import ARCHIVES
 
@@ -20,11 +22,12 @@ async def test_a_process_that_is_ended_leaves_no_data(
     places = tmp_path / "places"
     places.mkdir()
     monkeypatch.setenv("TMPDIR", str(places))
-    searcher = Searcher(f"file://{tmp_path / 'archive'}", "", str)
+    settings = Settings(url=f"file://{tmp_path / 'archive'}")
+    client = QueryClient(Mock(settings=settings, timeline=""), "")
     request = pb.KeysAtRequest(key=b"\0", range_end=b"\0")
-    answer = await searcher.ask(KEYS_AT, request.SerializeToString())
-    assert b"changed" in {kv.key for kv in pb.KeysAtResponse.FromString(answer).kvs}
+    response = await client.query(KEYS_AT, request.SerializeToString(), 0)
+    assert b"changed" in {kv.key for kv in pb.KeysAtResponse.FromString(response).kvs}
     (place,) = places.iterdir()
     (place / "unpacked").touch()
-    searcher.stop()
+    client.stop()
     await until(lambda: not [*places.iterdir()], "it is empty")

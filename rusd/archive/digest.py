@@ -1,0 +1,34 @@
+"""Describes a state, so that `verify` can compare a restored one with the cluster's."""
+
+from collections.abc import Generator
+from hashlib import sha256
+from itertools import chain
+from typing import Final
+
+from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.lease.lessor import ROW_PREFIX
+from rusd.mvcc.hashing import hash_keys
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.records import U64
+from rusd.mvcc.tables import get, rows_under
+from rusd.pb.archive_pb2 import Digest
+
+_ROWS_PER_STEP: Final = 500
+
+
+def compute_digest(keyspace: Keyspace) -> Generator[None, None, Digest]:
+    """Hashes keys, leases, users, roles and the auth flag, as they are at the first step.
+
+    Each step takes about a millisecond. Raises DamagedTableError.
+    """
+    index, state = keyspace.log_extent.position, keyspace.tables.state
+    digest = sha256(get(state, ENABLED_ROW) or b"\0")
+    # A lease's row starts with its TTL. A restore changes the rest.
+    leases = ((name, row[: U64.size]) for name, row in rows_under(state, ROW_PREFIX))
+    rows = chain(leases, rows_under(state, USER_PREFIX), rows_under(state, ROLE_PREFIX))
+    keys = yield from hash_keys(keyspace, 0)
+    for number, (name, row) in enumerate(rows, 1):
+        digest.update(U64.pack(len(name) << 32 | len(row)) + name + row)
+        if number % _ROWS_PER_STEP == 0:
+            yield
+    return Digest(index=index, keys=keys.hash, state=digest.digest())

@@ -1,0 +1,100 @@
+"""What the members report about their archive."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from math import inf
+
+from rusd.cli.ctl.moments import shown
+from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.upgrade import MEMBERS
+from rusd.cli.table import human
+from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
+from rusd.upkeep.archive_status import (
+    cluster_archive,
+    describe_recovery_point,
+    format_span,
+    recovery_point_age,
+)
+from rusd.upkeep.diagnostics import Check, Finding, display_name
+
+
+@dataclass(frozen=True, slots=True)
+class ClusterStatus:
+    """The status of a cluster's archive."""
+
+    archive: Archive
+    view: MembersResponse
+
+    @property
+    def findings(self) -> list[Finding]:
+        """The members' own problems with the archive."""
+        reported = (each for member in self.view.members for each in member.report.findings)
+        return [Finding.from_proto(each) for each in reported if each.check == Check.BACKUP]
+
+    @property
+    def is_healthy(self) -> bool:
+        """Whether the archive is current, and every member that responds could write it."""
+        unable = any(each.report.archive.member_failure for each in self.view.members)
+        return not self.archive.failure and not unable
+
+    def summary(self) -> str:
+        """Returns one line."""
+        archive = self.archive
+        state = "OK" if self.is_healthy else "AT RISK"
+        state = f"FAILING: {archive.failure}" if archive.failure else state
+        return f"{archive.url}: {state}; {describe_recovery_point(recovery_point_age(archive))}"
+
+    def lines(self) -> Iterator[str]:
+        """Yields the summary and the details."""
+        archive = self.archive
+        yield self.summary()
+        if archive.timeline:
+            encrypted = "encrypted" if archive.encrypted else "not encrypted"
+            yield f"  timeline {archive.timeline}, {human(archive.size)}, {encrypted}"
+            yield f"  newest point: log index {archive.index}, revision {archive.revision}"
+        if archive.since:
+            yield f"  oldest point: {shown(archive.since)}"
+        if archive.HasField("check_age_ms"):
+            yield f"  last checked in the store {format_span(archive.check_age_ms / 1000)} ago"
+        for each in self.findings:
+            yield f"  {each.member}: {each.message}. {each.remedy}."
+
+    def document(self) -> dict[str, object]:
+        """Returns the JSON form. Times are Unix times, and unknown values are null."""
+        archive, is_checked = self.archive, self.archive.HasField("check_age_ms")
+        return {
+            "url": archive.url,
+            "healthy": self.is_healthy,
+            "failure": archive.failure or None,
+            "recovery_point_age_seconds": finite(recovery_point_age(archive)),
+            "timeline": archive.timeline or None,
+            "index": archive.index or None,
+            "revision": archive.revision or None,
+            "oldest_time": archive.since or None,
+            "last_base_backup_time": archive.last_base or None,
+            "check_age_seconds": archive.check_age_ms / 1000 if is_checked else None,
+            "size_bytes": archive.size,
+            "encrypted": archive.encrypted,
+            "members": [
+                {
+                    "name": display_name(each.member),
+                    "recovery_point_age_seconds": finite(recovery_point_age(each.report.archive)),
+                    "failure": each.report.archive.member_failure or None,
+                }
+                for each in self.view.members
+                if each.report.HasField("archive")
+            ],
+            "findings": [f"{each.member}: {each.message}" for each in self.findings],
+        }
+
+
+def finite(seconds: float) -> float | None:
+    """Returns a duration for JSON, which has no infinity."""
+    return None if seconds == inf else round(seconds, 3)
+
+
+def cluster_status(session: Session) -> ClusterStatus | None:
+    """Requests the members' reports. Returns None if they have no archive. Raises Failure."""
+    view = session.client.call(MEMBERS, MembersRequest())
+    archive = cluster_archive(view)
+    return None if archive is None else ClusterStatus(archive, view)

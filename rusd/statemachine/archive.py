@@ -1,0 +1,75 @@
+"""The archive's replicated state: the cluster's settings, and the timeline that it writes.
+
+The values are opaque here; `protos/archive.proto` defines them.
+"""
+
+from collections.abc import Callable
+from typing import Final, NamedTuple
+
+from rusd.mvcc.journal import Journal, delete_journal, mark_at
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.tables import get
+
+SETTINGS_ROW: Final = b"archive/settings"
+"""Exists while the cluster has an archive."""
+TIMELINE_ROW: Final = b"archive/timeline"
+_ROWS: Final = (SETTINGS_ROW, TIMELINE_ROW)
+
+
+class Update(NamedTuple):
+    """A compare-and-swap on one of the rows. An empty value stands for an absent row."""
+
+    name: bytes
+    expected: bytes
+    value: bytes
+
+    def encode(self) -> bytes:
+        """Returns the message of an ARCHIVE request."""
+        head = bytes((_ROWS.index(self.name),)) + len(self.expected).to_bytes(4, "big")
+        return head + self.expected + self.value
+
+    @classmethod
+    def decode(cls, message: bytes) -> "Update":
+        """Reverses `encode`."""
+        end = 5 + int.from_bytes(message[1:5], "big")
+        return cls(_ROWS[message[0]], message[5:end], message[end:])
+
+
+class ArchiveRows:
+    """Holds both rows, and keeps the keyspace's journal on while there are settings."""
+
+    def __init__(self, keyspace: Keyspace) -> None:
+        self._keyspace = keyspace
+        self.values: dict[bytes, bytes] = {}
+        """By row name; empty for an absent row."""
+        self.on_change: list[Callable[[], None]] = []
+        """Called while an entry is applied, so they must not fail or change the state."""
+        self.reload()
+
+    def reload(self) -> None:
+        """Reads the rows from the state table. Raises DamagedTableError."""
+        keyspace = self._keyspace
+        state = keyspace.tables.state
+        self.values = {name: get(state, name) or b"" for name in _ROWS}
+        keyspace.journal = None
+        if self.values[SETTINGS_ROW]:
+            keyspace.journal = Journal(mark_at(state, keyspace.log_extent.position))
+        self._notify()
+
+    def apply(self, update: Update) -> None:
+        """Sets a row, unless it has changed since the update was proposed."""
+        if self.values[update.name] != update.expected:
+            return
+        keyspace = self._keyspace
+        self.values[update.name] = update.value
+        keyspace.set_state(update.name, update.value or None)
+        if not self.values[SETTINGS_ROW]:
+            keyspace.journal = None
+            delete_journal(keyspace.content.unwritten.batch)
+        elif keyspace.journal is None:
+            keyspace.journal = Journal(None)
+        self._notify()
+
+    def _notify(self) -> None:
+        for callback in self.on_change:
+            callback()

@@ -1,0 +1,106 @@
+"""Archiving is a property of the cluster, whichever member leads and however it stops."""
+
+import subprocess
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+from rusd.pb import rpc_pb2 as rpc
+from tests.cluster.calls import ask_until, status
+from tests.cluster.object_stores import archive_status
+from tests.members import Cluster, Member, rusd_command, wait_for
+from tests.sim.states import state_in
+from tests.unit.archive.harness import new_key
+
+_TIMEOUT_S = 60.0
+
+
+def put(cluster: Cluster, key: bytes) -> int:
+    return int(ask_until(cluster, rpc.PutRequest(key=key), rpc.PutResponse, 30).header.revision)
+
+
+def await_archived(cluster: Cluster, revision: int) -> None:
+    def is_archived() -> bool:
+        found = archive_status(cluster.endpoints)
+        return bool(found) and not found["failure"] and found["revision"] >= revision
+
+    wait_for(is_archived, _TIMEOUT_S, "the archive has the revision")
+
+
+def restored_keys(url: str, output: Path, *flags: str) -> set[bytes]:
+    command = (*rusd_command(), "archive", "restore", url, f"--output={output}", *flags)
+    done = subprocess.run(command, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stderr
+    return set(state_in(output).keys)
+
+
+def transfer_leadership(cluster: Cluster, member: Member) -> None:
+    """Returns once `member` has been elected, even if it has yielded since."""
+    target = status(member).header.member_id
+    elected, seen = f"{target:x} at term", len(member.log)
+    request = rpc.MoveLeaderRequest(targetID=target)
+
+    def has_led() -> bool:
+        if cluster.leader() is member or elected in member.log[seen:]:
+            return True
+        with cluster.leader().channel() as channel:
+            move = channel.unary_unary("/etcdserverpb.Maintenance/MoveLeader")
+            move.future(request.SerializeToString(), timeout=10).exception()
+        return False
+
+    wait_for(has_led, _TIMEOUT_S, "the leader transfer")
+
+
+def metric(member: Member, name: str) -> float:
+    lines = member.get("/metrics").decode().splitlines()
+    return next(float(line.split()[1]) for line in lines if line.startswith(f"{name} "))
+
+
+def test_member_without_flags_inherits_the_archive_and_yields_without_the_key(
+    tmp_path: Path,
+) -> None:
+    url, key = f"file://{tmp_path / 'archive'}", new_key(tmp_path / "key")
+    cluster = Cluster(rusd_command(), tmp_path)
+    configured, keyless, inheriting = cluster.members
+    configured.flags, inheriting.flags = (f"--archive-url={url}", key), (key,)
+    keyless.flags = (f"--archive-url={url}",)
+    with closing(cluster.start()):
+        await_archived(cluster, put(cluster, b"first"))
+        wait_for(
+            lambda: metric(keyless, "rusd_archive_member_unable") == 1, _TIMEOUT_S, "its alarm"
+        )
+        found = archive_status(cluster.endpoints)
+        assert not found["healthy"]
+        assert any(
+            each.startswith(f"{keyless.name}: it cannot write") for each in found["findings"]
+        )
+
+        transfer_leadership(cluster, keyless)
+        await_archived(cluster, put(cluster, b"second"))
+        assert "transferring leadership, because this member cannot write" in keyless.log
+
+        transfer_leadership(cluster, inheriting)
+        await_archived(cluster, put(cluster, b"third"))
+        for member in cluster.members:
+            wait_for(lambda: metric(member, "rusd_archive_behind_seconds") < 300, 30, "its status")  # noqa: B023
+    assert len([*(tmp_path / "archive").glob("2*")]) == 1, "there is no plaintext timeline"
+    assert restored_keys(url, tmp_path / "backup", key) == {b"first", b"second", b"third"}
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_sigterm_to_all_members_archives_the_last_write_or_says_so(
+    tmp_path: Path, size: int
+) -> None:
+    url = f"file://{tmp_path / 'archive'}"
+    cluster = Cluster(rusd_command(), tmp_path, size=size, flags=(f"--archive-url={url}",))
+    with closing(cluster.start()):
+        await_archived(cluster, put(cluster, b"first"))
+        put(cluster, b"last")
+        for member in cluster.members:
+            member.terminate()
+        for member in cluster.members:
+            member.stop()
+    if any("stopping before the archive" in member.log for member in cluster.members):
+        pytest.skip("this machine was too busy for the deadline, and the member has said so")
+    assert restored_keys(url, tmp_path / "backup") == {b"first", b"last"}

@@ -1,0 +1,140 @@
+"""Records every state that any member has had, as the truth for `restores.py`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+from unittest.mock import patch
+
+from rusd.backup import schema
+from rusd.backup.reading import Backup
+from rusd.mvcc.keyspace import Keyspace
+from rusd.pb.auth_pb2 import Role, User
+from rusd.pb.kv_pb2 import Event, KeyValue
+from rusd.raft.history import Epoch, History
+from rusd.statemachine.apply import Applier
+from rusd.statemachine.epochs import load_epochs
+from tests.sim.machines import World
+
+
+@dataclass(frozen=True)
+class State:
+    """What a restore must reproduce."""
+
+    keys: dict[bytes, KeyValue]
+    leases: dict[int, int]
+    """TTLs by ID."""
+    users: dict[str, User]
+    roles: dict[str, Role]
+    is_auth_enabled: bool
+
+
+@dataclass(frozen=True)
+class Applied:
+    """A log entry, when a member first applied it."""
+
+    time: float
+    revision: int
+    state: State
+
+
+def state_of(applier: Applier) -> State:
+    """Returns a member's state from its memory, also in the middle of an entry."""
+    keyspace, auth = applier.keyspace, applier.authority.store
+    items = {key: keyspace.get(key) or b"" for key in list(keyspace.live(b"", None))}
+    return State(
+        {key: Event.FromString(item).kv for key, item in items.items()},
+        {lease.id: lease.ttl for lease in applier.lessor},
+        {name: User.FromString(each.SerializeToString()) for name, each in auth._users.items()},
+        {name: Role.FromString(each.SerializeToString()) for name, each in auth._roles.items()},
+        auth.enabled,
+    )
+
+
+def state_in(path: Path) -> State:
+    """Returns the state in a backup file."""
+    keys: dict[bytes, KeyValue] = {}
+    with Backup(path) as backup:
+        for records in backup.records(lambda _: None):
+            for is_tombstone, value in zip(records.are_tombstones, records.values, strict=True):
+                kv = KeyValue.FromString(value)
+                if is_tombstone:
+                    keys.pop(kv.key, None)
+                elif kv.key:
+                    keys[kv.key] = kv
+        return State(
+            keys,
+            {lease.ID: lease.TTL for lease in backup.leases()},
+            {name.decode(): User.FromString(row) for name, row in backup.users()},
+            {name.decode(): Role.FromString(row) for name, row in backup.roles()},
+            backup.auth().get(schema.AUTH_ENABLED) == b"\x01",
+        )
+
+
+class Truth:
+    """All states by log position. A position is an index and the ID of its epoch."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._appliers: dict[int, Applier] = {}
+        self._within: dict[int, dict[int, State]] = {}
+        """By applier: the revisions of the entry that it is applying."""
+        self.entries: dict[tuple[int, bytes], Applied] = {}
+        self.revisions: dict[tuple[int, bytes], dict[int, State]] = {}
+        """The state right after each revision that an entry has written."""
+
+    @contextmanager
+    def recording(self) -> Iterator[None]:
+        """Records what members apply within the block. Needs the interpreted modules."""
+        initialize, end, finish = Applier.__init__, Keyspace.end, Applier.finish
+
+        def initialized(applier: Applier, keyspace: Keyspace, *more: Any) -> None:
+            initialize(applier, keyspace, *more)
+            self._appliers[id(keyspace)] = applier
+
+        def ended(keyspace: Keyspace) -> int:
+            before, revision = keyspace.revision, end(keyspace)
+            if revision != before:
+                applier = self._appliers[id(keyspace)]
+                self._within.setdefault(id(applier), {})[revision] = state_of(applier)
+            return revision
+
+        def finished(applier: Applier, term: int, index: int, *more: Any) -> None:
+            finish(applier, term, index, *more)
+            position = index, history_of(applier).epoch_at(index)
+            self.revisions.setdefault(position, {}).update(self._within.pop(id(applier), {}))
+            if position not in self.entries:
+                revision = applier.keyspace.revision
+                self.entries[position] = Applied(self._world.now, revision, state_of(applier))
+
+        with (
+            patch.object(Applier, "__init__", initialized),
+            patch.object(Keyspace, "end", ended),
+            patch.object(Applier, "finish", finished),
+        ):
+            yield
+
+    def at(self, history: History, index: int) -> Applied | None:
+        """Returns the entry at `index` of a history; None if no member has applied it."""
+        return self.entries.get((index, history.epoch_at(index)))
+
+    def changes_after(self, history: History, index: int) -> Iterator[Applied]:
+        """Yields the entries of a history after `index` that change the state."""
+        previous = self.at(history, index)
+        while (entry := self.at(history, index := index + 1)) is not None:
+            if previous is None or entry.state != previous.state:
+                yield entry
+            previous = entry
+
+
+def epochs_of(applier: Applier) -> tuple[Epoch, ...]:
+    """Returns the epochs that a member has applied."""
+    return load_epochs(applier.keyspace.tables.state)
+
+
+def history_of(applier: Applier) -> History:
+    """Returns the history that a member has applied."""
+    return History(epochs_of(applier))

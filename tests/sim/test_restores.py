@@ -1,0 +1,21 @@
+"""A few seeds of the archive's simulation, and proof that its judge notices bugs."""
+
+import pytest
+
+from rusd import is_compiled
+from tests.sim.restores import SIMULATION
+from tests.sim.runs import find_violation
+
+pytestmark = pytest.mark.skipif(is_compiled(), reason="the judge patches the state machine")
+
+
+@pytest.mark.parametrize("scenario", SIMULATION.scenarios)
+def test_restores_are_exact_or_fail(scenario: str) -> None:
+    assert find_violation(SIMULATION, scenario, 1) is None
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("mutation", SIMULATION.mutations)
+def test_judge_notices_a_planted_bug(mutation: str) -> None:
+    scenario = SIMULATION.mutations[mutation].scenario
+    assert any(find_violation(SIMULATION, scenario, seed, mutation) for seed in range(40))
