@@ -81,6 +81,7 @@ class Session:
         self._checker = ChainChecker(timeline.name, self._keyring)
         self._starts_without_base = status.needs_base or not end.has_base
         self._corrupt_bases: set[ObjectInfo] = set()
+        self._is_over = False
         self._checking = asyncio.Lock()
         self._checked: CheckResult | None = None
         self._checked_at = -inf
@@ -131,6 +132,7 @@ class Session:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             next(task for task in tasks if task in done).result()
         finally:
+            self._is_over = True
             self._writer.close()
             self._context.counters.spooled_bytes = 0
             for task in tasks:
@@ -384,12 +386,18 @@ class Session:
         bases = read_bases(store, self._keyring, listing).valid
         expired = expired_objects(listing, bases, cutoff, partial(self._has_intact_data, store))
         if expired:
-            store.delete(expired)
+            self._delete(store, expired)
         gone = set(expired)
         listing.segments = [each for each in listing.segments if each.info.name not in gone]
         kept = [each.manifest.time for each in bases if each.listed.info.name not in gone]
-        merged = merge_segments(store, self._keyring, listing)
+        merged = merge_segments(store, self._keyring, listing, partial(self._delete, store))
         return min(kept, default=0) / 1000, len(expired) + merged
+
+    def _delete(self, store: Store, names: list[str]) -> None:
+        # Canceling a task does not stop its thread, and the timeline may now be another cluster's.
+        if self._is_over:
+            raise ArchiveError("this member no longer writes the timeline")
+        store.delete(names)
 
     def _has_intact_data(self, store: Store, base: BaseBackup) -> bool:
         if base.data.info not in self._corrupt_bases:

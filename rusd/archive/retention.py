@@ -7,7 +7,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from io import BytesIO
-from itertools import islice
+from itertools import chain, islice
 from typing import Final
 
 from rusd.archive.catalog import UNUSABLE, BaseBackup, fetch_segments
@@ -44,8 +44,10 @@ def expired_objects(
     return []
 
 
-def merge_segments(store: Store, keyring: Keyring, listing: Listing) -> int:
-    """Replaces runs of small objects by one each. Returns how many objects it has deleted.
+def merge_segments(
+    store: Store, keyring: Keyring, listing: Listing, delete: Callable[[list[str]], None]
+) -> int:
+    """Replaces runs of small objects by one each. Returns how many it has passed to `delete`.
 
     An object is deleted only after its replacement has been read back and verified, so a crash
     leaves no gap. Raises StoreError.
@@ -63,11 +65,14 @@ def merge_segments(store: Store, keyring: Keyring, listing: Listing) -> int:
             leftovers[cover].append(listed)
         elif listed.last <= newest:
             singles.append(listed)
-    for merged, covered in islice(leftovers.items(), _MAX_MERGES_PER_PASS):
-        deleted += _delete_covered(store, keyring, timeline, merged, covered)
-    for group in islice(_full_groups(singles), _MAX_MERGES_PER_PASS):
-        if (cover := _merge(store, keyring, timeline, group)) is not None:
-            deleted += _delete_covered(store, keyring, timeline, cover, group)
+    groups = islice(_full_groups(singles), _MAX_MERGES_PER_PASS)
+    for merged, covered in chain(
+        islice(leftovers.items(), _MAX_MERGES_PER_PASS),
+        ((_merge(store, keyring, timeline, group), group) for group in groups),
+    ):
+        if merged is not None and not fetch_segments(store, keyring, timeline, merged).error:
+            delete([each.info.name for each in covered])
+            deleted += len(covered)
     return deleted
 
 
@@ -107,12 +112,3 @@ def _merge(store: Store, keyring: Keyring, timeline: str, group: list[Listed]) -
     with suppress(AlreadyExistsError):
         store.create(name, content.getvalue())
     return Listed(first, last, store.stat(name))
-
-
-def _delete_covered(
-    store: Store, keyring: Keyring, timeline: str, merged: Listed, covered: list[Listed]
-) -> int:
-    if fetch_segments(store, keyring, timeline, merged).error:
-        return 0
-    store.delete([each.info.name for each in covered])
-    return len(covered)

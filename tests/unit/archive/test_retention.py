@@ -4,6 +4,7 @@ import pytest
 
 from rusd.archive import leader, retention
 from rusd.archive.codec import Keyring
+from rusd.archive.errors import ArchiveError
 from rusd.archive.layout import list_archive
 from rusd.objectstore.connect import open_store
 from rusd.pb.rpc_pb2 import AuthRoleAddRequest
@@ -133,6 +134,17 @@ async def test_retention_never_deletes_another_timeline(archive: Archive) -> Non
     assert set(others) <= set(archive.objects())
 
 
+async def test_thread_of_a_finished_session_deletes_nothing(archive: Archive) -> None:
+    async with archive.member("data") as member:
+        await archive.caught_up(member)
+        session = member.archiver._session
+    assert session is not None
+    objects, store = archive.objects(), open_store(archive.url, 0)
+    with pytest.raises(ArchiveError, match="no longer writes"):
+        session._delete(store, [each.name for each in store.scan()])
+    assert archive.objects() == objects
+
+
 async def test_failed_deletion_is_a_warning_and_archiving_goes_on(archive: Archive) -> None:
     async with archive.member("data", "--archive-keep=1h") as member:
         await archive.caught_up(member)
@@ -178,5 +190,5 @@ async def test_merge_deletes_nothing_without_a_valid_replacement(
     (listing,) = list_archive(store).values()
     if problem == "missing-source":
         group.pop(1).unlink()
-    assert retention.merge_segments(store, Keyring(), listing)
+    assert retention.merge_segments(store, Keyring(), listing, store.delete)
     assert all(path.exists() for path in group)
