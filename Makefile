@@ -203,6 +203,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	$(BIN)/python -m tests.sim.restores --minutes $(MINUTES)
 	$(BIN)/python -m tests.fuzz --calls $(CALLS) --seed $(SEED)
 	$(BIN)/python -m tests.cluster.week --minutes $(MINUTES) --seed $(SEED)
+	$(BIN)/python -m tests.client.faults --minutes $(MINUTES) --seed $(SEED)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest -m soak
 	$(BIN)/pytest $(BROKEN)
 	$(BIN)/python -m tests.mutation
@@ -211,6 +212,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	PATH="$$(tests/fetch-etcd):$$PATH" PYTHONPATH=$(MACOS) $(BIN)/pytest tests/cluster/test_kill.py
 	PATH="$$(tests/fetch-etcd):$$PATH" RUSD_TEST_TIMING=1 $(BIN)/pytest $(TIMED)
 	$(BIN)/python -m tests.bench --short
+	$(BIN)/python -m tests.client.benchmark
 	for kind in kv auth jwt any $$(command -v go >/dev/null && echo newer); do PATH="$$(tests/fetch-etcd):$$PATH" \
 		$(BIN)/python -m tests.compat --kind $$kind --steps 5000 --runs $(SOAK_RUNS) || exit 1; done
 	! test -d /usr/lib/postgresql || $(BIN)/python -m tests.cluster.patroni

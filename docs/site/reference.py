@@ -3,14 +3,16 @@
 The flags come from their table, the metrics from three running members, and the API from protos/.
 """
 
+import inspect
 import re
 import sys
 from collections.abc import Iterable, Iterator
 from itertools import groupby
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 from urllib.request import urlopen
 
+import rusd.client
 import rusd.testing
 from rusd.cli.manual import SECTIONS
 from rusd.config.flags import FLAGS, IGNORED, Flag
@@ -119,9 +121,45 @@ def api() -> Iterator[str]:
         yield f"```protobuf\n{files[name]}```"
 
 
+def python() -> Iterator[str]:
+    """The page of `rusd.client`, from its signatures and docstrings."""
+    yield "# Python client"
+    yield (
+        "The classes of `rusd.client`; [the guide](../docs/python.md) introduces them. "
+        "`AsyncClient` and its `Async...` classes have the same members, with `await`."
+    )
+    names = [name for name in dir(rusd.client) if not name.startswith("Async")]
+    for name in sorted(names, key=lambda name: name != "Client"):
+        kind = getattr(rusd.client, name)
+        if not inspect.isclass(kind):
+            continue
+        yield f"## {name}"
+        yield _documented(name, kind)
+        for attribute, member in inspect.getmembers(kind):
+            function = member.fget if isinstance(member, property) else member
+            module = getattr(function, "__module__", None) or ""
+            if attribute[0] != "_" and callable(function) and module.startswith("rusd."):
+                yield f"### {name}.{attribute}"
+                yield _documented(attribute, member)
+
+
+def _documented(name: str, member: Any) -> str:
+    """A block with the signature, if users call the member, and its docstring."""
+    signature = ""
+    is_constructed = name in ("Client", "Compare", "Get", "Put", "Delete", "Txn", "Alarm")
+    if inspect.isroutine(member) or is_constructed:
+        signature = re.sub(
+            r"\b(\w+\.)+(?=[A-Z])|self(, )?|Async", "", str(inspect.signature(member))
+        )
+    elif inspect.isclass(member):
+        signature = "".join(f"\n    .{field}" for field in getattr(member, "__match_args__", ()))
+    return f"```text\n{name}{signature}\n\n{inspect.getdoc(member)}\n```"
+
+
 def main(folder: Path) -> None:
     """Write all pages into the folder."""
-    for name, page in (("flags", flags()), ("metrics", metrics()), ("api", api())):
+    pages = {"flags": flags(), "metrics": metrics(), "api": api(), "python": python()}
+    for name, page in pages.items():
         (folder / f"{name}.md").write_text("\n\n".join(page) + "\n")
 
 

@@ -1,8 +1,8 @@
 """Starts real members for other programs' tests: `server()` and `cluster()`, with any test runner.
 The pytest plugin (`rusd.testing.plugin`) has them as fixtures.
 
-    with rusd.testing.server() as member:
-        client = connect(member.host, member.port)
+    with rusd.testing.server() as member, member.client() as db:
+        db.put("key", "value")
 
 Members listen on free ports of 127.0.0.1, without TLS, and do not sync to disk. They end with the
 process that started them, even if it is killed. Linux only.

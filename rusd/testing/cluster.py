@@ -4,11 +4,14 @@ import time
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Final, Self
+from typing import TYPE_CHECKING, Final, Self, Unpack
 
 from rusd.testing.gateway import CallFailedError
 from rusd.testing.launched import START_SECONDS, initial_cluster
 from rusd.testing.member import Member
+
+if TYPE_CHECKING:
+    from rusd.client import Client, ClientOptions
 
 _TIMING: Final = ("--heartbeat-interval=50", "--election-timeout=500")
 """Half of the defaults, so that a new leader is elected sooner after the old one was killed."""
@@ -66,6 +69,12 @@ class Cluster:
                         return member
             time.sleep(_POLL_SECONDS)
         raise TimeoutError(f"no leader within {seconds} s")
+
+    def client(self, **options: "Unpack[ClientOptions]") -> "Client":
+        """Returns a new `rusd.client.Client` of all members, for a `with` statement."""
+        from rusd.client import Client  # here, because pytest loads this module in every session
+
+        return Client(self.client_urls, **options)
 
     def close(self) -> None:
         """Ends all members."""

@@ -5,12 +5,15 @@ import socket
 from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Self
+from typing import TYPE_CHECKING, Self, Unpack
 
 from rusd.testing.forkserver import LOG
 from rusd.testing.gateway import CallFailedError, Gateway
 from rusd.testing.launched import HOST, STOP_SECONDS, Launched
 from rusd.testing.processes import Process
+
+if TYPE_CHECKING:
+    from rusd.client import Client, ClientOptions
 
 
 class Member(Launched):
@@ -73,6 +76,12 @@ class Member(Launched):
         super().close()
         for port in self._reserved:
             port.release()
+
+    def client(self, **options: "Unpack[ClientOptions]") -> "Client":
+        """Returns a new `rusd.client.Client` of this member, for a `with` statement."""
+        from rusd.client import Client  # here, because pytest loads this module in every session
+
+        return Client(self.client_urls, **options)
 
     def gateway(self, seconds: float = STOP_SECONDS) -> Gateway:
         """A connection to the member's JSON gateway."""

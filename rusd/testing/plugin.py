@@ -1,4 +1,5 @@
-"""The pytest plugin: the fixtures `rusd_server`, `rusd_shared_server` and `rusd_cluster`.
+"""The pytest plugin: the fixtures `rusd_server`, `rusd_shared_server`, `rusd_cluster` and
+`rusd_client`.
 
     @pytest.mark.rusd("--max-txn-ops=10", size=5, fsync=True)
 
@@ -7,11 +8,14 @@ report shows what its members have logged since it began.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final
+from typing import TYPE_CHECKING, Any, Final
 
 import pytest
 
 from rusd.testing import Cluster, Member, cluster, fork_server, server
+
+if TYPE_CHECKING:
+    from rusd.client import Client
 
 _FIXTURES: Final = frozenset(("rusd_server", "rusd_shared_server", "rusd_cluster"))
 _SHOWN: Final = 4000
@@ -33,7 +37,8 @@ def pytest_collection_finish(session: pytest.Session) -> None:
     """Loads rusd while other tests run, if any test of this session uses a member."""
     if session.config.option.collectonly:
         return
-    if any(not _FIXTURES.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
+    names = _FIXTURES | {"rusd_client"}
+    if any(not names.isdisjoint(getattr(item, "fixturenames", ())) for item in session.items):
         fork_server()
 
 
@@ -65,6 +70,19 @@ def rusd_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
     flags, wanted = _wanted(request)
     with cluster(wanted.pop("size", 3), *flags, **wanted) as members:
         yield members
+
+
+@pytest.fixture
+def rusd_client(request: pytest.FixtureRequest) -> Iterator["Client"]:
+    """A `rusd.client.Client` of the test's `rusd_cluster` or `rusd_shared_server` if it uses one of
+    those, and otherwise of its `rusd_server`.
+    """
+    used = [name for name in ("rusd_cluster", "rusd_shared_server") if name in request.fixturenames]
+    name = used[0] if used else "rusd_server"
+    target: Cluster | Member = request.getfixturevalue(name)
+    request.node.funcargs.setdefault(name, target)  # so that a failed test's report has its log
+    with target.client() as client:
+        yield client
 
 
 def _members(item: pytest.Item) -> Iterator[tuple[str, Member]]:

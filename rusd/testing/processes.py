@@ -16,7 +16,6 @@ from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final
 
-from rusd.supervisor import READY, socket_address
 from rusd.testing.forkserver import LOG
 
 _READY_LINE: Final = b"ready to serve client requests"
@@ -37,7 +36,7 @@ class Process:
         self._server = fork_server()
         self._notified = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         address = _notify_address(folder)
-        self._notified.bind(socket_address(address))
+        self._notified.bind("\0" + address[1:] if address.startswith("@") else address)
         self.log = folder / LOG
         (pid,) = self._server.ask("start", [*arguments], str(folder), address)
         self.pid = int(pid)
@@ -57,7 +56,7 @@ class Process:
         events.register(self._notified, select.POLLIN)
         while (left := deadline - time.monotonic()) > 0:
             if not self._has_served and events.poll(min(left, _POLL_SECONDS) * 1000):
-                self._has_served = self._notified.recv(4096) == READY.encode()
+                self._has_served = self._notified.recv(4096) == b"READY=1"
             if self.has_ended:
                 status = self.wait(0)
                 raise _not_ready(f"ended with status {status}", self.log)

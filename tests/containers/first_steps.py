@@ -21,7 +21,7 @@ _README: Final = (ROOT / "README.md").read_text()
 _INSTALLS: Final = {
     "make run: install": "cd /root/rusd && make .venv/server PYTHON={python}",
     "install into a project": """{python} -m venv /root/shop
-        RUSD_COMPILE=0 /root/shop/bin/pip install --quiet /root/rusd pytest etcd-sdk-python""",
+        RUSD_COMPILE=0 /root/shop/bin/pip install --quiet /root/rusd pytest""",
 }
 _RUNS: Final = {
     "make run: first key": """cd /root/rusd && make run &
@@ -33,7 +33,7 @@ _RUNS: Final = {
 def take(suite: str, packages: list[str], python: Path | None = None) -> None:
     """Takes the steps on one system, with its own Python or one that is copied into it."""
     page = (ROOT / "docs" / "python.md").read_text()
-    (example,) = re.findall(r"```python\n(import pyetcd\n\n\ndef test.*?)```", page, re.DOTALL)
+    (example,) = re.findall(r"```python\n([^`]*\ndef test.*?)```", page, re.DOTALL)
     with tempfile.TemporaryDirectory() as folder:
         root = bare_root(Path(folder), suite, packages)
         program = "python3"

@@ -832,4 +832,173 @@ MUTATIONS: Final = {
         "for role in roles}",
         ("tests/unit/auth/test_store.py",),
     ),
+    # The Python client.
+    "client-write-repeated": Mutation(
+        "client/transport.py",
+        "if is_write and not _was_not_applied(status, method.requires_leader):",
+        "if False:",
+        (
+            "tests/client/test_failover.py::test_write_whose_response_is_lost_is_unknown_and_not_repeated",
+        ),
+    ),
+    "client-write-unprobed": Mutation(
+        "client/transport.py",
+        "(_MAX_SILENCE_BEFORE_WRITE_S if is_write else _MAX_TIMEOUT_S)",
+        "_MAX_TIMEOUT_S",
+        (
+            "tests/client/test_failover.py::test_write_is_not_sent_to_a_member_that_froze_while_the_client_was_idle",
+        ),
+    ),
+    "client-frozen-member-kept": Mutation(
+        "client/transport.py",
+        "await self._replace_if_unhealthy(connection)",
+        "pass",
+        ("tests/client/test_failover.py::test_read_leaves_a_frozen_member",),
+    ),
+    "client-slow-write-abandoned": Mutation(
+        "client/transport.py",
+        "        first = endpoints.index(suspect.endpoint) + 1",
+        "        suspect.channel.close()\n        first = endpoints.index(suspect.endpoint) + 1",
+        (
+            "tests/client/test_failover.py::test_slow_write_is_not_abandoned_unless_another_member_is_healthy",
+        ),
+    ),
+    "client-leader-not-required": Mutation(
+        "client/transport.py",
+        "_REQUIRE_LEADER if requires_leader else ()",
+        "()",
+        ("tests/client/test_failover.py::test_write_and_watch_leave_a_member_without_a_leader",),
+    ),
+    "client-token-kept": Mutation(
+        "client/transport.py",
+        "if self._token == token:",
+        "if False:",
+        ("tests/client/test_auth.py::test_calls_and_watches_authenticate_again",),
+    ),
+    "client-large-response-rejected": Mutation(
+        "client/errors.py",
+        "code in _REJECTING_CODES",
+        'code in {*_REJECTING_CODES, "RESOURCE_EXHAUSTED"}',
+        ("tests/client/test_store.py::test_size_limits_distinguish_request_from_response",),
+    ),
+    "client-scan-unpinned": Mutation(
+        "client/store.py",
+        "max(request.revision, 0) or response.header.revision",
+        "0",
+        ("tests/client/test_store.py::test_scan_reads_all_pages_at_one_revision",),
+    ),
+    "client-update-unconditional": Mutation(
+        "client/store.py",
+        "[unchanged], [write]",
+        "[], [write]",
+        ("tests/client/test_store.py::test_update_repeats_after_a_conflict_and_keeps_the_lease",),
+    ),
+    "client-namespace-open-ended": Mutation(
+        "client/codec.py",
+        "prefix_end(self.namespace)",
+        "NO_END",
+        ("tests/client/test_store.py::test_namespace_confines_every_range",),
+    ),
+    "client-watch-resumes-now": Mutation(
+        "client/watch_stream.py",
+        "if not subscription.request.start_revision:",
+        "if False:",
+        ("tests/client/test_watch.py::test_watch_without_events_resumes_where_it_started",),
+    ),
+    "client-watch-repeats": Mutation(
+        "client/watch_stream.py",
+        "subscription.request.start_revision = events[-1].kv.mod_revision + 1",
+        "pass",
+        ("tests/client/test_watch.py::test_watches_leave_a_frozen_member",),
+    ),
+    "client-watch-old-events": Mutation(
+        "client/watch_stream.py",
+        "if events[0].kv.mod_revision < start:",
+        "if False:",
+        ("tests/client/test_watch_protocol.py::test_lagging_member_does_not_move_a_watch_back",),
+    ),
+    "client-watch-moves-back": Mutation(
+        "client/watch_stream.py",
+        "if progress.header.revision < subscription.request.start_revision:",
+        "if False:",
+        ("tests/client/test_watch_protocol.py::test_lagging_member_does_not_move_a_watch_back",),
+    ),
+    "client-watch-overtaken-progress": Mutation(
+        "client/watch_stream.py",
+        "if watcher.follows_progress_request and",
+        "if False and",
+        (
+            "tests/client/test_watch_protocol.py::test_progress_from_before_a_watch_does_not_skip_its_events",
+        ),
+    ),
+    "client-watch-unsafe-progress": Mutation(
+        "client/watch_stream.py",
+        ">= _FIRST_SAFE_PROGRESS",
+        ">= ()",
+        (
+            "tests/client/test_watch_protocol.py::test_progress_is_not_requested_from_a_release_that_reports_it_early",
+        ),
+    ),
+    "client-watch-unbounded": Mutation(
+        "client/watch_stream.py",
+        "if subscription.buffered_bytes > MAX_BUFFER_BYTES:",
+        "if False:",
+        (
+            "tests/client/test_watch.py::test_slow_consumer_has_a_bounded_buffer_and_delays_no_other",
+        ),
+    ),
+    "client-session-no-margin": Mutation(
+        "client/session.py",
+        "self._ttl * (1 - MARGIN)",
+        "self._ttl",
+        ("tests/client/test_recipes.py::test_session_is_lost_before_its_lease_can_expire",),
+    ),
+    "client-session-from-response": Mutation(
+        "client/session.py",
+        "                self._renewed_at = sent_at",
+        "                self._renewed_at = now()",
+        ("tests/client/test_recipes.py::test_validity_counts_from_when_the_renewal_was_sent",),
+    ),
+    "client-session-revived": Mutation(
+        "client/session.py",
+        "if self._remaining():",
+        "if True:",
+        ("tests/client/test_recipes.py::test_late_renewal_does_not_revive_a_lost_session",),
+    ),
+    "client-lock-own-key-unchecked": Mutation(
+        "client/lock.py",
+        "if [each.create_revision for each in own] != [item.create_revision]:",
+        "if False:",
+        ("tests/client/test_recipes.py::test_waiter_whose_lease_is_gone_does_not_acquire",),
+    ),
+    "client-lock-always-first": Mutation(
+        "client/lock.py",
+        "is_first = not ahead",
+        "is_first = True",
+        ("tests/client/test_recipes.py::test_lock_is_granted_in_order_with_increasing_tokens",),
+    ),
+    "client-lock-fence-by-existence": Mutation(
+        "client/lock.py",
+        '"==", self.token, absolute',
+        '">", 0, absolute',
+        ("tests/client/test_recipes.py::test_lost_lock_is_reported_and_its_writes_are_fenced",),
+    ),
+    "client-lock-loss-unreported": Mutation(
+        "client/lock.py",
+        "if error is not None and kind is None:",
+        "if False:",
+        ("tests/client/test_recipes.py::test_lost_lock_is_reported_and_its_writes_are_fenced",),
+    ),
+    "client-proclaim-unfenced": Mutation(
+        "client/lock.py",
+        "txn([self.is_owner], [put]",
+        "txn([], [put]",
+        ("tests/client/test_recipes.py::test_deposed_leader_cannot_proclaim",),
+    ),
+    "client-cache-keeps-deleted": Mutation(
+        "client/cache.py",
+        "self.items, self.changed_at = items,",
+        "self.items, self.changed_at = self.items | items,",
+        ("tests/client/test_recipes.py::test_cache_lists_again_after_compaction",),
+    ),
 }

@@ -28,7 +28,7 @@ ROOMS: Final = """
     lease auth
     storage objectstore
     tls descriptors signals supervisor
-    config
+    config client
     wire raft mvcc log bbolt pb histogram kubernetes system levels installation tasks
 """
 """From the top down. Rooms of one line may use each other."""

@@ -17,8 +17,8 @@ from tests.unit.test_imports import MODULES, imported
 
 PROCESSES = ("rusd.auth.hashing", "rusd.backup.export")
 """What a member runs in processes of their own."""
-EARLY = {"cryptography", "dns", "jwt", "opentelemetry"}
-"""Packages that a member imports while it reads its flags or converts its data, or never."""
+EARLY = {"cryptography", "dns", "grpc", "jwt", "opentelemetry"}
+"""Packages that a member imports while it reads its flags, joins or converts its data, or never."""
 S3 = {"botocore", "urllib3"}
 """Held only if a member has loaded them to check its flags: they would double every member's copy.
 Where they cannot be imported later, opening the store fails and can be retried."""

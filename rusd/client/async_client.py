@@ -1,0 +1,92 @@
+"""`AsyncClient`, which also implements `Client`."""
+
+from collections.abc import Sequence
+from typing import Self, Unpack
+
+from rusd.client.admin import AsyncAuth, AsyncCluster, AsyncMaintenance
+from rusd.client.asyncio_runtime import AsyncioRuntime
+from rusd.client.cache import AsyncCache
+from rusd.client.codec import to_bytes
+from rusd.client.lock import AsyncElection, AsyncLock
+from rusd.client.operations import Data
+from rusd.client.options import ClientOptions, resolve
+from rusd.client.runtime import Runtime
+from rusd.client.services import AsyncService
+from rusd.client.session import AsyncSession
+from rusd.client.store import Store
+from rusd.client.transport import Transport
+from rusd.client.watch_stream import WatchStream
+
+
+class AsyncClient(Store):
+    """A client of an etcd or rusd cluster for asyncio. It belongs to one event loop.
+
+    It has the API of `Client`, with `await`. Watches, sessions, caches and registrations start with
+    `async with` or `await`. Sessions are renewed by tasks, so a blocked event loop loses them.
+    """
+
+    _runtime_type: type[Runtime] = AsyncioRuntime
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        namespace: Data = "",
+        **options: Unpack[ClientOptions],
+    ) -> None:
+        transport = Transport(resolve(endpoints, options), self._runtime_type())
+        super().__init__(WatchStream(transport), to_bytes(namespace))
+        self._owns_transport = True
+        self.auth = AsyncAuth(transport)
+        self.cluster = AsyncCluster(transport)
+        self.maintenance = AsyncMaintenance(transport)
+
+    def namespace(self, prefix: Data) -> Self:
+        """Returns a view of this client that adds `prefix` to all keys, and removes it from
+        results. The view shares this client's connections, and closing it does nothing.
+        """
+        view = type(self).__new__(type(self))
+        vars(view).update(vars(self), _owns_transport=False)
+        Store.__init__(view, self._watches, self._codec.namespace + to_bytes(prefix))
+        return view
+
+    def session(self, ttl: int = 10, *, timeout: float | None = None) -> AsyncSession:
+        """Returns a lease of `ttl` seconds that is renewed in the background."""
+        return AsyncSession(self, ttl, timeout)
+
+    def lock(self, name: Data, ttl: int = 10, *, timeout: float | None = None) -> AsyncLock:
+        """Returns a lock, which a `with` statement or `acquire` acquires.
+
+        Args:
+            name: The lock owns all keys under `name + "/"`: keep data and other locks out of it.
+            ttl: For how many seconds the lock outlives a holder that has died.
+            timeout: For how many seconds to wait for other holders; by default without limit.
+        """
+        return AsyncLock(self, name, ttl, timeout)
+
+    def election(self, name: Data, ttl: int = 10) -> AsyncElection:
+        """Returns an election, which owns all keys under `name + "/"`. A leader that has died is
+        replaced after `ttl` seconds.
+        """
+        return AsyncElection(self, name, ttl)
+
+    def cache(self, prefix: Data, *, timeout: float | None = None) -> AsyncCache:
+        """Returns a local copy of the keys under `prefix`, which follows their changes."""
+        return AsyncCache(self, prefix, timeout)
+
+    def service(self, name: str) -> AsyncService:
+        """Returns a service, for registration and discovery under the keys `name + "/"`."""
+        return AsyncService(self, name)
+
+    async def close(self) -> None:
+        """Closes the connections, and stops watches and caches. Sessions and locks that are still
+        open become invalid at once, and their leases are left to expire.
+        """
+        if self._owns_transport:
+            await self._transport.close()
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(self, *_: object) -> None:
+        await self.close()

@@ -1,0 +1,239 @@
+"""A local copy of a range of keys that follows their changes: list, then watch.
+
+The model is the reflector of Kubernetes' client-go.
+"""
+
+import threading
+from abc import ABC, abstractmethod
+from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from time import monotonic
+from typing import Final, TypeVar
+
+from rusd.client.codec import to_bytes
+from rusd.client.errors import ClientClosedError, ClientError, CompactedError, UnavailableError
+from rusd.client.operations import Data, Get
+from rusd.client.resource import AsyncResource
+from rusd.client.results import EventType, KeyValue, RangeResult
+from rusd.client.store import Store
+from rusd.client.watch import AsyncWatch
+
+T = TypeVar("T")
+
+_PAGE_SIZE: Final = 1000
+_RETRY_TIMEOUT_S: Final = 3.0
+"""A follower that waits for the cluster checks this often whether it was stopped."""
+
+
+class Follower:
+    """The state of a key, or of a prefix, at `revision`. One caller moves it on with `advance`."""
+
+    def __init__(self, store: Store, key: Data, *, prefix: bool) -> None:
+        self._store, self._key, self._prefix = store, key, prefix
+        self.lock = threading.Lock()
+        """Guards the next three attributes against readers in other threads."""
+        self.items: dict[bytes, KeyValue] = {}
+        self.revision = 0
+        self.changed_at = 0
+        """The revision of the last event, or of the last listing that differed from `items`."""
+        self._needs_listing = True
+        self._is_stopped = False
+        self._watch: AsyncWatch | None = None
+
+    async def load(self, timeout: float | None) -> None:
+        """Lists the keys at one revision, each page within `timeout`. Raises ClientError."""
+        get = Get(self._key, prefix=self._prefix, limit=_PAGE_SIZE)
+        while True:
+            try:
+                pages = [page async for page in self._store._pages(get, timeout)]
+            except CompactedError:
+                continue
+            items = tuple(item for page in pages for item in page)
+            self.reset(RangeResult(items, len(items), False, pages[0].revision))
+            return
+
+    def reset(self, listed: RangeResult) -> None:
+        """Starts from keys that were read already."""
+        items = {item.key: item for item in listed}
+        with self.lock:
+            if items != self.items or not self.changed_at:
+                self.items, self.changed_at = items, listed.revision
+            self.revision = listed.revision
+        self._needs_listing = False
+
+    async def advance(self, deadline: float | None = None) -> bool:
+        """Waits for a later revision and applies it. Survives failovers and compaction. Returns
+        False at the monotonic time `deadline`, or once stopped. Raises ClientError.
+        """
+        transport = self._store._transport
+        while not self._is_stopped:
+            transport.check_open()
+            remaining = None if deadline is None else deadline - monotonic()
+            if remaining is not None and remaining <= 0:
+                break
+            try:
+                if self._needs_listing:
+                    await self.load(min(remaining or float("inf"), transport.options.timeout))
+                    return True
+                if self._watch is None:
+                    self._watch = await self._store.watch(
+                        self._key,
+                        prefix=self._prefix,
+                        start_revision=self.revision + 1,
+                        timeout=min(remaining or float("inf"), _RETRY_TIMEOUT_S),
+                    )
+                elif await self._watch._receive(remaining):
+                    await self._apply(self._watch)
+                    return True
+            except CompactedError:
+                self._watch, self._needs_listing = None, True
+            except UnavailableError:
+                continue
+        if self._is_stopped:
+            self.stop()  # for a watch that was starting during the first `stop`
+        return False
+
+    async def _apply(self, watch: AsyncWatch) -> None:
+        events = await watch.poll(0)
+        with self.lock:
+            for event in events:
+                if event.type is EventType.PUT:
+                    self.items[event.key] = event.item
+                else:
+                    self.items.pop(event.key, None)
+                self.changed_at = event.revision
+            self.revision = watch.revision
+
+    def stop(self) -> None:
+        """Makes `advance` return False. Any thread may call this."""
+        self._is_stopped = True
+        if (watch := self._watch) is not None:
+            watch.cancel()
+
+
+async def observe(
+    store: Store, prefix: Data, summarize: Callable[[Iterable[KeyValue]], T]
+) -> AsyncGenerator[T, None]:
+    """Yields a summary of the keys under `prefix` now and whenever it changes, until the client is
+    closed. The watch is cancelled by its finalizer, which is safe during garbage collection.
+    """
+    follower = Follower(store, prefix, prefix=True)
+    await follower.load(None)
+    try:
+        summary = summarize(follower.items.values())
+        yield summary
+        while await follower.advance():
+            if (current := summarize(follower.items.values())) != summary:
+                summary = current
+                yield summary
+    except ClientClosedError:
+        return
+
+
+class CacheReader(ABC):
+    """The reads of a cache, which are those of a dict and never block."""
+
+    @abstractmethod
+    def _current(self) -> Follower:
+        """Returns the follower. Raises ClientError if it has stopped."""
+
+    @property
+    def revision(self) -> int:
+        """The revision of the store that the content is equal to."""
+        return self._current().revision
+
+    def snapshot(self) -> RangeResult:
+        """Returns all keys in key order, with their revision."""
+        follower = self._current()
+        with follower.lock:
+            items, revision = list(follower.items.values()), follower.revision
+        items.sort(key=lambda item: item.key)
+        return RangeResult(tuple(items), len(items), False, revision)
+
+    def get(self, key: Data) -> KeyValue | None:
+        """Returns a key by its full name, or None if it does not exist."""
+        follower = self._current()
+        with follower.lock:
+            return follower.items.get(to_bytes(key))
+
+    def __getitem__(self, key: Data) -> KeyValue:
+        if (item := self.get(key)) is None:
+            raise KeyError(key)
+        return item
+
+    def __contains__(self, key: Data) -> bool:
+        return self.get(key) is not None
+
+    def __iter__(self) -> Iterator[bytes]:
+        return (item.key for item in self.snapshot())
+
+    def __len__(self) -> int:
+        follower = self._current()
+        with follower.lock:
+            return len(follower.items)
+
+
+class AsyncCache(CacheReader, AsyncResource):
+    """A copy of the keys under a prefix, which is kept current in the background.
+
+    Its content is always that of one revision of the store, but it lags behind the store, without
+    limit while no member is available. If it cannot follow any more, because of a revoked
+    permission for example, reads raise that error. After it is closed, they raise
+    ClientClosedError.
+    """
+
+    def __init__(self, store: Store, prefix: Data, timeout: float | None = None) -> None:
+        self._store, self._timeout = store, timeout
+        self._follower = Follower(store, prefix, prefix=True)
+        self._changed = store._transport.condition()
+        self._error: ClientError | None = None
+
+    async def _start(self) -> None:
+        await self._follower.load(self._timeout)
+        self._store._transport.runtime.spawn(self._follow(), "cache")
+
+    async def _follow(self) -> None:
+        error: ClientError = ClientClosedError("the cache is closed")
+        try:
+            while await self._follower.advance():
+                self._changed.notify()
+        except ClientError as failure:
+            error = failure
+        finally:
+            self._fail(error)
+
+    def _fail(self, error: ClientError) -> None:
+        self._error = self._error or error
+        self._follower.stop()
+        self._changed.notify()
+
+    def _current(self) -> Follower:
+        if self._error is not None:
+            raise self._error.with_traceback(None)
+        if not self._follower.revision:
+            raise RuntimeError("the cache has not been started")
+        self._store._transport.check_open()
+        return self._follower
+
+    async def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
+        """Waits until the cache has reached `revision`, such as that of an own write. Returns False
+        after `timeout` seconds. Before etcd 3.5.13, only changes under the prefix advance it.
+        """
+        if self.revision < revision:
+            self._store._watches.request_progress()
+        return await self._wait(lambda: self._follower.revision >= revision, timeout)
+
+    async def wait_for_change(self, revision: int, timeout: float | None = None) -> bool:
+        """Waits until a key has changed after `revision`, such as that of a `snapshot`. Returns
+        False after `timeout` seconds.
+        """
+        return await self._wait(lambda: self._follower.changed_at > revision, timeout)
+
+    async def _wait(self, is_reached: Callable[[], bool], timeout: float | None) -> bool:
+        self._current()
+        await self._changed.wait_for(lambda: is_reached() or self._error, timeout)
+        self._current()
+        return is_reached()
+
+    async def close(self) -> None:
+        """Stops following the store."""
+        self._fail(ClientClosedError("the cache is closed"))

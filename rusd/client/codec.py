@@ -1,0 +1,180 @@
+"""Converts operations to etcd's requests and responses to results, within a key namespace."""
+
+from typing import Any, Final
+
+from rusd.client.operations import Compare, Data, Delete, Get, Operation, Put, Txn
+from rusd.client.results import (
+    DeleteResult,
+    Event,
+    EventType,
+    KeyValue,
+    PutResult,
+    RangeResult,
+    TxnResult,
+)
+from rusd.pb import kv_pb2
+from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.ranges import prefix_end
+
+NO_END: Final = b"\0"
+"""As the end of a range: all keys from its start on."""
+_OPERATORS: Final = {"==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
+_TARGETS: Final = {
+    "value": "VALUE",
+    "version": "VERSION",
+    "create_revision": "CREATE",
+    "mod_revision": "MOD",
+    "lease": "LEASE",
+}
+_EVENT_TYPES: Final = (EventType.PUT, EventType.DELETE)
+
+
+def to_bytes(data: Data) -> bytes:
+    """Encodes a string as UTF-8. Raises TypeError for anything but a string or bytes."""
+    if isinstance(data, str):
+        return data.encode()
+    if isinstance(data, (bytes, bytearray, memoryview)):
+        return bytes(data)
+    raise TypeError(f"keys and values must be str or bytes, not {type(data).__name__}")
+
+
+class Codec:
+    """Adds `namespace` to the keys of requests, and removes it from those of responses."""
+
+    def __init__(self, namespace: bytes) -> None:
+        self.namespace = namespace
+        self._skip = len(namespace)
+
+    def key(self, key: Data) -> bytes:
+        if not (encoded := to_bytes(key)):
+            raise ValueError("the key is empty")
+        return self.namespace + encoded
+
+    def span(self, key: Data, prefix: bool, end: Data | None) -> tuple[bytes, bytes]:
+        """Returns a request's `key` and `range_end`. The range never leaves the namespace."""
+        if not prefix and end is None:
+            return self.key(key), b""
+        if prefix and end is not None:
+            raise ValueError("prefix and end exclude each other")
+        start = self.namespace + to_bytes(key)
+        if end is None:
+            return start or b"\0", prefix_end(start)
+        if to_bytes(end) == NO_END:
+            return start or b"\0", prefix_end(self.namespace)
+        return start or b"\0", self.key(end)
+
+    def range_request(self, get: Get) -> rpc.RangeRequest:
+        key, end = self.span(get.key, get.prefix, get.end)
+        request = rpc.RangeRequest(
+            key=key,
+            range_end=end,
+            limit=get.limit,
+            revision=get.revision,
+            keys_only=get.keys_only,
+            count_only=get.count_only,
+            serializable=get.serializable,
+            min_mod_revision=get.min_mod_revision,
+            max_mod_revision=get.max_mod_revision,
+            min_create_revision=get.min_create_revision,
+            max_create_revision=get.max_create_revision,
+        )
+        if get.reverse or get.sort != "key":  # etcd reads the whole range for any explicit order
+            order = "DESCEND" if get.reverse else "ASCEND"
+            request.MergeFrom(rpc.RangeRequest(sort_target=get.sort.upper(), sort_order=order))
+        return request
+
+    def put_request(
+        self, key: Data, value: Data, lease: int, previous: bool, keep_lease: bool, keep_value: bool
+    ) -> rpc.PutRequest:
+        if not isinstance(lease, int):  # protobuf would turn None into a key that never expires
+            raise TypeError(f"lease must be the ID of a lease, not {type(lease).__name__}")
+        return rpc.PutRequest(
+            key=self.key(key),
+            value=to_bytes(value),
+            lease=lease,
+            prev_kv=previous,
+            ignore_lease=keep_lease,
+            ignore_value=keep_value,
+        )
+
+    def delete_request(self, delete: Delete) -> rpc.DeleteRangeRequest:
+        key, end = self.span(delete.key, delete.prefix, delete.end)
+        return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=delete.previous)
+
+    def txn_request(self, txn: Txn) -> rpc.TxnRequest:
+        return rpc.TxnRequest(
+            compare=[self._compare(each) for each in txn.compare],
+            success=[self._operation(each) for each in txn.success],
+            failure=[self._operation(each) for each in txn.failure],
+        )
+
+    def _compare(self, compare: Compare) -> rpc.Compare:
+        if not isinstance(compare, Compare):
+            raise TypeError(f"expected a Compare, not {type(compare).__name__}")
+        if compare.target not in _TARGETS or compare.operator not in _OPERATORS:
+            raise ValueError(f"cannot compare {compare.target!r} with {compare.operator!r}")
+        codec = Codec(b"") if compare.absolute else self
+        key, end = codec.span(compare.key, compare.prefix, compare.end)
+        operand: Any = compare.operand
+        if compare.target == "value":
+            operand = to_bytes(operand)
+        elif not isinstance(operand, int):  # protobuf would turn None into a comparison with 0
+            raise TypeError(f"{compare.target} must be compared with an integer")
+        return rpc.Compare(
+            key=key,
+            range_end=end,
+            target=_TARGETS[compare.target],
+            result=_OPERATORS[compare.operator],
+            **{compare.target: operand},
+        )
+
+    def _operation(self, operation: Operation) -> rpc.RequestOp:
+        match operation:
+            case Get():
+                return rpc.RequestOp(request_range=self.range_request(operation))
+            case Put(key, value, lease=lease, previous=previous):
+                keep = operation.keep_lease, operation.keep_value
+                return rpc.RequestOp(
+                    request_put=self.put_request(key, value, lease, previous, *keep)
+                )
+            case Delete():
+                return rpc.RequestOp(request_delete_range=self.delete_request(operation))
+            case Txn():
+                return rpc.RequestOp(request_txn=self.txn_request(operation))
+        raise TypeError(f"expected Get, Put, Delete or Txn, not {type(operation).__name__}")
+
+    def item(self, kv: kv_pb2.KeyValue) -> KeyValue:
+        key = kv.key[self._skip :]
+        return KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
+
+    def event(self, event: kv_pb2.Event) -> Event:
+        previous = self.item(event.prev_kv) if event.HasField("prev_kv") else None
+        return Event(_EVENT_TYPES[event.type], self.item(event.kv), previous)
+
+    def range_result(self, response: rpc.RangeResponse, revision: int) -> RangeResult:
+        items = tuple(map(self.item, response.kvs))
+        return RangeResult(items, response.count, response.more, revision)
+
+    def put_result(self, response: rpc.PutResponse, revision: int) -> PutResult:
+        previous = self.item(response.prev_kv) if response.HasField("prev_kv") else None
+        return PutResult(revision, previous)
+
+    def delete_result(self, response: rpc.DeleteRangeResponse, revision: int) -> DeleteResult:
+        return DeleteResult(revision, response.deleted, tuple(map(self.item, response.prev_kvs)))
+
+    def txn_result(self, txn: Txn, response: rpc.TxnResponse, revision: int) -> TxnResult:
+        results: list[RangeResult | PutResult | DeleteResult | TxnResult] = []
+        branch = txn.success if response.succeeded else txn.failure
+        for operation, each in zip(branch, response.responses, strict=True):
+            match operation:
+                case Get():
+                    # Its own header tells whether it read before or after the transaction's writes.
+                    read_at = operation.revision or each.response_range.header.revision or revision
+                    results.append(self.range_result(each.response_range, read_at))
+                case Put():
+                    results.append(self.put_result(each.response_put, revision))
+                case Delete():
+                    results.append(self.delete_result(each.response_delete_range, revision))
+                case Txn():
+                    results.append(self.txn_result(operation, each.response_txn, revision))
+        return TxnResult(response.succeeded, revision, tuple(results))

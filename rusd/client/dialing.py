@@ -1,0 +1,99 @@
+"""The credentials and options of a gRPC channel to one member."""
+
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
+
+import grpc
+
+from rusd.client.options import FilePath, Options
+from rusd.client.runtime import ChannelOptions
+
+_HTTPS_PORT: Final = 443
+
+
+class ChannelArguments(NamedTuple):
+    target: str
+    credentials: Any
+    """None without TLS."""
+    options: ChannelOptions
+
+
+def channel_arguments(endpoint: str, options: Options) -> ChannelArguments:
+    """Reads the TLS files, so that each new connection uses rotated certificates. With
+    `insecure_skip_tls_verify` it connects to the member, and blocks. Raises OSError.
+    """
+    target, secure = options.address(endpoint)
+    if target.startswith(":"):
+        target = f"localhost{target}"
+    settings: list[tuple[str, str | int]] = [
+        ("grpc.max_receive_message_length", options.max_response_bytes or -1),
+        ("grpc.max_send_message_length", -1),
+        ("grpc.enable_http_proxy", 0),
+        # Otherwise a new channel inherits the reconnect backoff of others to the same member.
+        ("grpc.use_local_subchannel_pool", 1),
+        # A retry policy from a DNS record could make gRPC send a write twice.
+        ("grpc.service_config_disable_resolution", 1),
+    ]
+    if not secure:
+        return ChannelArguments(target, None, settings)
+    authority, key, certificate = (
+        _read(path) if path else None for path in (options.cacert, options.key, options.cert)
+    )
+    if options.insecure_skip_tls_verify:
+        authority, name = _presented_certificate(target, options)
+        settings.append(("grpc.ssl_target_name_override", name))
+    elif authority is None:
+        authority = _system_authorities()
+    credentials = grpc.ssl_channel_credentials(authority, key, certificate)
+    return ChannelArguments(target, credentials, settings)
+
+
+def _read(path: FilePath) -> bytes:
+    with open(path, "rb") as file:
+        return file.read()
+
+
+def _system_authorities() -> bytes | None:
+    """Returns the system's CA bundle, or None for the one that grpcio ships."""
+    import ssl
+
+    path = ssl.get_default_verify_paths().cafile
+    return _read(path) if path else None
+
+
+def _presented_certificate(target: str, options: Options) -> tuple[bytes, str]:
+    """Returns the certificate that the member presents, and a host name in it. gRPC cannot skip
+    verification, so the channel trusts exactly this certificate.
+    """
+    import socket
+    import ssl
+    from urllib.parse import urlsplit
+
+    from cryptography import x509
+
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
+    if options.cert:
+        context.load_cert_chain(options.cert, options.key, password=lambda: "")
+    if target.startswith("unix:"):
+        host, plain = "localhost", socket.socket(socket.AF_UNIX)
+    else:
+        url = urlsplit(f"//{target}")
+        host = url.hostname or "localhost"
+        plain = socket.create_connection((host, url.port or _HTTPS_PORT), options.dial_timeout)
+    with plain:
+        if target.startswith("unix:"):
+            plain.settimeout(options.dial_timeout)
+            plain.connect(target.removeprefix("unix:"))
+        with context.wrap_socket(plain, server_hostname=host) as secured:
+            der = secured.getpeercert(binary_form=True) or b""
+    certificate = x509.load_der_x509_certificate(der)
+    common_names = certificate.subject.get_attributes_for_oid(x509.NameOID.COMMON_NAME)
+    names = [str(each.value) for each in common_names]
+    with suppress(x509.ExtensionNotFound):
+        alternative = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+        names = alternative.value.get_values_for_type(x509.DNSName) or [
+            str(each) for each in alternative.value.get_values_for_type(x509.IPAddress)
+        ]
+    return ssl.DER_cert_to_PEM_cert(der).encode(), next(iter(names), host)

@@ -1,0 +1,161 @@
+"""The exceptions of the client. The class of a write's error says whether it may be applied."""
+
+from typing import Final
+
+
+class ClientError(Exception):
+    """The base class of the client's errors.
+
+    Attributes:
+        code: The name of the gRPC status code, such as "UNAVAILABLE"; empty if there is none.
+        details: The text of that status, as the server or gRPC gave it.
+    """
+
+    def __init__(self, message: str, code: str = "", details: str = "") -> None:
+        super().__init__(message)
+        self.code, self.details = code, details or message
+
+
+class UnavailableError(ClientError):
+    """No member served the request before its deadline. A write was not applied."""
+
+
+class OutcomeUnknownError(ClientError):
+    """A write was sent, but its result is unknown. It may have been applied, or be applied later.
+
+    Repeat it only if that is harmless, for example in a transaction that compares a revision.
+    """
+
+
+class NoSpaceError(OutcomeUnknownError):
+    """The database has reached its quota. etcd can apply the write that crosses the quota and
+    still return this error, so the outcome is unknown.
+    """
+
+
+class RejectedError(ClientError):
+    """The server rejected the request. A write was not applied."""
+
+
+class AuthError(RejectedError):
+    """The credentials are missing or wrong, or the user lacks a permission."""
+
+
+class LeaseNotFoundError(RejectedError):
+    """The lease has expired, was revoked, or never existed."""
+
+
+class CompactedError(RejectedError):
+    """The requested revision was compacted.
+
+    Attributes:
+        compact_revision: For a watch, the oldest revision that is still available; otherwise 0.
+    """
+
+    compact_revision = 0
+
+
+class SessionLostError(ClientError):
+    """A session's lease was not renewed in time, or was revoked."""
+
+
+class LockLostError(SessionLostError):
+    """A lock or a leadership may have passed to another client while it was in use."""
+
+
+class ClientClosedError(ClientError):
+    """The client was closed."""
+
+
+class StatusError(ClientError):
+    """One attempt at one member failed. `Transport` turns this into one of the other errors."""
+
+    def __init__(self, code: str, details: str) -> None:
+        super().__init__(details, code, details)
+
+    def __reduce__(self) -> tuple[type["StatusError"], tuple[str, str]]:
+        return StatusError, (self.code, self.details)
+
+
+# etcd's API identifies its errors by their texts (api/v3rpc/rpctypes/error.go).
+NO_LEADER: Final = "etcdserver: no leader"
+OVERLOADED: Final = "etcdserver: too many requests"
+NOT_FOR_LEARNER: Final = "etcdserver: rpc not supported for learner"
+AUTH_NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
+PERMISSION_DENIED: Final = "etcdserver: permission denied"
+COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
+LEASE_NOT_FOUND: Final = "etcdserver: requested lease not found"
+STALE_TOKEN: Final = (
+    "etcdserver: invalid auth token",
+    "etcdserver: revision of auth store is old",
+    "etcdserver: user name is empty",
+    "etcdserver: the login has ended, log in again",
+)
+"""Errors that a new token can resolve. The server checks the token before it applies a write."""
+
+_NO_SPACE: Final = "etcdserver: mvcc: database space exceeded"
+AUTH_FAILED: Final = "etcdserver: authentication failed, invalid user ID or password"
+_REJECTING_CODES: Final = frozenset(
+    (
+        "ALREADY_EXISTS",
+        "FAILED_PRECONDITION",
+        "INVALID_ARGUMENT",
+        "NOT_FOUND",
+        "OUT_OF_RANGE",
+        "PERMISSION_DENIED",
+        "UNAUTHENTICATED",
+        "UNIMPLEMENTED",
+    )
+)
+_REJECTING_TEXTS: Final = (
+    OVERLOADED,
+    "etcdserver: unhealthy cluster",
+    "etcdserver: corrupt cluster",
+)
+_REQUEST_TOO_LARGE: Final = "grpc: received message larger than max"
+"""From the server. If a response exceeds the client's limit, the text lacks "grpc:"."""
+_TRANSIENT_TEXTS: Final = (
+    "Stream removed",
+    "RST_STREAM",
+    "context canceled",
+    "context deadline exceeded",
+    "raft proposal dropped",
+    "raft: stopped",
+)
+"""Failures of a connection or a member that arrive with the code UNKNOWN or INTERNAL."""
+
+
+def is_transient(status: ClientError) -> bool:
+    """Returns whether another member, or a later attempt, may serve the request."""
+    if status.code in ("UNKNOWN", "INTERNAL"):
+        return any(text in status.details for text in _TRANSIENT_TEXTS)
+    return status.code in ("UNAVAILABLE", "CANCELLED", "DEADLINE_EXCEEDED")
+
+
+def final_error(status: ClientError, *, is_write: bool) -> ClientError:
+    """Returns the error for a call that is not retried. A write's outcome is unknown unless the
+    status is a known rejection.
+    """
+    code, details = status.code, status.details
+    kind: type[ClientError]
+    if details == _NO_SPACE:
+        kind = NoSpaceError
+    elif details == COMPACTED:
+        kind = CompactedError
+    elif details == LEASE_NOT_FOUND:
+        kind = LeaseNotFoundError
+    elif code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or details.endswith(
+        (*STALE_TOKEN, PERMISSION_DENIED, AUTH_FAILED)
+    ):
+        kind = AuthError
+    elif (
+        code in _REJECTING_CODES
+        or details in _REJECTING_TEXTS
+        or details.startswith(_REQUEST_TOO_LARGE)
+    ):
+        kind = RejectedError
+    elif is_write:
+        return OutcomeUnknownError(f"the write may or may not be applied: {details}", code, details)
+    else:
+        kind = UnavailableError if is_transient(status) else RejectedError
+    return kind(details, code, details)

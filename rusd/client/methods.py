@@ -1,0 +1,139 @@
+"""The gRPC methods of etcd's v3 API, with their message types and retry rules."""
+
+from collections.abc import Iterator
+from typing import Final, Generic, NamedTuple, TypeVar
+
+from google.protobuf.message import Message
+
+from rusd.pb import rpc_pb2 as rpc
+
+Request = TypeVar("Request", bound=Message)
+Response = TypeVar("Response", bound=Message)
+
+
+class Method(NamedTuple, Generic[Request, Response]):
+    """A method: its path, its message types, and whether a call may be repeated."""
+
+    path: str
+    request: type[Request]
+    response: type[Response]
+    repeatable: bool = False
+    """Repeating the call does no harm, so it may be retried at another member."""
+    requires_leader: bool = False
+    """A member without a leader is asked to reject the call at once. Set this only for a method
+    that is repeatable, or that never returns "no leader" after it has proposed a change."""
+
+
+class Service:
+    """Defines the methods of one gRPC service."""
+
+    def __init__(self, name: str, *, requires_leader: bool = False) -> None:
+        self._name, self._requires_leader = name, requires_leader
+
+    def __call__(
+        self,
+        method: str,
+        request: type[Request],
+        response: type[Response],
+        repeatable: bool = False,
+    ) -> Method[Request, Response]:
+        path = f"/{self._name}/{method}"
+        return Method(path, request, response, repeatable, self._requires_leader)
+
+
+_kv = Service("etcdserverpb.KV", requires_leader=True)
+RANGE: Final = _kv("Range", rpc.RangeRequest, rpc.RangeResponse, True)
+RANGE_STREAM: Final = _kv("RangeStream", rpc.RangeRequest, rpc.RangeStreamResponse, True)
+PUT: Final = _kv("Put", rpc.PutRequest, rpc.PutResponse)
+DELETE_RANGE: Final = _kv("DeleteRange", rpc.DeleteRangeRequest, rpc.DeleteRangeResponse)
+TXN: Final = _kv("Txn", rpc.TxnRequest, rpc.TxnResponse)
+COMPACT: Final = _kv("Compact", rpc.CompactionRequest, rpc.CompactionResponse)
+
+_watch = Service("etcdserverpb.Watch", requires_leader=True)
+WATCH: Final = _watch("Watch", rpc.WatchRequest, rpc.WatchResponse, True)
+
+_lease = Service("etcdserverpb.Lease", requires_leader=True)
+GRANT: Final = _lease("LeaseGrant", rpc.LeaseGrantRequest, rpc.LeaseGrantResponse)
+REVOKE: Final = _lease("LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
+KEEP_ALIVE: Final = _lease(
+    "LeaseKeepAlive", rpc.LeaseKeepAliveRequest, rpc.LeaseKeepAliveResponse, True
+)
+"""A stream with one request and one response is a unary call on the wire, and is made as one. So
+each renewal has a deadline, and a response cannot be mistaken for that of a later request."""
+TIME_TO_LIVE: Final = _lease(
+    "LeaseTimeToLive", rpc.LeaseTimeToLiveRequest, rpc.LeaseTimeToLiveResponse, True
+)
+LEASES: Final = _lease("LeaseLeases", rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse, True)
+
+_cluster = Service("etcdserverpb.Cluster")
+MEMBER_LIST: Final = _cluster("MemberList", rpc.MemberListRequest, rpc.MemberListResponse, True)
+MEMBER_ADD: Final = _cluster("MemberAdd", rpc.MemberAddRequest, rpc.MemberAddResponse)
+MEMBER_REMOVE: Final = _cluster("MemberRemove", rpc.MemberRemoveRequest, rpc.MemberRemoveResponse)
+MEMBER_UPDATE: Final = _cluster("MemberUpdate", rpc.MemberUpdateRequest, rpc.MemberUpdateResponse)
+MEMBER_PROMOTE: Final = _cluster(
+    "MemberPromote", rpc.MemberPromoteRequest, rpc.MemberPromoteResponse
+)
+
+_maintenance = Service("etcdserverpb.Maintenance")
+STATUS: Final = _maintenance("Status", rpc.StatusRequest, rpc.StatusResponse, True)
+HASH: Final = _maintenance("Hash", rpc.HashRequest, rpc.HashResponse, True)
+HASH_KV: Final = _maintenance("HashKV", rpc.HashKVRequest, rpc.HashKVResponse, True)
+ALARM: Final = _maintenance("Alarm", rpc.AlarmRequest, rpc.AlarmResponse)
+DEFRAGMENT: Final = _maintenance("Defragment", rpc.DefragmentRequest, rpc.DefragmentResponse)
+SNAPSHOT: Final = _maintenance("Snapshot", rpc.SnapshotRequest, rpc.SnapshotResponse, True)
+MOVE_LEADER: Final = _maintenance("MoveLeader", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse)
+DOWNGRADE: Final = _maintenance("Downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse)
+
+_auth = Service("etcdserverpb.Auth")
+AUTH_ENABLE: Final = _auth("AuthEnable", rpc.AuthEnableRequest, rpc.AuthEnableResponse)
+AUTH_DISABLE: Final = _auth("AuthDisable", rpc.AuthDisableRequest, rpc.AuthDisableResponse)
+AUTH_STATUS: Final = _auth("AuthStatus", rpc.AuthStatusRequest, rpc.AuthStatusResponse, True)
+AUTHENTICATE: Final = _auth("Authenticate", rpc.AuthenticateRequest, rpc.AuthenticateResponse, True)
+USER_ADD: Final = _auth("UserAdd", rpc.AuthUserAddRequest, rpc.AuthUserAddResponse)
+USER_GET: Final = _auth("UserGet", rpc.AuthUserGetRequest, rpc.AuthUserGetResponse, True)
+USER_LIST: Final = _auth("UserList", rpc.AuthUserListRequest, rpc.AuthUserListResponse, True)
+USER_DELETE: Final = _auth("UserDelete", rpc.AuthUserDeleteRequest, rpc.AuthUserDeleteResponse)
+USER_CHANGE_PASSWORD: Final = _auth(
+    "UserChangePassword", rpc.AuthUserChangePasswordRequest, rpc.AuthUserChangePasswordResponse
+)
+USER_GRANT_ROLE: Final = _auth(
+    "UserGrantRole", rpc.AuthUserGrantRoleRequest, rpc.AuthUserGrantRoleResponse
+)
+USER_REVOKE_ROLE: Final = _auth(
+    "UserRevokeRole", rpc.AuthUserRevokeRoleRequest, rpc.AuthUserRevokeRoleResponse
+)
+ROLE_ADD: Final = _auth("RoleAdd", rpc.AuthRoleAddRequest, rpc.AuthRoleAddResponse)
+ROLE_GET: Final = _auth("RoleGet", rpc.AuthRoleGetRequest, rpc.AuthRoleGetResponse, True)
+ROLE_LIST: Final = _auth("RoleList", rpc.AuthRoleListRequest, rpc.AuthRoleListResponse, True)
+ROLE_DELETE: Final = _auth("RoleDelete", rpc.AuthRoleDeleteRequest, rpc.AuthRoleDeleteResponse)
+ROLE_GRANT: Final = _auth(
+    "RoleGrantPermission", rpc.AuthRoleGrantPermissionRequest, rpc.AuthRoleGrantPermissionResponse
+)
+ROLE_REVOKE: Final = _auth(
+    "RoleRevokePermission",
+    rpc.AuthRoleRevokePermissionRequest,
+    rpc.AuthRoleRevokePermissionResponse,
+)
+
+
+def for_request(method: Method[Request, Response], request: Request) -> Method[Request, Response]:
+    """Returns `method` with the retry rules that apply to this particular request."""
+    if isinstance(request, rpc.RangeRequest) and request.serializable:
+        return method._replace(requires_leader=False)
+    if isinstance(request, rpc.TxnRequest):
+        operations = list(_operations(request))
+        if all(each.HasField("request_range") for each in operations):
+            is_local = bool(operations) and all(op.request_range.serializable for op in operations)
+            return method._replace(repeatable=True, requires_leader=not is_local)
+    if isinstance(request, rpc.AlarmRequest) and request.action == rpc.AlarmRequest.GET:
+        return method._replace(repeatable=True)
+    return method
+
+
+def _operations(txn: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
+    """Yields the operations of both branches, and of nested transactions."""
+    for operation in (*txn.success, *txn.failure):
+        if operation.HasField("request_txn"):
+            yield from _operations(operation.request_txn)
+        else:
+            yield operation

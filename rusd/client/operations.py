@@ -1,0 +1,141 @@
+"""The comparisons and operations of a transaction."""
+
+from collections.abc import Sequence
+from dataclasses import KW_ONLY, dataclass
+from typing import Literal, NoReturn, TypedDict
+
+Data = str | bytes
+"""A key or a value. A string is encoded as UTF-8."""
+Operator = Literal["==", "!=", "<", ">"]
+SortTarget = Literal["key", "version", "create", "mod", "value"]
+CompareTarget = Literal["value", "version", "create_revision", "mod_revision", "lease"]
+
+
+class RangeOptions(TypedDict, total=False):
+    """The keyword arguments of `get_prefix` and `get_range`, which `Get` also has.
+
+    Attributes:
+        limit: The maximum number of keys; 0 for all.
+        revision: Read the keys as they were at this revision; 0 for the newest.
+        sort: Sort by "key", "version", "create" or "mod" revision, or "value".
+        reverse: Sort in descending order.
+        keys_only: Leave the values empty.
+        count_only: Return only the count.
+        serializable: Read the member's local copy, which needs no quorum but may be stale.
+        min_mod_revision: Omit keys that were last changed before this revision.
+        max_mod_revision: Omit keys that were changed after this revision.
+        min_create_revision: Omit keys that were created before this revision.
+        max_create_revision: Omit keys that were created after this revision.
+    """
+
+    limit: int
+    revision: int
+    sort: SortTarget
+    reverse: bool
+    keys_only: bool
+    count_only: bool
+    serializable: bool
+    min_mod_revision: int
+    max_mod_revision: int
+    min_create_revision: int
+    max_create_revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class Get:
+    """Reads `key`, all keys with that `prefix`, or the keys from it to before `end`. The other
+    arguments are described in `RangeOptions`. The result is a `RangeResult`.
+    """
+
+    key: Data
+    _: KW_ONLY
+    prefix: bool = False
+    end: Data | None = None
+    limit: int = 0
+    revision: int = 0
+    sort: SortTarget = "key"
+    reverse: bool = False
+    keys_only: bool = False
+    count_only: bool = False
+    serializable: bool = False
+    min_mod_revision: int = 0
+    max_mod_revision: int = 0
+    min_create_revision: int = 0
+    max_create_revision: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Put:
+    """Writes a key, with the arguments of `Client.put`. The result is a `PutResult`."""
+
+    key: Data
+    value: Data
+    _: KW_ONLY
+    lease: int = 0
+    previous: bool = False
+    keep_lease: bool = False
+    keep_value: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Delete:
+    """Deletes keys, with the arguments of `Client.delete`. The result is a `DeleteResult`."""
+
+    key: Data
+    _: KW_ONLY
+    prefix: bool = False
+    end: Data | None = None
+    previous: bool = False
+
+
+@dataclass(frozen=True, slots=True)
+class Compare:
+    """A condition of a transaction, such as `Compare("color", "value", "==", "red")`.
+
+    A key that does not exist has 0 for all numeric targets, and fails each comparison of its value.
+    With `prefix` or `end`, the condition must hold for all keys of that range.
+
+    Attributes:
+        target: "value", "version", "create_revision", "mod_revision" or "lease".
+        operator: "==", "!=", "<" or ">".
+        operand: A string or bytes for the target "value"; otherwise an integer.
+        absolute: The key already includes its namespace.
+    """
+
+    key: Data
+    target: CompareTarget
+    operator: Operator
+    operand: Data | int
+    _: KW_ONLY
+    prefix: bool = False
+    end: Data | None = None
+    absolute: bool = False
+
+    @classmethod
+    def exists(cls, key: Data) -> "Compare":
+        """Holds if the key exists."""
+        return cls(key, "create_revision", ">", 0)
+
+    @classmethod
+    def missing(cls, key: Data) -> "Compare":
+        """Holds if the key does not exist."""
+        return cls(key, "create_revision", "==", 0)
+
+    def __bool__(self) -> NoReturn:
+        # Otherwise `if lock.is_owner:` would always be true.
+        raise TypeError(
+            "only the server can evaluate a comparison: pass it to txn(compare=[...]). For a local "
+            "check of a lock, use is_valid"
+        )
+
+
+@dataclass(frozen=True, slots=True)
+class Txn:
+    """A nested transaction, with the arguments of `Client.txn`. The result is a `TxnResult`."""
+
+    compare: Sequence[Compare] = ()
+    success: "Sequence[Operation]" = ()
+    failure: "Sequence[Operation]" = ()
+
+
+Operation = Get | Put | Delete | Txn

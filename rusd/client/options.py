@@ -1,0 +1,168 @@
+"""Connection options, from keyword arguments and from etcdctl's environment variables."""
+
+import os
+import re
+from collections.abc import Callable, Sequence
+from typing import Any, Final, NamedTuple, TypedDict
+
+FilePath = str | os.PathLike[str]
+
+
+class ClientOptions(TypedDict, total=False):
+    """The keyword arguments of `Client` and `AsyncClient`. Times are in seconds.
+
+    Attributes:
+        user: The user to authenticate as. An expired token is replaced automatically.
+        password: That user's password.
+        token: A token to send instead of authenticating with a password.
+        cacert: A PEM file with the CA of the members' certificates; by default the system's CAs.
+        cert: A PEM file with the client certificate, for mTLS.
+        key: A PEM file with that certificate's private key.
+        insecure_transport: If false, endpoints without a scheme use TLS even without the files.
+        insecure_skip_tls_verify: Trust whichever certificate a member presents. Only for tests.
+        timeout: The deadline of a call, including its retries. Default 10.
+        dial_timeout: How long to wait for one member to accept a connection. Default 2.
+        keepalive_time: The silence after which a member with open calls is probed. Default 2.
+        keepalive_timeout: How long to wait for the response to a probe. Default 1.
+        max_request_bytes: The largest request to send; 0, the default, for no limit.
+        max_response_bytes: The largest response to accept; 0, the default, for no limit.
+    """
+
+    user: str
+    password: str
+    token: str
+    cacert: FilePath
+    cert: FilePath
+    key: FilePath
+    insecure_transport: bool
+    insecure_skip_tls_verify: bool
+    timeout: float
+    dial_timeout: float
+    keepalive_time: float
+    keepalive_timeout: float
+    max_request_bytes: int
+    max_response_bytes: int
+
+
+class Options(NamedTuple):
+    """The endpoints and all `ClientOptions`, with their defaults."""
+
+    endpoints: tuple[str, ...] = ("127.0.0.1:2379",)
+    user: str = ""
+    password: str = ""
+    token: str = ""
+    cacert: FilePath = ""
+    cert: FilePath = ""
+    key: FilePath = ""
+    insecure_transport: bool = True
+    insecure_skip_tls_verify: bool = False
+    timeout: float = 10.0
+    dial_timeout: float = 2.0
+    keepalive_time: float = 2.0
+    keepalive_timeout: float = 1.0
+    max_request_bytes: int = 0
+    max_response_bytes: int = 0
+
+    def __repr__(self) -> str:
+        return f"Options(endpoints={self.endpoints}, user={self.user!r}, ...)"  # no secrets
+
+    def address(self, endpoint: str) -> tuple[str, bool]:
+        """Returns gRPC's target for an endpoint, and whether it uses TLS."""
+        scheme, _, target = endpoint.rpartition("://")
+        if scheme in ("unix", "unixs") and "/" in target:
+            target = f"unix:{target}"
+        else:
+            target = target.partition("/")[0]
+        if scheme:
+            return target, scheme in ("https", "unixs")
+        has_files = bool(self.cacert or self.cert or self.key)
+        return target, has_files or self.insecure_skip_tls_verify or not self.insecure_transport
+
+    def check_files(self) -> None:
+        """Raises OSError if a TLS file is unreadable, and ValueError if half a key pair is set."""
+        if bool(self.cert) != bool(self.key):
+            raise ValueError(
+                f"KeyFile and CertFile must both be present[key: {self.key}, cert: {self.cert}]"
+            )
+        for path in (self.cacert, self.key, self.cert):
+            if path:
+                open(path, "rb").close()
+
+
+_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_DURATION_PART: Final = r"(\d+\.?\d*|\.\d+)(ns|us|ms|s|m|h)"
+
+
+def _duration(text: str) -> float:
+    if not re.fullmatch(f"({_DURATION_PART})+", text):
+        raise ValueError("expected a duration such as 500ms or 1m30s")
+    return sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_DURATION_PART, text))
+
+
+def _boolean(text: str) -> bool:
+    if text.lower() not in ("1", "t", "true", "0", "f", "false"):
+        raise ValueError("expected true or false")
+    return text.lower() in ("1", "t", "true")
+
+
+def _endpoints(text: str) -> tuple[str, ...]:
+    return tuple(filter(None, map(str.strip, text.split(","))))
+
+
+_VARIABLES: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
+    "ETCDCTL_ENDPOINTS": ("endpoints", _endpoints),
+    "ETCDCTL_USER": ("user", str),
+    "ETCDCTL_PASSWORD": ("password", str),
+    "ETCDCTL_AUTH_JWT_TOKEN": ("token", str),
+    "ETCDCTL_CACERT": ("cacert", str),
+    "ETCDCTL_CERT": ("cert", str),
+    "ETCDCTL_KEY": ("key", str),
+    "ETCDCTL_INSECURE_TRANSPORT": ("insecure_transport", _boolean),
+    "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": ("insecure_skip_tls_verify", _boolean),
+    "ETCDCTL_COMMAND_TIMEOUT": ("timeout", _duration),
+    "ETCDCTL_DIAL_TIMEOUT": ("dial_timeout", _duration),
+    "ETCDCTL_KEEPALIVE_TIME": ("keepalive_time", _duration),
+    "ETCDCTL_KEEPALIVE_TIMEOUT": ("keepalive_timeout", _duration),
+    "ETCDCTL_MAX_REQUEST_BYTES": ("max_request_bytes", int),
+    "ETCDCTL_MAX_RECV_BYTES": ("max_response_bytes", int),
+}
+
+
+def _from_environment() -> dict[str, Any]:
+    values: dict[str, Any] = {}
+    for variable, (name, parse) in _VARIABLES.items():
+        if text := os.environ.get(variable):
+            try:
+                values[name] = parse(text)
+            except ValueError as error:
+                raise ValueError(f"{variable}={text}: {error}") from None
+    if "user" in values and "password" not in values:
+        values["user"], _, values["password"] = values["user"].partition(":")
+    return values
+
+
+def resolve(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Options:
+    """Returns the options of a new client. Raises ValueError, TypeError and OSError.
+
+    The environment is read only without `endpoints`, so that its credentials are never sent to
+    another cluster than the one that it describes.
+    """
+    if endpoints is None:
+        values = _from_environment()
+    else:
+        listed = _endpoints(endpoints) if isinstance(endpoints, str) else tuple(endpoints)
+        values = {"endpoints": listed}
+    options = Options(**{**values, **given})
+    if not options.endpoints:
+        raise ValueError("at least one endpoint is required")
+    for endpoint in options.endpoints:
+        # A misspelled "https" must not send a password in the clear.
+        if endpoint.rpartition("://")[0] not in ("", "http", "https", "unix", "unixs"):
+            raise ValueError(f"{endpoint}: the scheme must be http, https, unix or unixs")
+    if bool(options.user) != bool(options.password):
+        raise ValueError("user and password must be given together")
+    for name in ("timeout", "dial_timeout", "keepalive_time", "keepalive_timeout"):
+        if not getattr(options, name) > 0:
+            raise ValueError(f"{name} must be positive")
+    options.check_files()
+    return options

@@ -1,0 +1,208 @@
+"""The results of the client's calls, as plain immutable objects."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from enum import StrEnum
+from typing import Literal, NamedTuple
+
+AlarmType = Literal["NOSPACE", "CORRUPT"]
+PermissionType = Literal["READ", "WRITE", "READWRITE"]
+
+
+# KeyValue and Event are named tuples, because frozen dataclasses take three times as long to
+# create, which limits the rate of a watch.
+class KeyValue(NamedTuple):
+    """A key as stored.
+
+    Attributes:
+        key: The key, without the client's namespace.
+        value: The value.
+        create_revision: The revision that created the key.
+        mod_revision: The revision of its last change.
+        version: The number of puts since its creation, starting at 1.
+        lease: The ID of the lease that it is attached to, or 0.
+    """
+
+    key: bytes
+    value: bytes
+    create_revision: int
+    mod_revision: int
+    version: int
+    lease: int
+
+
+@dataclass(frozen=True, slots=True)
+class RangeResult:
+    """The keys of a range. Iterating over it yields `items`.
+
+    Attributes:
+        items: The keys, in the requested order.
+        count: The number of keys in the range, regardless of the limit.
+        more: Whether the limit cut `items` short.
+        revision: The revision of the keys. A watch from `revision + 1` misses no change.
+    """
+
+    items: tuple[KeyValue, ...]
+    count: int
+    more: bool
+    revision: int
+
+    def __iter__(self) -> Iterator[KeyValue]:
+        return iter(self.items)
+
+    def __len__(self) -> int:
+        return len(self.items)
+
+
+@dataclass(frozen=True, slots=True)
+class PutResult:
+    """The `revision` of a put, and the `previous` key if it was requested and existed."""
+
+    revision: int
+    previous: KeyValue | None
+
+
+@dataclass(frozen=True, slots=True)
+class DeleteResult:
+    """The `revision` after a delete, the number of `deleted` keys, and those keys if requested."""
+
+    revision: int
+    deleted: int
+    previous: tuple[KeyValue, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class TxnResult:
+    """The result of a transaction. It is true if the transaction `succeeded`.
+
+    Attributes:
+        succeeded: Whether all comparisons held, so that the `success` operations ran.
+        revision: The revision after the transaction.
+        results: One result for each operation of the branch that ran.
+    """
+
+    succeeded: bool
+    revision: int
+    results: "tuple[RangeResult | PutResult | DeleteResult | TxnResult, ...]"
+
+    def __bool__(self) -> bool:
+        return self.succeeded
+
+
+class EventType(StrEnum):
+    """PUT or DELETE. The expiry of a lease deletes its keys."""
+
+    PUT = "PUT"
+    DELETE = "DELETE"
+
+
+class Event(NamedTuple):
+    """A change of one key.
+
+    Attributes:
+        type: Whether the key was put or deleted.
+        item: The key after the change. After a delete it has only `key` and `mod_revision`.
+        previous: The key before the change, if the watch requested it and it existed.
+    """
+
+    type: EventType
+    item: KeyValue
+    previous: KeyValue | None
+
+    @property
+    def key(self) -> bytes:
+        """The key that changed."""
+        return self.item.key
+
+    @property
+    def value(self) -> bytes:
+        """The new value; empty after a delete."""
+        return self.item.value
+
+    @property
+    def revision(self) -> int:
+        """The revision of the change. All events of one transaction have the same."""
+        return self.item.mod_revision
+
+
+@dataclass(frozen=True, slots=True)
+class Lease:
+    """A lease's `id`, and the `ttl` in seconds that the server granted."""
+
+    id: int
+    ttl: int
+
+
+@dataclass(frozen=True, slots=True)
+class LeaseInfo:
+    """A lease's `remaining_ttl` and `granted_ttl` in seconds, and its `keys` if requested."""
+
+    id: int
+    remaining_ttl: int
+    granted_ttl: int
+    keys: tuple[bytes, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    """A member of the cluster. Until it has started, it has no name and no client URLs."""
+
+    id: int
+    name: str
+    peer_urls: tuple[str, ...]
+    client_urls: tuple[str, ...]
+    is_learner: bool
+
+
+@dataclass(frozen=True, slots=True)
+class MemberStatus:
+    """One member's view. `leader_id` is 0 if it knows no leader. Sizes are in bytes."""
+
+    cluster_id: int
+    member_id: int
+    leader_id: int
+    is_learner: bool
+    version: str
+    storage_version: str
+    revision: int
+    raft_term: int
+    raft_index: int
+    raft_applied_index: int
+    db_size: int
+    db_size_in_use: int
+    db_size_quota: int
+    errors: tuple[str, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class Alarm:
+    """An alarm of the `type` "NOSPACE" or "CORRUPT", raised for the member with `member_id`."""
+
+    member_id: int
+    type: AlarmType
+
+
+@dataclass(frozen=True, slots=True)
+class KeyspaceHash:
+    """A member's `hash` of the history from `compact_revision` to `revision`."""
+
+    hash: int
+    revision: int
+    compact_revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class AuthStatus:
+    """Whether auth is `enabled`, and a `revision` that increases with each change to it."""
+
+    enabled: bool
+    revision: int
+
+
+@dataclass(frozen=True, slots=True)
+class Permission:
+    """A role's access to `key`, or to the keys from `key` to before `range_end`."""
+
+    type: PermissionType
+    key: bytes
+    range_end: bytes

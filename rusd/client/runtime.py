@@ -1,0 +1,213 @@
+"""What differs between threads and asyncio: gRPC channels, waiting, and background work.
+
+The client's logic is written once, as coroutines that await only a `Runtime`. In `ThreadRuntime`
+each of those operations blocks instead of suspending, so `run` finishes a coroutine in one step,
+without an event loop. Shared state is guarded by `threading.Lock`s that are never held across an
+`await`, which is correct in both runtimes.
+"""
+
+import queue
+import threading
+import time
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
+from typing import Any, Final, Protocol, TypeVar
+
+import grpc
+
+from rusd.client.errors import StatusError
+
+T = TypeVar("T")
+Metadata = tuple[tuple[str, str], ...]
+ChannelOptions = Sequence[tuple[str, str | int]]
+
+CHANNEL_CLOSED: Final = "the client closed the connection"
+_JOIN_TIMEOUT_S: Final = 2.0
+
+
+class Stream(Protocol):
+    """A streaming call, with serialized messages."""
+
+    def send(self, message: bytes | None) -> None:
+        """Queues a message. None closes the sending side."""
+
+    async def receive(self) -> bytes | None:
+        """Returns the next message, or None after the last. Raises StatusError."""
+
+    def cancel(self) -> None:
+        """Cancels the call. A pending `receive` raises StatusError."""
+
+
+class Channel(Protocol):
+    """A gRPC channel to one member."""
+
+    async def call(self, path: str, message: bytes, timeout: float, metadata: Metadata) -> bytes:
+        """Makes one unary call. Raises StatusError."""
+
+    def open(self, path: str, timeout: float | None, metadata: Metadata) -> Stream:
+        """Starts a streaming call. Raises StatusError."""
+
+    def close(self) -> None:
+        """Closes the channel. Its pending calls raise StatusError."""
+
+
+class Condition(Protocol):
+    """Wakes up callers that wait for a change of state."""
+
+    def notify(self) -> None:
+        """Makes all waiters evaluate their predicates again. Call it after the change."""
+
+    async def wait_for(self, predicate: Callable[[], object], timeout: float | None) -> bool:
+        """Waits until `predicate` is true or `timeout` seconds have passed; returns its value."""
+
+
+class Runtime(Protocol):
+    """The concurrency of one client."""
+
+    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> Channel:
+        """Returns a channel that connects with its first call; with TLS if it has credentials."""
+
+    def condition(self) -> Condition: ...
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        """Runs `work` in the background."""
+
+    async def run_blocking(self, work: Callable[[], T]) -> T:
+        """Calls a function that blocks."""
+
+    async def join(self) -> None:
+        """Waits for the background work of a closed client."""
+
+
+def run(coroutine: Coroutine[Any, Any, T]) -> T:
+    """Runs a coroutine that uses a `ThreadRuntime` to its end, and returns its result."""
+    try:
+        coroutine.send(None)
+    except StopIteration as finished:
+        result: T = finished.value
+        return result
+    coroutine.close()
+    raise RuntimeError("a coroutine of the blocking client was suspended")
+
+
+def iterate(source: AsyncGenerator[T, None]) -> Generator[T, None, None]:
+    """Like `run`, for an asynchronous generator."""
+    try:
+        while True:
+            yield run(source.__anext__())
+    except StopAsyncIteration:
+        return
+    finally:
+        run(source.aclose())
+
+
+def status_of(error: Any) -> StatusError:
+    """Converts a `grpc.RpcError`."""
+    return StatusError(error.code().name, error.details() or "")
+
+
+def open_channel(module: Any, target: str, credentials: Any, options: ChannelOptions) -> Any:
+    """Returns a channel of `module`, which is `grpc` or `grpc.aio`."""
+    if credentials is None:
+        return module.insecure_channel(target, options=options)
+    return module.secure_channel(target, credentials, options=options)
+
+
+class _ThreadStream:
+    def __init__(self, start: Any, timeout: float | None, metadata: Metadata) -> None:
+        self._requests: queue.SimpleQueue[bytes | None] = queue.SimpleQueue()
+        self._call = start(iter(self._requests.get, None), timeout=timeout, metadata=metadata)
+
+    def send(self, message: bytes | None) -> None:
+        self._requests.put(message)
+
+    async def receive(self) -> bytes | None:
+        try:
+            return next(self._call, None)
+        except grpc.RpcError as error:
+            raise status_of(error) from None
+        except ValueError:
+            raise StatusError("CANCELLED", CHANNEL_CLOSED) from None
+
+    def cancel(self) -> None:
+        self._call.cancel()
+        self._requests.put(None)  # lets gRPC's sending thread exit
+
+
+class _ThreadChannel:
+    """grpcio raises ValueError for an operation on a closed channel."""
+
+    def __init__(self, channel: Any) -> None:
+        self._channel = channel
+        self._methods: dict[str, Any] = {}
+
+    async def call(self, path: str, message: bytes, timeout: float, metadata: Metadata) -> bytes:
+        try:
+            method = self._methods.get(path)
+            if method is None:
+                method = self._methods[path] = self._channel.unary_unary(path)
+            response: bytes = method(message, timeout=timeout, metadata=metadata)
+        except grpc.RpcError as error:
+            raise status_of(error) from None
+        except ValueError as error:
+            raise _closed_or(error) from None
+        return response
+
+    def open(self, path: str, timeout: float | None, metadata: Metadata) -> Stream:
+        try:
+            return _ThreadStream(self._channel.stream_stream(path), timeout, metadata)
+        except ValueError as error:
+            raise _closed_or(error) from None
+
+    def close(self) -> None:
+        self._channel.close()
+
+
+def _closed_or(error: ValueError) -> Exception:
+    return StatusError("CANCELLED", CHANNEL_CLOSED) if "closed" in str(error) else error
+
+
+class _ThreadCondition:
+    def __init__(self) -> None:
+        self._condition = threading.Condition()
+
+    def notify(self) -> None:
+        with self._condition:
+            self._condition.notify_all()
+
+    async def wait_for(self, predicate: Callable[[], object], timeout: float | None) -> bool:
+        if timeout is not None:
+            timeout = min(timeout, threading.TIMEOUT_MAX)
+        with self._condition:
+            return bool(self._condition.wait_for(predicate, timeout))
+
+
+class ThreadRuntime:
+    """Blocks the calling thread, and runs background work in daemon threads."""
+
+    def __init__(self) -> None:
+        self._threads: set[threading.Thread] = set()
+
+    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> Channel:
+        return _ThreadChannel(open_channel(grpc, target, credentials, options))
+
+    def condition(self) -> Condition:
+        return _ThreadCondition()
+
+    def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
+        def main() -> None:
+            self._threads.add(thread)
+            try:
+                run(work)
+            finally:
+                self._threads.discard(thread)
+
+        thread = threading.Thread(target=main, name=f"rusd.client {name}", daemon=True)
+        thread.start()
+
+    async def run_blocking(self, work: Callable[[], T]) -> T:
+        return work()
+
+    async def join(self) -> None:
+        deadline = time.monotonic() + _JOIN_TIMEOUT_S
+        for thread in self._threads - {threading.current_thread()}:
+            thread.join(max(deadline - time.monotonic(), 0))

@@ -1,0 +1,115 @@
+"""Service registration and discovery, with the key layout of etcd's clientv3/naming/endpoints.
+
+An instance is the key `<service>/<address>`, with the JSON value `{"Addr": ..., "Metadata": ...}`.
+"""
+
+import json
+from collections.abc import AsyncGenerator, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from rusd.client.cache import observe
+from rusd.client.errors import ClientError
+from rusd.client.lock import guard_key
+from rusd.client.resource import AsyncResource
+from rusd.client.results import KeyValue
+from rusd.client.session import AsyncSession
+from rusd.client.store import Store
+from rusd.client.transport import log
+
+
+@dataclass(frozen=True, slots=True)
+class Instance:
+    """An instance of a service: its `address`, and the JSON `metadata` that it registered."""
+
+    address: str
+    metadata: Any = None
+
+
+class AsyncRegistration(AsyncResource):
+    """Keeps an instance registered, and registers it again whenever its session is lost."""
+
+    def __init__(self, store: Store, service: str, instance: Instance, ttl: int) -> None:
+        self._store, self._ttl = store, ttl
+        self._key = f"{service}/{instance.address}".encode()
+        fields = {"Op": 0, "Addr": instance.address, "Metadata": instance.metadata}
+        self._value = json.dumps(fields, separators=(",", ":")).encode()
+        self._session: AsyncSession | None = None
+        self._is_closed = False
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the instance is registered, and its lease cannot have expired yet."""
+        return self._session is not None and self._session.is_valid
+
+    async def _start(self) -> None:
+        first = await self._register()
+        self._store._transport.runtime.spawn(self._maintain(*first), "registration")
+
+    async def _register(self) -> tuple[AsyncSession, KeyValue]:
+        session = await AsyncSession(self._store, self._ttl)
+        try:
+            await self._store.put(self._key, self._value, lease=session.lease)
+            item = await self._store.get(self._key)
+            if item is None:
+                raise ClientError("the registration was deleted at once")
+        except BaseException:
+            await session.close()
+            raise
+        self._session = session
+        if self._is_closed:  # `close` may have seen the previous session
+            await session.close()
+        return session, item
+
+    async def _maintain(self, session: AsyncSession, item: KeyValue) -> None:
+        transport, failures = self._store._transport, 0
+        while True:
+            await guard_key(self._store, session, item)
+            # The old lease is left to expire: the key stays until the new one takes it over.
+            failures += 1
+            await transport.back_off(failures)
+            if self._is_closed or transport.closed:
+                return
+            try:
+                session, item = await self._register()
+            except ClientError as error:
+                log.warning("cannot register %r, trying again: %s", self._key, error)
+
+    async def close(self) -> None:
+        """Removes the instance. If the cluster is unavailable, it disappears after its TTL."""
+        self._is_closed = True
+        if self._session is not None:
+            await self._session.close()
+
+
+class AsyncService:
+    """The instances of one service."""
+
+    def __init__(self, store: Store, name: str) -> None:
+        self._store, self._name = store, name
+
+    def register(self, address: str, metadata: Any = None, *, ttl: int = 10) -> AsyncRegistration:
+        """Registers an instance until the registration is closed, or for `ttl` seconds after this
+        process has died. `metadata` is anything that `json.dumps` accepts.
+        """
+        return AsyncRegistration(self._store, self._name, Instance(address, metadata), ttl)
+
+    async def instances(self, *, timeout: float | None = None) -> tuple[Instance, ...]:
+        """Returns the registered instances, in the order of their keys."""
+        return _instances(await self._store.get_prefix(f"{self._name}/", timeout=timeout))
+
+    def observe(self) -> AsyncGenerator[tuple[Instance, ...], None]:
+        """Yields the instances now and after each change. It stops when the client is closed."""
+        return observe(self._store, f"{self._name}/", _instances)
+
+
+def _instances(items: Iterable[KeyValue]) -> tuple[Instance, ...]:
+    """Parses registrations. Like etcd's Go client, it skips values that are not registrations."""
+    instances = []
+    for item in sorted(items, key=lambda item: item.key):
+        try:
+            fields = json.loads(item.value)
+            instances.append(Instance(fields["Addr"], fields.get("Metadata")))
+        except (ValueError, KeyError, TypeError):
+            log.warning("skipping %r: its value is not a service registration", item.key)
+    return tuple(instances)

@@ -1,0 +1,186 @@
+"""A session: a lease that is renewed in the background, and whose holder can check it locally.
+
+The model is `Session` in etcd's clientv3/concurrency. That one measures the TTL from the arrival
+of a response, so the lease can expire first (etcd issue 19091). This one measures from the request.
+"""
+
+import threading
+import time
+from collections.abc import Callable
+from functools import partial
+from typing import Final
+
+from rusd.client.errors import (
+    ClientClosedError,
+    ClientError,
+    LeaseNotFoundError,
+    SessionLostError,
+)
+from rusd.client.resource import AsyncResource
+from rusd.client.store import Store
+from rusd.client.transport import log
+
+MARGIN: Final = 0.1
+"""The share of the TTL by which a session is lost before its lease can expire. It covers different
+clock rates, and gives the holder time to stop."""
+_RENEW_AFTER: Final = 1 / 3
+_ATTEMPT_TIMEOUT: Final = 1 / 5
+"""Shares of the TTL. They leave time to try three members."""
+_MAX_SLEEP_S: Final = 1.0
+"""Timers do not run while the machine is suspended, so long waits check `now` this often."""
+
+now: Callable[[], float] = (
+    partial(time.clock_gettime, time.CLOCK_BOOTTIME)
+    if hasattr(time, "CLOCK_BOOTTIME")
+    else time.monotonic
+)
+"""Seconds on a clock that, on Linux, also counts the time for which the machine was suspended."""
+
+
+class AsyncSession(AsyncResource):
+    """A lease that is renewed until the session is closed or lost. A lost session stays lost."""
+
+    def __init__(self, store: Store, ttl: int, timeout: float | None = None) -> None:
+        if ttl < 1:
+            raise ValueError("ttl must be at least 1 second")
+        self._store, self._transport = store, store._transport
+        self._ttl, self._timeout = ttl, timeout
+        self._lease = 0
+        self._lock = threading.Lock()
+        self._renewed_at = float("-inf")
+        """When the last acknowledged grant or renewal was sent; the server got it later."""
+        self._loss = ""
+        """Why the session is lost; empty while it is not."""
+        self._is_revoked = False
+        self._callbacks: set[Callable[[], None]] = set()
+        self._changed = self._transport.condition()
+
+    @property
+    def lease(self) -> int:
+        """The ID of the lease, for `put(..., lease=session.lease)`."""
+        if not self._lease:  # a put with lease 0 would create a permanent key
+            raise RuntimeError("the session has not been started")
+        return self._lease
+
+    @property
+    def ttl(self) -> int:
+        """The TTL in seconds that the server granted."""
+        return self._ttl
+
+    @property
+    def remaining(self) -> float:
+        """For how many seconds the session stays valid without a renewal; 0 once it is lost."""
+        with self._lock:
+            return self._remaining()
+
+    def _remaining(self) -> float:
+        if self._loss or not self._lease or self._transport.closed:
+            return 0.0
+        return max(self._renewed_at + self._ttl * (1 - MARGIN) - now(), 0.0)
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lease cannot have expired yet. Each use reads the clock, so this is correct
+        even if the process was paused. It does not foresee a revocation by another client.
+        """
+        return self.remaining > 0
+
+    def check(self) -> None:
+        """Raises SessionLostError unless the session is valid."""
+        if not self.is_valid:
+            raise SessionLostError(f"the session is lost: {self._reason()}")
+
+    def _reason(self) -> str:
+        if self._loss:
+            return self._loss
+        if not self._lease:
+            return "it has not been started"
+        return "the client was closed" if self._transport.closed else "it was not renewed in time"
+
+    async def wait_lost(self, timeout: float | None = None) -> bool:
+        """Waits until the session is lost or closed, or for `timeout` seconds. Returns whether it
+        is lost.
+        """
+        return await self._wait_lost_until(float("inf") if timeout is None else now() + timeout)
+
+    async def _wait_lost_until(self, end: float) -> bool:
+        while (remaining := self.remaining) and (pause := end - now()) > 0:
+            await self._changed.wait_for(
+                lambda: not self.is_valid, min(remaining, pause, _MAX_SLEEP_S)
+            )
+        return not self.is_valid
+
+    async def close(self) -> None:
+        """Stops the renewals and revokes the lease, which deletes its keys. If the cluster is
+        unavailable, the lease is left to expire.
+        """
+        self._lose("it was closed")  # before the revocation lets another client in
+        if self._lease and not self._is_revoked:
+            self._is_revoked = True
+            timeout = min(self._ttl, self._transport.options.timeout)
+            try:
+                await self._store.revoke_lease(self._lease, timeout=timeout)
+            except ClientError as error:
+                log.info("lease %x is left to expire: %s", self._lease, error)
+
+    async def _start(self) -> None:
+        deadline = self._transport.deadline(self._timeout)
+        while True:
+            sent_at = now()
+            lease = await self._store.grant_lease(self._ttl, timeout=deadline - time.monotonic())
+            # After a failover the call may have used up the validity. That lease has no keys.
+            if now() - sent_at < lease.ttl / 2:
+                break
+        with self._lock:
+            self._lease, self._ttl, self._renewed_at = lease.id, lease.ttl, sent_at
+        self._transport.runtime.spawn(self._keep_alive(), "session")
+
+    async def _keep_alive(self) -> None:
+        failures, failure = 0, ""
+        try:
+            while not await self._wait_lost_until(self._renewed_at + self._ttl * _RENEW_AFTER):
+                try:
+                    await self._renew()
+                    failures, failure = 0, ""
+                except LeaseNotFoundError:
+                    self._lose("its lease has expired or was revoked")
+                except ClientClosedError:
+                    break
+                except ClientError as error:
+                    failures, failure = failures + 1, f" ({error})"
+                    await self._transport.back_off(failures, time.monotonic() + self.remaining)
+        finally:
+            # The lease is not revoked here: that would take the margin away from the holder.
+            self._lose(self._reason() + failure)
+
+    async def _renew(self) -> None:
+        sent_at = now()
+        timeout = min(self._ttl * _ATTEMPT_TIMEOUT, self.remaining)
+        await self._store.renew_lease(self._lease, timeout=timeout)
+        with self._lock:
+            # A late response must not revive a session that a check has already reported as lost.
+            if self._remaining():
+                self._renewed_at = sent_at
+
+    def _lose(self, reason: str) -> None:
+        with self._lock:
+            self._loss = self._loss or reason
+            callbacks, self._callbacks = self._callbacks, set()
+        self._changed.notify()
+        for callback in callbacks:
+            callback()
+
+    def _on_loss(self, callback: Callable[[], None]) -> Callable[[], None]:
+        """Calls `callback` once the session is lost. Returns a function that unregisters it."""
+        with self._lock:
+            is_lost = bool(self._loss)
+            if not is_lost:
+                self._callbacks.add(callback)
+        if is_lost:
+            callback()
+
+        def unregister() -> None:
+            with self._lock:
+                self._callbacks.discard(callback)
+
+        return unregister

@@ -1,0 +1,346 @@
+"""`Client` and its objects: typed, blocking facades over the asyncio classes, without logic."""
+
+from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Sequence
+from functools import wraps
+from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
+
+from rusd.client.admin import AsyncAuth, AsyncCluster, AsyncMaintenance
+from rusd.client.async_client import AsyncClient
+from rusd.client.cache import AsyncCache, CacheReader, Follower
+from rusd.client.lock import AsyncElection, AsyncLeadership, AsyncLock
+from rusd.client.methods import Method, Request, Response
+from rusd.client.operations import Compare, Data
+from rusd.client.options import ClientOptions
+from rusd.client.resource import AsyncResource
+from rusd.client.results import Event
+from rusd.client.runtime import ThreadRuntime, iterate, run
+from rusd.client.services import AsyncRegistration, AsyncService
+from rusd.client.session import AsyncSession
+from rusd.client.watch import AsyncWatch
+
+P = ParamSpec("P")
+T = TypeVar("T")
+Core = TypeVar("Core")
+ResourceCore = TypeVar("ResourceCore", bound=AsyncResource)
+LockCore = TypeVar("LockCore", bound=AsyncLock)
+
+
+class _Facade(Generic[Core]):
+    def __init__(self, core: Core) -> None:
+        self._core = core
+
+
+def _returning(
+    method: Callable[Concatenate[Any, P], Core], convert: Callable[[Core], T]
+) -> Callable[Concatenate[Any, P], T]:
+    """Returns a facade's method that calls `method` of its core, and converts the result."""
+
+    @wraps(method)
+    def call(self: _Facade[Any], /, *args: P.args, **kwargs: P.kwargs) -> T:
+        return convert(method(self._core, *args, **kwargs))
+
+    return call
+
+
+def _blocking(
+    method: Callable[Concatenate[Any, P], Coroutine[Any, Any, T]],
+) -> Callable[Concatenate[Any, P], T]:
+    return _returning(method, run)
+
+
+def _iterating(
+    method: Callable[Concatenate[Any, P], AsyncGenerator[T, None]],
+) -> Callable[Concatenate[Any, P], Generator[T, None, None]]:
+    return _returning(method, iterate)
+
+
+class _Resource(_Facade[ResourceCore]):
+    """Starts its core when it is created."""
+
+    def __init__(self, core: ResourceCore) -> None:
+        super().__init__(run(core.__aenter__()))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        run(self._core.close())
+
+
+class Watch(_Resource[AsyncWatch]):
+    __doc__ = AsyncWatch.__doc__
+
+    poll = _blocking(AsyncWatch.poll)
+    close = _blocking(AsyncWatch.close)
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events were returned."""
+        return self._core.revision
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch or its client was closed."""
+        return self._core.closed
+
+    def __iter__(self) -> Self:
+        return self
+
+    def __next__(self) -> Event:
+        try:
+            return run(self._core.__anext__())
+        except StopAsyncIteration:
+            raise StopIteration from None
+
+
+class Session(_Resource[AsyncSession]):
+    __doc__ = AsyncSession.__doc__
+
+    wait_lost = _blocking(AsyncSession.wait_lost)
+    close = _blocking(AsyncSession.close)
+
+    @property
+    def lease(self) -> int:
+        """The ID of the lease, for `put(..., lease=session.lease)`."""
+        return self._core.lease
+
+    @property
+    def ttl(self) -> int:
+        """The TTL in seconds that the server granted."""
+        return self._core.ttl
+
+    @property
+    def remaining(self) -> float:
+        """For how many seconds the session stays valid without a renewal; 0 once it is lost."""
+        return self._core.remaining
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lease cannot have expired yet. Each use reads the clock."""
+        return self._core.is_valid
+
+    def check(self) -> None:
+        """Raises SessionLostError unless the session is valid."""
+        self._core.check()
+
+
+class _Lock(_Facade[LockCore]):
+    acquire = _blocking(AsyncLock.acquire)
+    release = _blocking(AsyncLock.release)
+    wait_lost = _blocking(AsyncLock.wait_lost)
+
+    @property
+    def key(self) -> bytes:
+        """The holder's key."""
+        return self._core.key
+
+    @property
+    def token(self) -> int:
+        """The fencing token, which is greater than that of every earlier holder."""
+        return self._core.token
+
+    @property
+    def is_owner(self) -> Compare:
+        """A condition for `txn` that holds only while this acquisition has the lock."""
+        return self._core.is_owner
+
+    @property
+    def lease(self) -> int:
+        """The ID of the holder's lease. Keys that are attached to it are deleted with the lock."""
+        return self._core.lease
+
+    @property
+    def remaining(self) -> float:
+        """For how many seconds the lock stays valid without a renewal; 0 if it is not held."""
+        return self._core.remaining
+
+    @property
+    def is_valid(self) -> bool:
+        """Whether the lock is held, and its lease cannot have expired yet. This makes no call."""
+        return self._core.is_valid
+
+    def check(self) -> None:
+        """Raises LockLostError unless the lock is valid."""
+        self._core.check()
+
+    def __enter__(self) -> Self:
+        run(self._core.__aenter__())
+        return self
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        run(self._core.__aexit__(kind))
+
+
+class Lock(_Lock[AsyncLock]):
+    __doc__ = AsyncLock.__doc__
+
+
+class Leadership(_Lock[AsyncLeadership]):
+    __doc__ = AsyncLeadership.__doc__
+
+    proclaim = _blocking(AsyncLeadership.proclaim)
+
+
+class Election(_Facade[AsyncElection]):
+    __doc__ = AsyncElection.__doc__
+
+    campaign = _returning(AsyncElection.campaign, Leadership)
+    leader = _blocking(AsyncElection.leader)
+    observe = _iterating(AsyncElection.observe)
+
+
+class Cache(CacheReader, _Resource[AsyncCache]):
+    __doc__ = AsyncCache.__doc__
+
+    wait_for_revision = _blocking(AsyncCache.wait_for_revision)
+    wait_for_change = _blocking(AsyncCache.wait_for_change)
+    close = _blocking(AsyncCache.close)
+
+    def _current(self) -> Follower:
+        return self._core._current()
+
+
+class Registration(_Resource[AsyncRegistration]):
+    __doc__ = AsyncRegistration.__doc__
+
+    close = _blocking(AsyncRegistration.close)
+
+    @property
+    def is_registered(self) -> bool:
+        """Whether the instance is registered, and its lease cannot have expired yet."""
+        return self._core.is_registered
+
+
+class Service(_Facade[AsyncService]):
+    __doc__ = AsyncService.__doc__
+
+    register = _returning(AsyncService.register, Registration)
+    instances = _blocking(AsyncService.instances)
+    observe = _iterating(AsyncService.observe)
+
+
+class Auth(_Facade[AsyncAuth]):
+    __doc__ = AsyncAuth.__doc__
+
+    enable = _blocking(AsyncAuth.enable)
+    disable = _blocking(AsyncAuth.disable)
+    status = _blocking(AsyncAuth.status)
+    authenticate = _blocking(AsyncAuth.authenticate)
+    add_user = _blocking(AsyncAuth.add_user)
+    delete_user = _blocking(AsyncAuth.delete_user)
+    change_password = _blocking(AsyncAuth.change_password)
+    users = _blocking(AsyncAuth.users)
+    user_roles = _blocking(AsyncAuth.user_roles)
+    grant_role = _blocking(AsyncAuth.grant_role)
+    revoke_role = _blocking(AsyncAuth.revoke_role)
+    add_role = _blocking(AsyncAuth.add_role)
+    delete_role = _blocking(AsyncAuth.delete_role)
+    roles = _blocking(AsyncAuth.roles)
+    role_permissions = _blocking(AsyncAuth.role_permissions)
+    grant_permission = _blocking(AsyncAuth.grant_permission)
+    revoke_permission = _blocking(AsyncAuth.revoke_permission)
+
+
+class Cluster(_Facade[AsyncCluster]):
+    __doc__ = AsyncCluster.__doc__
+
+    members = _blocking(AsyncCluster.members)
+    add_member = _blocking(AsyncCluster.add_member)
+    remove_member = _blocking(AsyncCluster.remove_member)
+    update_member = _blocking(AsyncCluster.update_member)
+    promote_member = _blocking(AsyncCluster.promote_member)
+
+
+class Maintenance(_Facade[AsyncMaintenance]):
+    __doc__ = AsyncMaintenance.__doc__
+
+    status = _blocking(AsyncMaintenance.status)
+    alarms = _blocking(AsyncMaintenance.alarms)
+    activate_alarm = _blocking(AsyncMaintenance.activate_alarm)
+    disarm_alarm = _blocking(AsyncMaintenance.disarm_alarm)
+    defragment = _blocking(AsyncMaintenance.defragment)
+    hash = _blocking(AsyncMaintenance.hash)
+    hash_kv = _blocking(AsyncMaintenance.hash_kv)
+    move_leader = _blocking(AsyncMaintenance.move_leader)
+    downgrade = _blocking(AsyncMaintenance.downgrade)
+    snapshot = _iterating(AsyncMaintenance.snapshot)
+
+
+class _ThreadClient(AsyncClient):
+    _runtime_type = ThreadRuntime
+
+
+class Client:
+    """A client of an etcd or rusd cluster. Threads may share it; a forked child needs its own.
+
+    It connects with its first call, and fails over between the endpoints in their order. Each call
+    has a `timeout` in seconds, by default the client's, which includes retries. A call raises
+    UnavailableError if it was not served in time, and RejectedError if the server rejects it. A
+    write can also raise OutcomeUnknownError.
+
+    Args:
+        endpoints: URLs or `host:port` pairs, as a list or separated by commas. Without them, the
+            endpoints and the defaults of all options come from the `ETCDCTL_*` variables.
+        namespace: A prefix that is added to all keys, and removed from results.
+        options: See `ClientOptions`.
+
+    Raises:
+        ValueError: An option is invalid.
+        OSError: A TLS file cannot be read.
+    """
+
+    def __init__(
+        self,
+        endpoints: str | Sequence[str] | None = None,
+        *,
+        namespace: Data = "",
+        **options: Unpack[ClientOptions],
+    ) -> None:
+        self._core = _ThreadClient(endpoints, namespace=namespace, **options)
+        self.auth = Auth(self._core.auth)
+        self.cluster = Cluster(self._core.cluster)
+        self.maintenance = Maintenance(self._core.maintenance)
+
+    get = _blocking(AsyncClient.get)
+    get_prefix = _blocking(AsyncClient.get_prefix)
+    get_range = _blocking(AsyncClient.get_range)
+    scan = _iterating(AsyncClient.scan)
+    put = _blocking(AsyncClient.put)
+    delete = _blocking(AsyncClient.delete)
+    txn = _blocking(AsyncClient.txn)
+    update = _blocking(AsyncClient.update)
+    compact = _blocking(AsyncClient.compact)
+    grant_lease = _blocking(AsyncClient.grant_lease)
+    renew_lease = _blocking(AsyncClient.renew_lease)
+    revoke_lease = _blocking(AsyncClient.revoke_lease)
+    lease_info = _blocking(AsyncClient.lease_info)
+    leases = _blocking(AsyncClient.leases)
+    watch = _returning(AsyncClient.watch, Watch)
+    session = _returning(AsyncClient.session, Session)
+    lock = _returning(AsyncClient.lock, Lock)
+    election = _returning(AsyncClient.election, Election)
+    cache = _returning(AsyncClient.cache, Cache)
+    service = _returning(AsyncClient.service, Service)
+    close = _blocking(AsyncClient.close)
+
+    def call(
+        self, method: Method[Request, Response], request: Request, *, timeout: float | None = None
+    ) -> Response:
+        """Makes a unary call of `rusd.client.methods` with protobuf messages, with the same retry
+        rules as the other calls. The namespace is not applied.
+        """
+        return run(self._core.call(method, request, timeout=timeout))
+
+    def namespace(self, prefix: Data) -> Self:
+        """Returns a view of this client that adds `prefix` to all keys, and removes it from
+        results. The view shares this client's connections, and closing it does nothing.
+        """
+        view = type(self).__new__(type(self))
+        vars(view).update(vars(self), _core=self._core.namespace(prefix))
+        return view
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()

@@ -1,0 +1,512 @@
+"""Sends calls to the members of a cluster, with deadlines, failover and authentication.
+
+Calls go to one member until it fails, and then to the next endpoint. The rule for retries is that
+a write is sent again only if it provably was not applied. See docs/decisions/0065-python-client.md.
+"""
+
+import logging
+import os
+import threading
+from collections.abc import AsyncGenerator, Callable
+from contextlib import suppress
+from functools import partial
+from time import monotonic
+from typing import Final
+from weakref import WeakSet
+
+from rusd.client import errors
+from rusd.client.dialing import channel_arguments
+from rusd.client.errors import (
+    ClientClosedError,
+    RejectedError,
+    StatusError,
+    UnavailableError,
+    final_error,
+    is_transient,
+)
+from rusd.client.methods import AUTHENTICATE, Method, Request, Response, for_request
+from rusd.client.options import Options
+from rusd.client.runtime import Channel, Condition, Metadata, Runtime, Stream
+from rusd.pb.rpc_pb2 import AuthenticateRequest
+
+log: Final = logging.getLogger("rusd.client")
+
+PROBE: Final = "/grpc.health.v1.Health/Check"
+"""Needs no permission. Any response shows that the member is alive, even UNIMPLEMENTED."""
+_REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
+_NOT_CONNECTED: Final = "failed to connect to all addresses"
+"""How gRPC fails a call for which it had no connection, and which it therefore never sent."""
+_MAX_SILENCE_BEFORE_WRITE_S: Final = 1.0
+"""A member that has been silent for longer is probed before it gets a write. So a member that
+failed while the client was idle causes a failover, not an unknown outcome."""
+_MAX_LOGINS_PER_CALL: Final = 3
+_MIN_BACKOFF_S: Final = 0.025
+_MAX_BACKOFF_S: Final = 0.5
+_MAX_TIMEOUT_S: Final = 365 * 24 * 3600.0
+"""gRPC's deadlines overflow for much larger values."""
+_NEVER: Final = float("-inf")
+
+
+class Connection:
+    """A channel to one member. It is closed once it is retired and has no calls."""
+
+    def __init__(self, endpoint: str, channel: Channel) -> None:
+        self.endpoint, self.channel = endpoint, channel
+        self.calls = 0
+        """Open calls and streams."""
+        self.responded_at = _NEVER
+        """When the member last responded."""
+        self.healthy_at = monotonic()
+        """When the member last showed that it has a leader. The next probe is timed from this."""
+
+
+class OpenStream:
+    """A streaming call at one member. The caller closes it."""
+
+    def __init__(
+        self, stream: Stream, connection: Connection, token: str, release: Callable[[], None]
+    ) -> None:
+        self.connection, self.token = connection, token
+        self.send, self.receive, self.cancel = stream.send, stream.receive, stream.cancel
+        self._release = release
+
+    def close(self) -> None:
+        self.cancel()
+        self._release()
+
+
+class Transport:
+    """The connections of one client. Creating it does no I/O."""
+
+    def __init__(
+        self,
+        options: Options,
+        runtime: Runtime,
+        on_failure: Callable[[str], None] = lambda _endpoint: None,
+    ) -> None:
+        """`on_failure` is called with the endpoint of each member that the client leaves."""
+        self.options, self.runtime, self._on_failure = options, runtime, on_failure
+        self.closed = False
+        self.failures: dict[str, str] = {}
+        """By endpoint, why its last attempt failed. A successful call clears it."""
+        self._lock = threading.RLock()
+        """Reentrant, because the garbage collector can close an abandoned stream at any point."""
+        self._index = 0
+        """The position, in `options.endpoints`, of the member that gets new calls."""
+        self._current: Connection | None = None
+        """The connection to that member. All others are retired."""
+        self._connections: set[Connection] = set()
+        self._is_monitoring = False
+        self._token: str | None = None if options.user else options.token
+        """None if the next call has to authenticate first; empty if no token is needed."""
+        self._is_logging_in = False
+        self._conditions: WeakSet[Condition] = WeakSet()
+        self._changed = self.condition()
+
+    def condition(self) -> Condition:
+        """Returns a new condition that is also notified when the client closes."""
+        condition = self.runtime.condition()
+        with self._lock:
+            self._conditions.add(condition)
+        return condition
+
+    def only(
+        self, endpoint: str, on_failure: Callable[[str], None] = lambda _endpoint: None
+    ) -> "Transport":
+        """Returns a transport to one member, with the same credentials. The caller closes it."""
+        self.check_open()
+        options = self.options._replace(endpoints=(endpoint,))
+        transport = Transport(options, type(self.runtime)(), on_failure)
+        transport._token = self._token
+        return transport
+
+    async def close(self) -> None:
+        """Fails all calls, and stops all background work."""
+        with self._lock:
+            self.closed, self._current = True, None
+            connections, self._connections = self._connections, set()
+            conditions = list(self._conditions)
+        for condition in conditions:
+            condition.notify()
+        for connection in connections:
+            connection.channel.close()
+        await self.runtime.join()
+
+    def check_open(self) -> None:
+        if self.closed:
+            raise ClientClosedError("the client is closed")
+
+    def deadline(self, timeout: float | None) -> float:
+        """Returns the monotonic time at which a call with this timeout, or the default, fails."""
+        return monotonic() + min(
+            self.options.timeout if timeout is None else timeout, _MAX_TIMEOUT_S
+        )
+
+    async def call(
+        self,
+        method: Method[Request, Response],
+        request: Request,
+        timeout: float | None = None,
+        *,
+        retry: bool = True,
+    ) -> Response:
+        """Makes a unary call within `timeout` seconds. Without `retry`, the failure of one member
+        is final. Raises ClientError.
+        """
+        deadline = self.deadline(timeout)
+        method = for_request(method, request)
+        message = request.SerializeToString()
+        if 0 < (limit := self.options.max_request_bytes) < len(message):
+            text = f"trying to send message larger than max ({len(message)} vs. {limit})"
+            raise RejectedError(text, "RESOURCE_EXHAUSTED")
+        is_write = not method.repeatable
+        failures = logins = 0
+        while True:
+            # Some etcd releases reject a login that carries an expired token.
+            token = "" if method.path == AUTHENTICATE.path else await self.token(deadline, retry)
+            connection = await self._connect(deadline, is_write, retry)
+            try:
+                if (remaining := deadline - monotonic()) <= 0:
+                    raise self.deadline_error()
+                metadata = _metadata(token, method.requires_leader)
+                response = await connection.channel.call(method.path, message, remaining, metadata)
+            except StatusError as error:
+                status = error
+            else:
+                connection.responded_at = monotonic()
+                if method.requires_leader:
+                    connection.healthy_at = connection.responded_at
+                self.failures.clear()
+                return method.response.FromString(response)
+            finally:
+                self._release(connection)
+            if status.details in errors.STALE_TOKEN and method.path != AUTHENTICATE.path:
+                logins += 1
+                if logins <= _MAX_LOGINS_PER_CALL and self.discard_token(token):
+                    continue
+                raise final_error(status, is_write=is_write)
+            if self._should_fail_over(status):
+                self.leave(connection, status)
+            elif status.details != errors.OVERLOADED or is_write:
+                raise final_error(status, is_write=is_write)
+            if is_write and not _was_not_applied(status, method.requires_leader):
+                raise final_error(status, is_write=True)
+            if not retry:
+                raise UnavailableError(status.details, status.code)
+            failures += 1
+            await self.back_off(failures, deadline)
+
+    async def open(
+        self, method: Method[Request, Response], deadline: float, timeout: float | None = None
+    ) -> OpenStream:
+        """Opens a stream at a member that responds before `deadline`. `timeout` limits the life of
+        the stream. Raises ClientError.
+        """
+        while True:
+            token = await self.token(deadline)
+            connection = await self._connect(deadline, is_write=False, retry=True)
+            metadata = _metadata(token, method.requires_leader)
+            try:
+                stream = connection.channel.open(method.path, timeout, metadata)
+            except StatusError:  # the connection was closed in the meantime
+                self._release(connection)
+            else:
+                return OpenStream(stream, connection, token, partial(self._release, connection))
+
+    async def responses(
+        self, method: Method[Request, Response], request: Request, timeout: float | None
+    ) -> AsyncGenerator[Response, None]:
+        """Yields the responses of a server-streaming read, all within `timeout` seconds if that is
+        given. Fails over only until the first response. Raises ClientError.
+        """
+        method = for_request(method, request)
+        deadline, end = self.deadline(None), self.deadline(timeout)
+        failures = logins = 0
+        has_responded = False
+        while True:
+            remaining = None if timeout is None else max(end - monotonic(), 0.0)
+            stream = await self.open(method, min(deadline, end), remaining)
+            try:
+                stream.send(request.SerializeToString())
+                stream.send(None)
+                while (message := await stream.receive()) is not None:
+                    has_responded = True
+                    yield method.response.FromString(message)
+                return
+            except StatusError as error:
+                status = error
+            finally:
+                stream.close()
+            if has_responded:
+                raise final_error(status, is_write=False)
+            if status.details in errors.STALE_TOKEN:
+                logins += 1
+                if logins <= _MAX_LOGINS_PER_CALL and self.discard_token(stream.token):
+                    continue
+            if not self._should_fail_over(status):
+                raise final_error(status, is_write=False)
+            self.leave(stream.connection, status)
+            failures += 1
+            await self.back_off(failures, min(deadline, end))
+
+    def deadline_error(self) -> UnavailableError:
+        """Returns the error of a call whose deadline has passed, with each member's failure."""
+        reasons = "; ".join(
+            f"{name}: {text}" for name, text in sorted(self.failures.copy().items())
+        )
+        text = "no member served the request before its deadline"
+        return UnavailableError(f"{text} ({reasons})" if reasons else text, "DEADLINE_EXCEEDED")
+
+    # Authentication.
+
+    async def token(self, deadline: float, retry: bool = True) -> str:
+        """Returns the token for a call, and authenticates if there is none. Concurrent calls share
+        one login, because a password hash costs the server up to 100 ms. Raises ClientError.
+        """
+        while (token := self._token) is None:
+            with self._lock:
+                is_first, self._is_logging_in = not self._is_logging_in, True
+            if is_first:
+                try:
+                    if self._token is None:
+                        self._token = await self._log_in(deadline, retry)
+                finally:
+                    self._is_logging_in = False
+                    self._changed.notify()
+            elif not await self._changed.wait_for(
+                lambda: not self._is_logging_in, deadline - monotonic()
+            ):
+                raise self.deadline_error()
+        return token
+
+    async def _log_in(self, deadline: float, retry: bool) -> str:
+        request = AuthenticateRequest(name=self.options.user, password=self.options.password)
+        try:
+            return (
+                await self.call(AUTHENTICATE, request, deadline - monotonic(), retry=retry)
+            ).token
+        except RejectedError as error:
+            if error.details != errors.AUTH_NOT_ENABLED:
+                raise
+            return ""
+
+    def discard_token(self, token: str) -> bool:
+        """Forgets a token that the server rejected. Returns whether a new one can be obtained."""
+        if not self.options.user:
+            return False
+        with self._lock:
+            if self._token == token:
+                self._token = None
+        return True
+
+    # Failover.
+
+    def _should_fail_over(self, status: StatusError) -> bool:
+        if status.details == errors.NOT_FOR_LEARNER:
+            return len(self.options.endpoints) > 1
+        return is_transient(status)
+
+    def leave(self, connection: Connection, status: StatusError) -> None:
+        """Sends new calls to the next member. Calls that are open on `connection` continue."""
+        with self._lock:
+            # Calls that fail together must advance by one endpoint in total.
+            if self._current is not connection:
+                return
+            self._current = None
+            self._index = (self._index + 1) % len(self.options.endpoints)
+        self._close_if_unused(connection)
+        self._report(connection.endpoint, status.details)
+
+    def _report(self, endpoint: str, reason: str) -> None:
+        log.info("leaving %s: %s", endpoint, reason)
+        self.failures[endpoint] = reason
+        self._on_failure(endpoint)
+
+    async def back_off(self, failures: int, deadline: float | None = None) -> None:
+        """Pauses after a failure, unless there are members left that were not tried yet."""
+        if rounds := failures // len(self.options.endpoints):
+            pause = min(_MIN_BACKOFF_S * 2 ** min(rounds, 10), _MAX_BACKOFF_S)
+            pause *= 0.5 + os.urandom(1)[0] / 512  # jitter, so that clients do not return together
+            if deadline is not None:
+                pause = min(pause, deadline - monotonic())
+            await self._changed.wait_for(lambda: self.closed, pause)
+
+    async def _connect(self, deadline: float, is_write: bool, retry: bool) -> Connection:
+        """Returns a connection to a member that is alive; the caller releases it. Raises
+        UnavailableError and ClientClosedError, in which case nothing was sent.
+        """
+        failures = 0
+        while True:
+            self.check_open()
+            if (now := monotonic()) >= deadline:
+                raise self.deadline_error()
+            connection, index = self._acquire()
+            if connection is not None:
+                silence = now - connection.responded_at
+                if silence <= (_MAX_SILENCE_BEFORE_WRITE_S if is_write else _MAX_TIMEOUT_S):
+                    return connection
+            # Each round waits longer, so that an overloaded cluster is still reached.
+            rounds = failures // len(self.options.endpoints)
+            timeout = min(self.options.dial_timeout * (1 + rounds), deadline - now)
+            try:
+                if connection is None:
+                    await self._dial_current(index)
+                    continue
+                try:
+                    await self._probe(connection, timeout, ())
+                except BaseException as error:
+                    self._release(connection)
+                    if isinstance(error, StatusError):
+                        self.leave(connection, error)
+                    raise
+                return connection
+            except StatusError as status:
+                if not retry:
+                    raise UnavailableError(status.details, "UNAVAILABLE") from None
+            failures += 1
+            await self.back_off(failures, deadline)
+
+    def _acquire(self) -> tuple[Connection | None, int]:
+        """Counts a call on the current connection, if there is one. Also returns its position."""
+        with self._lock:
+            connection, index = self._current, self._index
+            if connection is None:
+                return None, index
+            connection.calls += 1
+            needs_monitor, self._is_monitoring = not self._is_monitoring, True
+        if needs_monitor:
+            self.runtime.spawn(self._monitor(), "monitor")
+        return connection, index
+
+    def _release(self, connection: Connection) -> None:
+        with self._lock:
+            connection.calls -= 1
+            if connection is self._current:
+                return
+        self._close_if_unused(connection)
+
+    def _close_if_unused(self, connection: Connection) -> None:
+        with self._lock:
+            if connection.calls or connection not in self._connections:
+                return
+            self._connections.remove(connection)
+        connection.channel.close()
+
+    async def _dial(self, endpoint: str) -> Connection:
+        """Returns a new, retired connection. Raises StatusError and ClientClosedError."""
+        prepare = partial(channel_arguments, endpoint, self.options)
+        try:
+            if self.options.insecure_skip_tls_verify:
+                arguments = await self.runtime.run_blocking(prepare)
+            else:
+                arguments = prepare()
+        except (OSError, ValueError) as error:
+            raise StatusError("UNAVAILABLE", str(error)) from None
+        connection = Connection(endpoint, self.runtime.channel(*arguments))
+        with self._lock:
+            if not self.closed:
+                self._connections.add(connection)
+                return connection
+        connection.channel.close()
+        raise ClientClosedError("the client is closed")
+
+    async def _dial_current(self, index: int) -> None:
+        """Makes a connection to the endpoint at `index` the current one, unless another call has
+        changed the current one in the meantime. Raises StatusError.
+        """
+        endpoint = self.options.endpoints[index]
+        try:
+            connection = await self._dial(endpoint)
+        except StatusError as status:
+            with self._lock:
+                if self._current is None and self._index == index:
+                    self._index = (index + 1) % len(self.options.endpoints)
+            self._report(endpoint, status.details)
+            raise
+        with self._lock:
+            if self._current is None and self._index == index and not self.closed:
+                self._current = connection
+                return
+        self._close_if_unused(connection)
+
+    async def _probe(self, connection: Connection, timeout: float, metadata: Metadata) -> None:
+        """Raises StatusError unless the member responds within `timeout` seconds."""
+        try:
+            await connection.channel.call(PROBE, b"", timeout, metadata)
+        except StatusError as status:
+            if is_transient(status) and status.details != errors.NOT_FOR_LEARNER:
+                raise
+        connection.responded_at = monotonic()
+
+    async def _monitor(self) -> None:
+        """Closes connections whose calls are stuck at a frozen or partitioned member, so that they
+        fail over. Runs while there are open calls.
+
+        gRPC's own pings cannot do this: servers allow one every 5 s at most, and a member that
+        has lost its peers still responds to them.
+        """
+        interval = self.options.keepalive_time
+        try:
+            while not await self._changed.wait_for(lambda: self.closed, interval / 4):
+                with self._lock:
+                    busy = [each for each in tuple(self._connections) if each.calls]
+                    if not busy:
+                        self._is_monitoring = False
+                        return
+                for connection in busy:
+                    if monotonic() - connection.healthy_at >= interval:
+                        await self._replace_if_unhealthy(connection)
+        except ClientClosedError:
+            pass
+
+    async def _is_healthy(self, connection: Connection, timeout: float) -> bool:
+        try:
+            await self._probe(connection, timeout, _REQUIRE_LEADER)
+        except StatusError:
+            return False
+        connection.healthy_at = monotonic()
+        return True
+
+    async def _replace_if_unhealthy(self, suspect: Connection) -> None:
+        """Closes `suspect` if it fails a probe both before and after a new connection passes one.
+
+        Closing makes the outcome of its open writes unknown. That would gain nothing if the whole
+        cluster were electing a leader, or if this process had merely been paused.
+        """
+        options, endpoints = self.options, self.options.endpoints
+        if await self._is_healthy(suspect, options.keepalive_timeout):
+            return
+        first = endpoints.index(suspect.endpoint) + 1
+        for index in (each % len(endpoints) for each in range(first, first + len(endpoints))):
+            with suppress(StatusError):
+                candidate = await self._dial(endpoints[index])
+                try:
+                    if not await self._is_healthy(candidate, options.dial_timeout):
+                        continue
+                    if not await self._is_healthy(suspect, options.keepalive_timeout):
+                        self._replace(suspect, candidate, index)
+                    return
+                finally:
+                    if candidate is not self._current:
+                        self._close_if_unused(candidate)
+        suspect.healthy_at = monotonic()  # no member is better; try again after an interval
+
+    def _replace(self, suspect: Connection, candidate: Connection, index: int) -> None:
+        with self._lock:
+            if self._current in (suspect, None) and not self.closed:
+                self._current, self._index = candidate, index
+            self._connections.discard(suspect)
+        suspect.channel.close()
+        self._report(suspect.endpoint, "the member does not respond, or has no leader")
+
+
+def _metadata(token: str, requires_leader: bool) -> Metadata:
+    leader = _REQUIRE_LEADER if requires_leader else ()
+    return (("token", token), *leader) if token else leader
+
+
+def _was_not_applied(status: StatusError, requires_leader: bool) -> bool:
+    """Returns whether a failure proves that the request was never proposed."""
+    if status.details == errors.NO_LEADER:
+        return requires_leader
+    return status.details == errors.NOT_FOR_LEARNER or status.details.startswith(_NOT_CONNECTED)

@@ -1,0 +1,101 @@
+"""A watch: the changes of a key or a range, once each and in order."""
+
+from collections import deque
+from time import monotonic
+from typing import Self
+
+from rusd.client.codec import Codec
+from rusd.client.resource import AsyncResource
+from rusd.client.results import Event
+from rusd.client.watch_stream import Subscription, WatchStream
+from rusd.pb.rpc_pb2 import WatchCreateRequest
+
+
+class AsyncWatch(AsyncResource):
+    """An iterator of `Event`s that resumes after a failure. It has one consumer at a time.
+
+    Iteration waits for as long as no member is available, and stops when the watch or the client is
+    closed. It raises CompactedError if events that it has not received were compacted, and
+    AuthError if the user may not read the range.
+    """
+
+    def __init__(
+        self, stream: WatchStream, codec: Codec, request: WatchCreateRequest, timeout: float | None
+    ) -> None:
+        self._stream, self._codec, self._request, self._timeout = stream, codec, request, timeout
+        self._subscription: Subscription | None = None
+        self._events: deque[Event] = deque()
+        self._is_closed = False
+        self._revision = max(request.start_revision - 1, 0)
+
+    async def _start(self) -> None:
+        subscription = await self._stream.subscribe(
+            self._request, self._timeout, reports_progress=True
+        )
+        self._subscription = subscription
+        if self._is_closed:
+            self._stream.unsubscribe(subscription)
+        elif subscription.error is not None and not subscription.is_established:
+            raise subscription.error
+        self._revision = subscription.first_revision - 1
+
+    @property
+    def revision(self) -> int:
+        """The revision up to which all events were returned. A new watch with `start_revision` one
+        higher continues this one, but repeats a transaction that was returned only in part.
+        """
+        return self._events[0].revision - 1 if self._events else self._revision
+
+    @property
+    def closed(self) -> bool:
+        """Whether the watch or its client was closed."""
+        return self._is_closed or self._stream.transport.closed
+
+    async def poll(self, timeout: float | None = None) -> list[Event]:
+        """Returns the next events, and never splits a transaction. Returns an empty list after
+        `timeout` seconds, or if the watch is closed. Raises the errors of iteration.
+        """
+        deadline = None if timeout is None else monotonic() + timeout
+        while not self._events:
+            if not await self._receive(None if deadline is None else deadline - monotonic()):
+                return []
+        events = list(self._events)
+        self._events.clear()
+        return events
+
+    async def _receive(self, timeout: float | None) -> bool:
+        """Takes one response, which may have no events. Returns whether there was one."""
+        if not self._is_started:
+            await self
+        if self._subscription is None:
+            return False
+        response = await self._stream.take(self._subscription, timeout)
+        if response is None:
+            return False
+        self._events.extend(map(self._codec.event, response.events))
+        self._revision = self._events[-1].revision if self._events else response.header.revision
+        return True
+
+    def cancel(self) -> None:
+        """Like `close`, for a callback that cannot await."""
+        self._is_closed = True
+        if self._subscription is not None:
+            self._stream.unsubscribe(self._subscription)
+
+    async def close(self) -> None:
+        """Stops the watch. An iteration that is waiting in another thread or task stops too."""
+        self.cancel()
+
+    def __aiter__(self) -> Self:
+        return self
+
+    async def __anext__(self) -> Event:
+        while not self._events or self._is_closed:
+            if not await self._receive(None):
+                raise StopAsyncIteration
+        return self._events.popleft()
+
+    def __del__(self) -> None:
+        # A finalizer can run while its thread holds the stream's lock, so it only sets a flag.
+        if self._subscription is not None:
+            self._subscription.is_closed = True

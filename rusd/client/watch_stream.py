@@ -1,0 +1,440 @@
+"""Multiplexes a client's watches over one stream, and resumes them when the stream fails.
+
+The invariant: every event of a subscription with a revision below `request.start_revision` has been
+put into its buffer, exactly once and in order. A server-side watcher is always created from there,
+whether after a failover or after a slow consumer has drained its buffer.
+"""
+
+import re
+import threading
+from collections import deque
+from dataclasses import dataclass
+from time import monotonic
+from typing import Final
+
+from rusd.client import errors
+from rusd.client.errors import (
+    ClientError,
+    CompactedError,
+    StatusError,
+    UnavailableError,
+    final_error,
+    is_transient,
+)
+from rusd.client.methods import STATUS, WATCH
+from rusd.client.runtime import Condition
+from rusd.client.transport import OpenStream, Transport
+from rusd.pb import rpc_pb2 as rpc
+
+MAX_BUFFER_BYTES: Final = 4 << 20
+"""A subscription that has buffered more is paused. It can exceed this by one response."""
+_RESPONSE_OVERHEAD_BYTES: Final = 1024
+"""What a parsed response costs in memory beyond its size on the wire."""
+PROGRESS_INTERVAL_S: Final = 5.0
+"""Progress requests keep the resume revision of a quiet watch ahead of compaction."""
+_FIRST_SAFE_PROGRESS: Final = (3, 5, 13)
+"""Earlier etcd releases can report a revision before they have sent its events."""
+_ALL_WATCHERS: Final = -1
+_MAX_LOGINS: Final = 3
+_PROGRESS_REQUEST: Final = rpc.WatchRequest(
+    progress_request=rpc.WatchProgressRequest()
+).SerializeToString()
+
+
+class Subscription:
+    """One watch: its position, and the responses that its consumer has not taken yet."""
+
+    def __init__(
+        self, request: rpc.WatchCreateRequest, changed: Condition, reports_progress: bool
+    ) -> None:
+        self.request, self.changed = request, changed
+        self.reports_progress = reports_progress
+        """Whether responses without events are buffered when they advance the position."""
+        self.awaits_progress = False
+        """Whether the next response to a progress request is buffered in any case."""
+        self.buffer: deque[tuple[rpc.WatchResponse, int]] = deque()
+        self.buffered_bytes = 0
+        self.watcher: _Watcher | None = None
+        self.is_established = False
+        """Whether a server has confirmed the watch, which fixes its start revision."""
+        self.first_revision = request.start_revision
+        self.is_paused = False
+        self.is_closed = False
+        """Set without a lock by the finalizer of an abandoned watch."""
+        self.logins = 0
+        self.error: ClientError | None = None
+        """Raised once the buffer is empty."""
+        self.cancellation: rpc.WatchResponse | None = None
+        """The response that caused `error`, if the server cancelled the watch."""
+
+
+@dataclass(eq=False, slots=True)
+class _Watcher:
+    """A server-side watcher. It is obsolete once it is not its subscription's `watcher`."""
+
+    subscription: Subscription
+    follows_progress_request: bool
+    """Whether a progress request was unanswered when this watcher was requested."""
+    id: int | None = None
+    created_at: int = 0
+    """The member's revision when it created the watcher."""
+
+
+class WatchStream:
+    """The watches of one client. The stream is open while there are any."""
+
+    def __init__(self, transport: Transport) -> None:
+        self.transport = transport
+        self._lock = threading.Lock()
+        self._subscriptions: set[Subscription] = set()
+        self._is_running = False
+        self._stream: OpenStream | None = None
+        self._requested: deque[_Watcher] = deque()
+        """Watchers that await confirmation. Servers confirm in the order of the requests."""
+        self._watchers: dict[int, _Watcher] = {}
+        self._unanswered_progress = 0
+        self._changed = transport.condition()
+        self._needs_progress = False
+
+    async def subscribe(
+        self,
+        request: rpc.WatchCreateRequest,
+        timeout: float | None = None,
+        *,
+        reports_progress: bool = False,
+    ) -> Subscription:
+        """Starts a watch, and waits until a member has confirmed or rejected it. A rejection is in
+        the subscription's `error`. Raises UnavailableError and ClientClosedError.
+        """
+        transport = self.transport
+        transport.check_open()
+        subscription = Subscription(request, transport.condition(), reports_progress)
+        with self._lock:
+            self._subscriptions.add(subscription)
+            self._create(subscription)
+            needs_start, self._is_running = not self._is_running, True
+        if needs_start:
+            transport.runtime.spawn(self._run(), "watch stream")
+        try:
+            is_settled = await subscription.changed.wait_for(
+                lambda: subscription.is_established or subscription.error or transport.closed,
+                transport.deadline(timeout) - monotonic(),
+            )
+            transport.check_open()
+            if not is_settled:
+                raise transport.deadline_error()
+        except BaseException:
+            self.unsubscribe(subscription)
+            raise
+        return subscription
+
+    def unsubscribe(self, subscription: Subscription) -> None:
+        """Cancels a watch, discards its buffer, and wakes up its consumer."""
+        with self._lock:
+            subscription.is_closed = True
+            subscription.buffer.clear()
+            self._remove(subscription)
+        subscription.changed.notify()
+
+    async def take(
+        self, subscription: Subscription, timeout: float | None
+    ) -> rpc.WatchResponse | None:
+        """Returns the next response, or None after `timeout` seconds or if the subscription or the
+        client is closed. Raises the subscription's error after its last response.
+        """
+        transport = self.transport
+        if not subscription.buffer:
+            await subscription.changed.wait_for(
+                lambda: (
+                    subscription.buffer
+                    or subscription.error
+                    or subscription.is_closed
+                    or transport.closed
+                ),
+                timeout,
+            )
+        with self._lock:
+            if subscription.is_closed or transport.closed:
+                return None
+            if not subscription.buffer:
+                if subscription.error is not None:
+                    raise subscription.error
+                return None
+            response, size = subscription.buffer.popleft()
+            subscription.buffered_bytes -= size
+            if subscription.is_paused and subscription.buffered_bytes <= MAX_BUFFER_BYTES // 2:
+                subscription.is_paused = False
+                self._create(subscription)
+            return response
+
+    def request_progress(self, subscription: Subscription | None = None) -> None:
+        """Requests the current revision for all watches. If a `subscription` is given, the request
+        is sent to any release of etcd, and the response is buffered for that subscription.
+        """
+        if subscription is None:
+            self._needs_progress = True
+            self._changed.notify()
+            return
+        with self._lock:
+            subscription.awaits_progress = True
+            self._send_progress_request()
+
+    # The methods from here to `_run` are called with the lock held.
+
+    def _send_progress_request(self) -> None:
+        if self._stream is not None:
+            self._unanswered_progress += 1
+            self._stream.send(_PROGRESS_REQUEST)
+
+    def _create(self, subscription: Subscription) -> None:
+        if self._stream is None or subscription.is_paused or subscription.error is not None:
+            return
+        subscription.watcher = _Watcher(subscription, self._unanswered_progress > 0)
+        self._requested.append(subscription.watcher)
+        self._stream.send(rpc.WatchRequest(create_request=subscription.request).SerializeToString())
+
+    def _cancel(self, watcher: _Watcher | None) -> None:
+        """Cancels a watcher. One that is not confirmed yet is cancelled when it is."""
+        if watcher is None or watcher.id is None or self._stream is None:
+            return
+        if self._watchers.get(watcher.id) is watcher:
+            del self._watchers[watcher.id]
+            cancel = rpc.WatchCancelRequest(watch_id=watcher.id)
+            self._stream.send(rpc.WatchRequest(cancel_request=cancel).SerializeToString())
+
+    def _detach(self, subscription: Subscription) -> None:
+        self._cancel(subscription.watcher)
+        subscription.watcher = None
+
+    def _remove(self, subscription: Subscription) -> None:
+        self._subscriptions.discard(subscription)
+        self._detach(subscription)
+
+    def _dispatch(self, response: rpc.WatchResponse, size: int) -> list[Subscription]:
+        """Handles a response, and returns the subscriptions that changed. Raises StatusError if
+        the stream has to be reopened.
+        """
+        if response.created:
+            return self._on_created(response)
+        if response.watch_id == _ALL_WATCHERS and not response.canceled:
+            return self._on_progress(response, size)
+        watcher = self._watchers.get(response.watch_id)
+        if watcher is None:
+            return []
+        subscription = watcher.subscription
+        if response.canceled or response.compact_revision:
+            self._on_cancelled(subscription, response)
+        elif response.events:
+            self._on_events(subscription, response, size)
+        elif self._advance(subscription, response) or subscription.request.progress_notify:
+            self._buffer(subscription, response, size)
+        return [subscription]
+
+    def _on_created(self, response: rpc.WatchResponse) -> list[Subscription]:
+        watcher = self._requested.popleft()
+        subscription = watcher.subscription
+        if not response.canceled:
+            watcher.id, watcher.created_at = response.watch_id, response.header.revision
+            self._watchers[watcher.id] = watcher
+        if subscription.watcher is not watcher:
+            self._cancel(watcher)
+            return []
+        if response.canceled:
+            self._on_cancelled(subscription, response)
+            return [subscription]
+        # 0 means "from now on", which would skip whatever happens before the watch is resumed.
+        if not subscription.request.start_revision:
+            subscription.request.start_revision = response.header.revision + 1
+            subscription.first_revision = subscription.request.start_revision
+        subscription.is_established, subscription.logins = True, 0
+        return [subscription]
+
+    def _on_events(
+        self, subscription: Subscription, response: rpc.WatchResponse, size: int
+    ) -> None:
+        events, start = response.events, subscription.request.start_revision
+        # A lagging etcd member can send events from before the start revision (etcd issue 20221).
+        if events[0].kv.mod_revision < start:
+            del events[: sum(each.kv.mod_revision < start for each in events)]
+        if events:
+            # Fragmentation is not requested, so a response has all events of its revisions.
+            subscription.request.start_revision = events[-1].kv.mod_revision + 1
+            self._buffer(subscription, response, size)
+
+    def _on_progress(self, response: rpc.WatchResponse, size: int) -> list[Subscription]:
+        self._unanswered_progress = max(self._unanswered_progress - 1, 0)
+        changed = []
+        for watcher in list(self._watchers.values()):
+            # In etcd, a watcher's confirmation can overtake an earlier progress response, which
+            # says nothing about that watcher. Such a response has no newer revision than it.
+            if watcher.follows_progress_request and response.header.revision <= watcher.created_at:
+                continue
+            subscription = watcher.subscription
+            if self._advance(subscription, response) or subscription.awaits_progress:
+                subscription.awaits_progress = False
+                self._buffer(subscription, response, size)
+                changed.append(subscription)
+        return changed
+
+    def _advance(self, subscription: Subscription, progress: rpc.WatchResponse) -> bool:
+        """Moves the position forward, never back. Returns whether the consumer is to be told."""
+        if progress.header.revision < subscription.request.start_revision:
+            return False
+        subscription.request.start_revision = progress.header.revision + 1
+        return subscription.reports_progress
+
+    def _buffer(self, subscription: Subscription, response: rpc.WatchResponse, size: int) -> None:
+        buffer = subscription.buffer
+        # A response covers the progress before it, so a quiet watch does not fill its buffer.
+        if subscription.reports_progress and buffer and not buffer[-1][0].events:
+            subscription.buffered_bytes -= buffer.pop()[1]
+        buffer.append((response, size))
+        subscription.buffered_bytes += size
+        # Blocking the stream instead would stall the client's other watches, and so its locks.
+        if subscription.buffered_bytes > MAX_BUFFER_BYTES:
+            subscription.is_paused = True
+            self._detach(subscription)
+
+    def _on_cancelled(self, subscription: Subscription, response: rpc.WatchResponse) -> None:
+        reason = response.cancel_reason
+        if reason.endswith(errors.NO_LEADER):
+            raise StatusError("UNAVAILABLE", errors.NO_LEADER)
+        # A stream keeps the token that it was opened with. Early etcd 3.5 releases report an
+        # expired one as "permission denied".
+        may_be_stale = reason.endswith(errors.STALE_TOKEN) or (
+            response.created and reason.endswith(errors.PERMISSION_DENIED)
+        )
+        if may_be_stale and self.transport.options.user and subscription.logins < _MAX_LOGINS:
+            subscription.logins += 1 if reason.endswith(errors.STALE_TOKEN) else _MAX_LOGINS
+            raise StatusError("UNAUTHENTICATED", errors.STALE_TOKEN[0])
+        if response.compact_revision:
+            error = CompactedError(
+                f"the watch needs revision {subscription.request.start_revision}, but revisions"
+                f" before {response.compact_revision} were compacted; read the keys again",
+                "OUT_OF_RANGE",
+                errors.COMPACTED,
+            )
+            error.compact_revision = response.compact_revision
+            subscription.error = error
+        else:
+            status = StatusError("", reason or "the server cancelled the watch")
+            subscription.error = final_error(status, is_write=False)
+        subscription.cancellation = response
+        self._remove(subscription)
+
+    async def _run(self) -> None:
+        """Keeps a stream open while there are subscriptions."""
+        transport = self.transport
+        failures = logins = 0
+        while self._should_run():
+            try:
+                stream = await transport.open(WATCH, transport.deadline(None))
+            except UnavailableError:
+                continue
+            except ClientError as error:
+                self._fail_all(error)
+                continue
+            try:
+                status, has_served = await self._serve(stream)
+            except Exception as error:  # consumers must not wait forever after a protocol violation
+                self._fail_all(ClientError(f"the watch stream failed: {error!r}"))
+                continue
+            failures, logins = (1, 0) if has_served else (failures + 1, logins)
+            if status is None:
+                continue
+            if status.details in errors.STALE_TOKEN:
+                logins += 1
+                if logins > 2 * _MAX_LOGINS or not transport.discard_token(stream.token):
+                    self._fail_all(final_error(status, is_write=False))
+            elif self._is_member_failure(status):
+                transport.leave(stream.connection, status)
+            else:
+                self._fail_all(final_error(status, is_write=False))
+            await transport.back_off(failures)
+
+    def _is_member_failure(self, status: StatusError) -> bool:
+        if status.details == errors.NOT_FOR_LEARNER:
+            return len(self.transport.options.endpoints) > 1
+        return is_transient(status) or status.code in ("UNKNOWN", "INTERNAL")
+
+    def _should_run(self) -> bool:
+        with self._lock:
+            self._remove_abandoned()
+            is_running = self._is_running = bool(self._subscriptions) and not self.transport.closed
+        return is_running
+
+    def _remove_abandoned(self) -> None:
+        for subscription in [each for each in self._subscriptions if each.is_closed]:
+            self._remove(subscription)
+
+    def _fail_all(self, error: ClientError) -> None:
+        with self._lock:
+            failed, self._subscriptions = self._subscriptions, set()
+            for subscription in failed:
+                subscription.error = error
+        for subscription in failed:
+            subscription.changed.notify()
+
+    async def _serve(self, stream: OpenStream) -> tuple[StatusError | None, bool]:
+        """Serves all subscriptions until the stream fails, or is closed for lack of them. Returns
+        the failure, and whether any response was handled.
+        """
+        has_served = False
+        try:
+            with self._lock:
+                self._stream = stream
+                for subscription in self._subscriptions:
+                    self._create(subscription)
+            self.transport.runtime.spawn(self._maintain(stream), "watch progress")
+            while (message := await stream.receive()) is not None:
+                response = rpc.WatchResponse.FromString(message)
+                with self._lock:
+                    if self._stream is not stream:
+                        break
+                    changed = self._dispatch(response, len(message) + _RESPONSE_OVERHEAD_BYTES)
+                has_served = True
+                for subscription in changed:
+                    subscription.changed.notify()
+            raise StatusError("UNAVAILABLE", "the member closed the watch stream")
+        except StatusError as status:
+            return (status if self._stream is stream else None), has_served
+        finally:
+            with self._lock:
+                self._stream, self._unanswered_progress = None, 0
+                self._requested.clear()
+                self._watchers.clear()
+            self._changed.notify()
+            stream.close()
+
+    async def _maintain(self, stream: OpenStream) -> None:
+        """Requests progress periodically, and closes the stream when it has no subscriptions."""
+        has_safe_progress: bool | None = None
+        while True:
+            await self._changed.wait_for(
+                lambda: self._stream is not stream or self._needs_progress, PROGRESS_INTERVAL_S
+            )
+            with self._lock:
+                if self._stream is not stream:
+                    return
+                self._needs_progress = False
+                self._remove_abandoned()
+                if not self._subscriptions:
+                    self._stream = None
+                    break
+            if has_safe_progress is None:
+                has_safe_progress = await self._has_safe_progress(stream)
+            with self._lock:
+                if has_safe_progress and self._stream is stream:
+                    self._send_progress_request()
+        stream.cancel()
+
+    async def _has_safe_progress(self, stream: OpenStream) -> bool | None:
+        """Returns whether the stream's member handles progress requests correctly, if known."""
+        metadata = (("token", stream.token),) if stream.token else ()
+        channel, timeout = stream.connection.channel, self.transport.options.timeout
+        try:
+            response = await channel.call(STATUS.path, b"", timeout, metadata)
+        except StatusError as status:
+            return None if is_transient(status) else False
+        version = rpc.StatusResponse.FromString(response).version
+        return tuple(map(int, re.findall(r"\d+", version)[:3])) >= _FIRST_SAFE_PROGRESS

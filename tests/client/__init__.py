@@ -1,0 +1,1 @@
+"""Tests of `rusd.client`, against rusd and real etcd, with threads and with asyncio."""

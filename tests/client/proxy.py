@@ -1,0 +1,78 @@
+"""A TCP proxy that stands for one endpoint, and fails on demand. Several proxies of one server act
+like the members of a cluster.
+"""
+
+import socket
+import threading
+from contextlib import suppress
+
+
+class Proxy:
+    """Forwards connections to a server until it is told otherwise."""
+
+    def __init__(self, host: str, port: int) -> None:
+        self._target = host, port
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.endpoint = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self._sockets: list[socket.socket] = []
+        self._lock = threading.Lock()
+        self._is_down = False
+        self._requests, self._responses = threading.Event(), threading.Event()
+        self.restore()
+        self.sent = bytearray()
+        """What clients have sent, including what is being held."""
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def hold_responses(self) -> None:
+        """Lets requests through, and delays everything in the other direction."""
+        self._responses.clear()
+
+    def freeze(self) -> None:
+        """Delays everything, as a frozen member does."""
+        self._requests.clear()
+        self._responses.clear()
+
+    def kill(self) -> None:
+        """Closes all connections, and new ones at once, as a dead member does."""
+        with self._lock:
+            self._is_down, sockets, self._sockets = True, self._sockets, []
+        for each in sockets:
+            with suppress(OSError):
+                each.shutdown(socket.SHUT_RDWR)
+        self._requests.set()
+        self._responses.set()
+
+    def restore(self) -> None:
+        self._is_down = False
+        self._requests.set()
+        self._responses.set()
+
+    def close(self) -> None:
+        self.kill()
+        with suppress(OSError):
+            self._listener.shutdown(socket.SHUT_RDWR)
+        self._listener.close()
+
+    def _accept(self) -> None:
+        with suppress(OSError):
+            while True:
+                client, _ = self._listener.accept()
+                with self._lock:
+                    if self._is_down:
+                        client.close()
+                        continue
+                    server = socket.create_connection(self._target)
+                    self._sockets += client, server
+                for pipe in ((client, server, self._requests), (server, client, self._responses)):
+                    pipe[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                    threading.Thread(target=self._copy, args=pipe, daemon=True).start()
+
+    def _copy(self, source: socket.socket, sink: socket.socket, gate: threading.Event) -> None:
+        with source, suppress(OSError):
+            while data := source.recv(1 << 16):
+                if gate is self._requests:
+                    self.sent += data
+                gate.wait()
+                sink.sendall(data)
+        with suppress(OSError):
+            sink.shutdown(socket.SHUT_RDWR)

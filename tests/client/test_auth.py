@@ -1,0 +1,117 @@
+"""Passwords, token renewal and TLS."""
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+from rusd.client import AuthError, Client, Permission, UnavailableError
+from tests.certificates import Certificates
+from tests.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, Connect
+from tests.client.test_watch import values
+from tests.members import Member
+
+
+@pytest.fixture(scope="session")
+def secured(command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
+    """A member with mTLS and auth."""
+    directory = tmp_path_factory.mktemp("secured")
+    certificates = Certificates.made(directory / "certificates")
+    member = Member(command, directory, FAST_FLAGS, certificates=certificates)
+    try:
+        member.start()
+        with Client(member.client_url, timeout=WAIT_S, **_tls(member)) as db:  # type: ignore[arg-type]
+            db.auth.add_user("root", "secret")
+            db.auth.grant_role("root", "root")
+            db.auth.enable()
+        yield member
+    finally:
+        member.close()
+
+
+def _tls(member: Member, name: str = "client") -> dict[str, str]:
+    files = member.certificates
+    assert files is not None
+    return {"cacert": files["ca.crt"], "cert": files[f"{name}.crt"], "key": files[f"{name}.key"]}
+
+
+@pytest.fixture
+def root(connect: Connect, secured: Member) -> Client:
+    return connect(secured.client_url, **_tls(secured, "user-root"))
+
+
+@pytest.fixture
+def user(connect: Connect, secured: Member, root: Client, namespace: str) -> Client:
+    """A client whose user and role are named after the namespace, and may use its "own/"."""
+    root.auth.add_role(namespace)
+    root.auth.grant_permission(namespace, "READWRITE", f"{namespace}own/", prefix=True)
+    root.auth.add_user(namespace, "password")
+    root.auth.grant_role(namespace, namespace)
+    return connect(secured.client_url, user=namespace, password="password", **_tls(secured))
+
+
+def test_users_roles_and_permissions(root: Client, user: Client, namespace: str) -> None:
+    name, key = namespace, namespace.encode()
+    assert root.auth.status().enabled
+    assert (name in root.auth.users(), name in root.auth.roles()) == (True, True)
+    assert root.auth.user_roles(name) == [name]
+    assert root.auth.role_permissions(name) == [
+        Permission("READWRITE", key + b"own/", key + b"own0")
+    ]
+    with user.lock("own/lock", LONG_TTL):
+        user.put("own/k", "v")
+    with pytest.raises(AuthError, match="permission denied"):
+        user.put("foreign", "v")
+    with pytest.raises(AuthError, match="permission denied"):
+        user.watch("foreign")
+    root.auth.revoke_permission(name, f"{name}own/", prefix=True)
+    with pytest.raises(AuthError):
+        user.get("own/k")
+    root.auth.revoke_role(name, name)
+    root.auth.delete_role(name)
+    root.auth.delete_user(name)
+    with pytest.raises(AuthError, match="authentication failed"):
+        user.get("own/k")
+
+
+def test_calls_and_watches_authenticate_again(root: Client, user: Client, namespace: str) -> None:
+    before = user.watch("own/k")
+    root.auth.change_password(namespace, "password")  # invalidates the user's tokens
+    after = user.watch("own/k")
+    root.auth.change_password(namespace, "password")
+    user.put("own/k", "v")
+    assert values(before, 1) == values(after, 1) == [b"v"]
+    assert [item.version for item in user.get_prefix("own/k")] == [1]
+
+
+def test_token_is_used_as_given(connect: Connect, secured: Member, root: Client) -> None:
+    token = root.auth.authenticate("root", "secret")
+    assert connect(secured.client_url, token=token, **_tls(secured)).get("k") is None
+    with pytest.raises(AuthError):
+        connect(secured.client_url, token="invalid", **_tls(secured)).get("k")
+
+
+def test_password_is_ignored_while_auth_is_disabled(connect: Connect, member: Member) -> None:
+    assert connect(member.endpoint, user="anybody", password="anything").get("k") is None
+
+
+def test_server_certificate_is_verified_unless_that_is_skipped(
+    connect: Connect, secured: Member, tmp_path: Path
+) -> None:
+    files = {**_tls(secured, "user-root"), "cacert": Certificates.made(tmp_path)["ca.crt"]}
+    with pytest.raises(UnavailableError):
+        connect(secured.client_url, **files).get("k", timeout=0.2)
+    assert connect(secured.client_url, insecure_skip_tls_verify=True, **files).get("k") is None
+
+
+def test_environment_is_read_only_without_endpoints(
+    secured: Member, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    variables = {"endpoints": secured.endpoint, "user": "root:secret", "command_timeout": "1m"}
+    for name, value in {**variables, **_tls(secured)}.items():
+        monkeypatch.setenv(f"ETCDCTL_{name.upper()}", value)
+    with Client() as db:
+        assert db.auth.status().enabled
+        assert "secret" not in repr(db._core._transport.options)
+    with Client("elsewhere:2379") as db:
+        assert db._core._transport.options.password == ""
