@@ -213,6 +213,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	PATH="$$(tests/fetch-etcd):$$PATH" RUSD_TEST_TIMING=1 $(BIN)/pytest $(TIMED)
 	$(BIN)/python -m tests.bench --short
 	$(BIN)/python -m tests.client.benchmark
+	PATH="$$(tests/fetch-etcd):$$PATH" tests/client/versions $(BIN)/python
 	for kind in kv auth jwt any $$(command -v go >/dev/null && echo newer); do PATH="$$(tests/fetch-etcd):$$PATH" \
 		$(BIN)/python -m tests.compat --kind $$kind --steps 5000 --runs $(SOAK_RUNS) || exit 1; done
 	! test -d /usr/lib/postgresql || $(BIN)/python -m tests.cluster.patroni

@@ -4,6 +4,9 @@ What protoc writes is edited. Imports become `rusd.pb` ones, and the descriptors
 rusd's own: the default pool is one for the process, and a second client library in it (a test that
 uses rusd beside etcd3, say) registers the same message names. `rusd/pb/pool.py` also makes the
 classes, and says why.
+
+protoc's check that the runtime is at least as new as itself is removed. What remains of its output
+is a serialized proto3 descriptor; tests/client/versions loads it with the oldest and newest one.
 """
 
 import filecmp
@@ -17,6 +20,11 @@ from grpc_tools import protoc
 PROTOS = Path(__file__).parent
 TARGET = PROTOS.parent / "rusd" / "pb"
 
+_VERSION_CHECK = re.compile(
+    r"from google.protobuf import runtime_version as _runtime_version\n"
+    r"|_runtime_version.ValidateProtobufRuntimeVersion\(.*?\n\)\n",
+    re.DOTALL,
+)
 _EDITS = {
     "from google.protobuf import descriptor_pool as _descriptor_pool": (
         "from rusd.pb.pool import POOL, define"
@@ -42,7 +50,7 @@ def generate(target: Path) -> None:
         text = re.sub(r"^import (\w+_pb2)", r"from rusd.pb import \1", text, flags=re.M)
         for written, meant in _EDITS.items():
             text = text.replace(written, meant)
-        path.write_text(text)
+        path.write_text(_VERSION_CHECK.sub("", text))
 
 
 def check() -> None:

@@ -16,6 +16,8 @@ from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 
+from rusd.pb.fields import is_repeated
+
 
 class BadJsonError(Exception):
     """The text is not a valid request."""
@@ -121,7 +123,7 @@ def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
 
 def _set(message: Message, field: FieldDescriptor, content: object, depth: int) -> None:
     convert = _CONVERSIONS.get(field.type)
-    if field.is_repeated:
+    if is_repeated(field):
         if type(content) is not list:
             raise _invalid(field, content)
         target = getattr(message, field.name)

@@ -14,6 +14,7 @@ from rusd.environment import REAL
 from rusd.log import Logger
 from rusd.mvcc.tables import DamagedTableError
 from rusd.node.errors import BootstrapError, DamagedDataError
+from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.statemachine.apply import PARSE
 from rusd.statemachine.entry import Kind
@@ -122,7 +123,7 @@ def _outline(kind: int, message: bytes) -> str:
 def _fields(message: Message) -> str:
     parts: list[str] = []
     for field, value in message.ListFields():
-        values = value if field.is_repeated else [value]
+        values = value if is_repeated(field) else [value]
         parts += [f"{field.name}:{_value(field.name, each)}" for each in values]
     return "{" + " ".join(parts) + "}"
 

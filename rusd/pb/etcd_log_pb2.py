@@ -6,15 +6,6 @@
 """Generated protocol buffer code."""
 from google.protobuf import descriptor as _descriptor
 from rusd.pb.pool import POOL, define
-from google.protobuf import runtime_version as _runtime_version
-_runtime_version.ValidateProtobufRuntimeVersion(
-    _runtime_version.Domain.PUBLIC,
-    7,
-    35,
-    1,
-    '',
-    'etcd_log.proto'
-)
 # @@protoc_insertion_point(imports)
 
 

@@ -6,6 +6,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from rusd import levels
+from rusd.pb.fields import is_repeated
 from rusd.statemachine.entry import Kind
 
 
@@ -49,7 +50,7 @@ class Level:
             if field.full_name in self.later_fields:
                 message.ClearField(field.name)
             elif field.message_type is not None:
-                for each in value if field.is_repeated else (value,):
+                for each in value if is_repeated(field) else (value,):
                     self._clear(each)
 
 

@@ -15,6 +15,7 @@ from rusd.cli.table import Table
 from rusd.config.literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
+from rusd.pb.fields import is_repeated
 
 Simple = Callable[[], str | bytes]
 
@@ -231,7 +232,7 @@ def _structure(answer: Message) -> dict[str, Any]:
 
 
 def _value(field: FieldDescriptor, value: Any) -> Any:
-    if field.is_repeated:
+    if is_repeated(field):
         return [_one(each) for each in value]
     return _one(value)
 
