@@ -2,6 +2,7 @@
 The simulation (`tests/sim`) runs the same members with another environment.
 """
 
+import os
 import threading
 import time as clocks
 from collections.abc import Callable
@@ -13,12 +14,12 @@ from random import Random, SystemRandom
 from typing import Any, Final, Protocol
 
 from rusd import system
+from rusd.client.options import Options
 from rusd.levels import LEVEL
 from rusd.objectstore.connect import open_store
 from rusd.objectstore.interface import Store
 from rusd.peers.asking import ask
 from rusd.peers.transport import Peers
-from rusd.wire.client import connected
 
 _RANDOM: Final = SystemRandom()
 _TO_WAKE: Final = 0.0002
@@ -32,6 +33,19 @@ def _hand_over(queue: SimpleQueue[Any], item: Any) -> None:
     until = clocks.monotonic() + _TO_WAKE
     while not queue.empty() and clocks.monotonic() < until:
         clocks.sleep(0)
+
+
+def silence_grpc() -> None:
+    """Keeps grpcio's log lines out of the member's JSON log. Call it before importing grpcio."""
+    os.environ.setdefault("GRPC_VERBOSITY", "NONE")
+
+
+def _connect_client(options: Options) -> Any:
+    # Imported here, because only a member that joins needs grpcio.
+    silence_grpc()
+    from rusd.client.connection import SingleConnection
+
+    return SingleConnection(options)
 
 
 class Thread(Protocol):
@@ -66,7 +80,7 @@ class Environment:
     """Makes the connections with the other members."""
     ask: Callable[..., Any] = ask
     """Asks a member before this one belongs to the cluster."""
-    connect_client: Callable[..., Any] = connected
+    connect_client: Callable[[Options], Any] = _connect_client
     """Opens a blocking gRPC connection to a member's client port, for `--join`."""
     queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
     hand_over: Callable[[SimpleQueue[Any], Any], None] = _hand_over

@@ -99,7 +99,6 @@ _logging = partial(_flag, "Logging")
 _tracing = partial(_flag, "Distributed tracing")
 _tuning = partial(_flag, "Checks and tuning")
 _unsafe = partial(_flag, "Unsafe")
-_NOT_KEPT = "no connection with the discovery service is kept"
 
 
 class Config(NamedTuple):
@@ -240,14 +239,18 @@ class Config(NamedTuple):
         TEXT, "", "instead of --initial-cluster: the cluster's token at a discovery service"
     )
     discovery_endpoints: tuple[str, ...] = _cluster(
-        LIST, "", "members of that service, which is any etcd or rusd with a JSON gateway"
+        LIST, "", "members of that service, which is any etcd or rusd"
     )
     discovery_dial_timeout: float = _cluster(
         SECONDS, "2s", "time to wait for a connection with the discovery service"
     )
     discovery_request_timeout: float = _cluster(SECONDS, "5s", "time to wait for its answer")
-    discovery_keepalive_time: str = _cluster(SECONDS, "2s", _NOT_KEPT, IGNORED)
-    discovery_keepalive_timeout: str = _cluster(SECONDS, "6s", _NOT_KEPT, IGNORED)
+    discovery_keepalive_time: float = _cluster(
+        SECONDS, "2s", "silence after which the discovery service is probed"
+    )
+    discovery_keepalive_timeout: float = _cluster(
+        SECONDS, "6s", "how long to wait for the response to that probe"
+    )
     discovery_insecure_transport: bool = _cluster(
         BOOL, "true", "no TLS with the discovery service, unless the endpoint is an https URL"
     )

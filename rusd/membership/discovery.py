@@ -9,30 +9,23 @@ and peer URLs in the syntax of `--initial-cluster`. The first `size` of these ke
 import asyncio
 from collections.abc import Iterable
 from contextlib import closing
-from functools import cached_property
 from itertools import islice
-from typing import TYPE_CHECKING, Final, TypeVar
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, Final
 
-from google.protobuf.message import DecodeError, Message
-
+from rusd.client.errors import AUTH_FAILED, ClientError
 from rusd.config import Config, ConfigError
 from rusd.config.literals import parse_int
 from rusd.config.srv import look_up
 from rusd.config.syntax import InitialMember, parse_initial_cluster
 from rusd.config.url import in_order, parse_url, same_address
+from rusd.environment import silence_grpc
 from rusd.log import Logger
 from rusd.node.errors import BootstrapError
-from rusd.pb import rpc_pb2 as rpc
-from rusd.pb.ranges import prefix_end
 from rusd.statemachine.identity import member_id
-from rusd.wire.client import CallError, connected, trust
-from rusd.wire.grpc import Code
+from rusd.tls.trust import trust
 
 if TYPE_CHECKING:
-    from ssl import SSLContext
-
-R = TypeVar("R", bound=Message)
+    from rusd.client import Client
 
 _DNS_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.25
@@ -95,7 +88,13 @@ async def _registered(config: Config, log: Logger) -> tuple[InitialMember, ...]:
             "--discovery-token: discovery URL should not be set when joining existing initial "
             "cluster"
         )
-    registry = _Registry(config)
+    with closing(_Registry(config)) as registry:
+        return await _register(registry, config, log)
+
+
+async def _register(
+    registry: "_Registry", config: Config, log: Logger
+) -> tuple[InitialMember, ...]:
     urls = [url.text for url in config.initial_advertise_peer_urls]
     key = f"{registry.members}{member_id(urls, config.discovery_token):x}"
     value = ",".join(f"{config.name}={url}" for url in urls)
@@ -110,7 +109,7 @@ async def _registered(config: Config, log: Logger) -> tuple[InitialMember, ...]:
                 await asyncio.to_thread(registry.put, key, value)
                 log.info("registered at the discovery service", key=key, value=value)
                 continue
-        except (OSError, CallError) as error:
+        except ClientError as error:
             log.warn("the discovery service cannot be asked; trying again", error=error)
             await asyncio.sleep(_RETRY_SECONDS)
             continue
@@ -142,102 +141,77 @@ def _refusal(reason: str) -> BootstrapError:
 
 
 class _Registry:
-    """The cluster's keys at the discovery service. Calls block, and may be repeated."""
+    """The cluster's keys at the discovery service. Calls block, and raise ClientError."""
 
     def __init__(self, config: Config) -> None:
-        self._config = config
-        self._folder = f"/_etcd/registry/{config.discovery_token}/"
-        self.members = f"{self._folder}members/"
-        self._login: str | None = None
+        self._prefix = f"/_etcd/registry/{config.discovery_token}/"
+        self.members = f"{self._prefix}members/"
+        self._client = _connect(config)
+
+    def close(self) -> None:
+        self._client.close()
 
     def read(self) -> tuple[int, dict[str, str]]:
         """The size, and the members in order of creation. Raises BootstrapError without a size."""
-        if self._config.discovery_user and self._login is None:
-            self._log_in()
-        directory = self.members.encode()
-        of_size = rpc.RangeRequest(key=f"{self._folder}_config/size".encode())
-        of_members = rpc.RangeRequest(key=directory, range_end=prefix_end(directory))
-        of_members.sort_target = rpc.RangeRequest.CREATE
-        of_members.sort_order = rpc.RangeRequest.ASCEND
-        both = [rpc.RequestOp(request_range=each) for each in (of_size, of_members)]
-        response = self._call("KV/Txn", rpc.TxnRequest(success=both), rpc.TxnResponse)
-        sizes, members = (
-            {each.key.decode(): each.value.decode(errors="replace") for each in found.kvs}
-            for found in (each.response_range for each in response.responses)
-        )
-        if not sizes:
+        try:
+            size_item = self._client.get(f"{self._prefix}_config/size")
+        except ClientError as error:
+            if error.details == AUTH_FAILED:
+                raise _refusal(error.details) from None
+            raise
+        if size_item is None:
             raise _refusal("discovery: size key not found")
         try:
-            size = parse_int(next(iter(sizes.values())), base=10)
+            size = parse_int(size_item.value.decode(errors="replace"), base=10)
         except ValueError:
             size = 0
         if size <= 0:
             raise _refusal("discovery: size key is bad")
-        return size, members
+        members = self._client.get_prefix(self.members, sort="create")
+        return size, {each.key.decode(): each.value.decode(errors="replace") for each in members}
 
     def put(self, key: str, value: str) -> None:
-        request = rpc.PutRequest(key=key.encode(), value=value.encode())
-        self._call("KV/Put", request, rpc.PutResponse)
+        self._client.put(key, value)
 
-    def _log_in(self) -> None:
-        name, _, password = self._config.discovery_user.partition(":")
-        request = rpc.AuthenticateRequest(name=name)
-        request.password = self._config.discovery_password or password
-        try:
-            response = self._call("Auth/Authenticate", request, rpc.AuthenticateResponse)
-            self._login = response.token
-        except CallError as error:
-            if "authentication failed" in str(error):
-                raise _refusal(str(error)) from None
-            if "authentication is not enabled" not in str(error):
-                raise
-            self._login = ""
 
-    def _call(self, method: str, request: Message, kind: type[R]) -> R:
-        """Calls the first endpoint that can be reached."""
-        failure = OSError("--discovery-endpoints is empty")
-        for endpoint in self._config.discovery_endpoints:
-            try:
-                return kind.FromString(self._call_one(endpoint, method, request))
-            except CallError as error:
-                if error.status.code != Code.UNAVAILABLE:
-                    self._login = None  # the token may have expired
-                    raise
-                failure = ConnectionError(f"{endpoint}: {error}")
-            except (OSError, ValueError, DecodeError) as error:
-                failure = ConnectionError(f"{endpoint}: {error or type(error).__name__}")
-        raise failure
+def _connect(config: Config) -> "Client":
+    """Returns a client of the discovery service. Raises ConfigError."""
+    # Imported here, because only a member that uses discovery needs grpcio.
+    silence_grpc()
+    from rusd.client import Client
 
-    def _call_one(self, endpoint: str, method: str, request: Message) -> bytes:
-        config = self._config
-        url = urlsplit(endpoint if "://" in endpoint else f"//{endpoint}")
-        wants_tls = (
-            config.discovery_cacert
-            or config.discovery_cert
-            or not config.discovery_insecure_transport
+    authority, cert, key = config.discovery_cacert, config.discovery_cert, config.discovery_key
+    scheme = "https" if authority or cert or not config.discovery_insecure_transport else "http"
+    urls = [each if "://" in each else f"{scheme}://{each}" for each in config.discovery_endpoints]
+    if not any(url.startswith("https://") for url in urls):
+        authority = cert = key = ""
+    elif bool(cert) != bool(key):
+        raise ConfigError(
+            "--discovery-cert, --discovery-key: KeyFile and CertFile must both be present"
+            f"[key: {key}, cert: {cert}]"
         )
-        secure = url.scheme == "https" or (not url.scheme and wants_tls)
-        host, port = url.hostname or "localhost", url.port or (443 if secure else 80)
-        context = self._tls if secure else None
-        with closing(connected(host, port, context, config.discovery_dial_timeout)) as connection:
-            login = [("token", self._login)] if self._login else []
-            message, seconds = request.SerializeToString(), config.discovery_request_timeout
-            return connection.call(f"/etcdserverpb.{method}", message, seconds, login)
-
-    @cached_property
-    def _tls(self) -> "SSLContext":
-        """Made only for TLS, because the system's authorities take time to load."""
-        config = self._config
-        authority, cert = config.discovery_cacert, config.discovery_cert
-        key = config.discovery_key
-        if bool(cert) != bool(key):
-            raise ConfigError(
-                "--discovery-cert, --discovery-key: KeyFile and CertFile must both be present"
-                f"[key: {key}, cert: {cert}]"
-            )
+    else:
         try:
-            verify = not config.discovery_insecure_skip_tls_verify
-            return trust(authority, cert, key, verify=verify)
+            trust(authority, cert, key)  # gRPC would report invalid files only as failed calls
         except (OSError, ValueError) as error:
             files = ", ".join(filter(None, (authority, cert, key)))
             raise ConfigError(f"TLS of the discovery service: {files}: {error}") from None
+    user, _, password = config.discovery_user.partition(":")
+    try:
+        return Client(
+            urls,
+            user=user,
+            password=(config.discovery_password or password) if user else "",
+            cacert=authority,
+            cert=cert,
+            key=key,
+            insecure_skip_tls_verify=config.discovery_insecure_skip_tls_verify,
+            timeout=config.discovery_request_timeout,
+            dial_timeout=config.discovery_dial_timeout or config.discovery_request_timeout,
+            # As in etcd, 0 disables the probes: no call lasts longer than this.
+            keepalive_time=config.discovery_keepalive_time or config.discovery_request_timeout,
+            keepalive_timeout=config.discovery_keepalive_timeout
+            or config.discovery_request_timeout,
+        )
+    except ValueError as error:
+        raise ConfigError(f"the flags of the discovery service: {error}") from None

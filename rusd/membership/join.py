@@ -14,6 +14,8 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from google.protobuf.message import DecodeError, Message
 
+from rusd.client.errors import StatusError
+from rusd.client.options import Options
 from rusd.config import Config, ConfigError
 from rusd.config.url import Url, parse_url
 from rusd.environment import Environment
@@ -21,17 +23,17 @@ from rusd.membership.decision import Join, Refuse, Wait, slot_identity
 from rusd.membership.probe import PROBE_TIMEOUT_S, Outcome, Reply, Urls, listed, urls_of
 from rusd.node.reconfiguration import JOINS
 from rusd.pb import rpc_pb2 as rpc
-from rusd.wire.client import CallError, Connection, trust
-from rusd.wire.grpc import Code
+from rusd.tls.trust import trust
 
 if TYPE_CHECKING:
     from concurrent.futures import Executor
-    from ssl import SSLContext
+
+    from rusd.client.connection import SingleConnection
 
 T = TypeVar("T")
 
 _CALL_TIMEOUT_S: Final = 10.0
-_AUTH_CODES: Final = (Code.UNAUTHENTICATED, Code.PERMISSION_DENIED, Code.INVALID_ARGUMENT)
+_AUTH_CODES: Final = ("UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT")
 _RUSD_ONLY_METHOD: Final = "/rusd.Insight/RevisionAt"
 """A cheap read that every rusd release implements and etcd does not."""
 
@@ -53,7 +55,7 @@ class JoinClient:
             try:
                 body = await self._call(url, "MemberList", rpc.MemberListRequest(linearizable=True))
                 return listed((text,), rpc.MemberListResponse.FromString(body))
-            except (CallError, OSError, DecodeError) as error:
+            except (StatusError, OSError, DecodeError) as error:
                 if await self._run(partial(self._is_etcd_peer_url, url)):
                     raise _not_rusd_error(url) from None
                 return Reply((text,), Outcome.UNREACHABLE, error=_describe(error))
@@ -80,8 +82,8 @@ class JoinClient:
             except (OSError, DecodeError, ValueError) as error:
                 reason = f"{url}: {_describe(error)}"
                 continue
-            except CallError as error:
-                reason = "; ".join((error.status.message, *_unreachable_members(via, replies)))
+            except StatusError as error:
+                reason = "; ".join((error.details, *_unreachable_members(via, replies)))
                 break
             members = rpc.MemberListResponse(header=added.header, members=added.members)
             if (identity := slot_identity(members, own)) is not None:
@@ -96,49 +98,48 @@ class JoinClient:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def _call(self, url: Url, method: str, request: Message) -> bytes:
-        """Calls a method of the Cluster service. Raises OSError, CallError and _RejectedError."""
+        """Calls a method of the Cluster service. Raises OSError, StatusError and _RejectedError."""
         try:
             return await self._run(partial(self._call_blocking, url, method, request))
-        except CallError as error:
-            if error.status.code not in _AUTH_CODES:
+        except StatusError as error:
+            if error.code not in _AUTH_CODES:
                 raise
             raise _RejectedError(
-                f"--join={url}: {error.status.message}. With authentication, joining needs the "
+                f"--join={url}: {error.details}. With authentication, joining needs the "
                 "root role: use --join-credentials-file, or ETCDCTL_USER and ETCDCTL_PASSWORD"
             ) from None
 
     def _call_blocking(self, url: Url, method: str, request: Message) -> bytes:
         """Raises _RejectedError, without sending the request, if the server is not rusd."""
         path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
-        context = self._context() if url.is_secure else None
-        connect = self._environment.connect_client
-        connection: Connection = connect(url.host, url.port, context, _CALL_TIMEOUT_S)
+        connection: SingleConnection = self._environment.connect_client(self._options(url))
         with closing(connection):
             token = self._authenticate(connection)
             # etcd would accept MemberAdd and keep a learner that can never start. The check uses
             # the request's own connection, because a load balancer may have both kinds behind it.
+            # gRPC would replace the connection only if it closed between the two calls.
             try:
                 connection.call(_RUSD_ONLY_METHOD, b"", _CALL_TIMEOUT_S, token)
-            except CallError as error:
-                if error.status.code == Code.UNIMPLEMENTED:
+            except StatusError as error:
+                if error.code == "UNIMPLEMENTED":
                     raise _not_rusd_error(url) from None
                 raise
-            metadata = [*token, (JOINS.decode(), "true")]
+            metadata = (*token, (JOINS.decode(), "true"))
             return connection.call(path, message, _CALL_TIMEOUT_S, metadata)
 
-    def _authenticate(self, connection: Connection) -> list[tuple[str, str]]:
+    def _authenticate(self, connection: "SingleConnection") -> tuple[tuple[str, str], ...]:
         """Logs in if there are credentials. Returns the metadata that carries the token."""
         name, password = self._credentials()
         if not name:
-            return []
+            return ()
         request = rpc.AuthenticateRequest(name=name, password=password).SerializeToString()
         try:
             body = connection.call("/etcdserverpb.Auth/Authenticate", request, _CALL_TIMEOUT_S)
-        except CallError as error:
-            if error.status.code == Code.FAILED_PRECONDITION:  # authentication is not enabled
-                return []
+        except StatusError as error:
+            if error.code == "FAILED_PRECONDITION":  # authentication is not enabled
+                return ()
             raise
-        return [("token", rpc.AuthenticateResponse.FromString(body).token)]
+        return (("token", rpc.AuthenticateResponse.FromString(body).token),)
 
     def _credentials(self) -> tuple[str, str]:
         """Returns user name and password; both are empty if none is given. Raises ConfigError."""
@@ -178,13 +179,17 @@ class JoinClient:
         except (OSError, HTTPException):
             return False
 
-    def _context(self) -> "SSLContext":
-        """This member's certificate and authorities, for its clients or else for other members."""
+    def _options(self, url: Url) -> Options:
+        """Uses this member's certificate and CAs: those for its clients, or else for its peers."""
         config = self._config
-        authority = config.trusted_ca_file or config.peer_trusted_ca_file
-        if config.cert_file:
-            return trust(authority, config.cert_file, config.key_file)
-        return trust(authority, config.peer_cert_file, config.peer_key_file)
+        host = f"[{url.host}]" if ":" in url.host else url.host
+        return Options(
+            endpoints=(f"{'https' if url.is_secure else 'http'}://{host}:{url.port}",),
+            cacert=config.trusted_ca_file or config.peer_trusted_ca_file,
+            cert=config.cert_file or config.peer_cert_file,
+            key=config.key_file if config.cert_file else config.peer_key_file,
+            dial_timeout=_CALL_TIMEOUT_S,
+        )
 
 
 def _not_rusd_error(url: Url) -> _RejectedError:
@@ -196,7 +201,7 @@ def _not_rusd_error(url: Url) -> _RejectedError:
 
 
 def _describe(error: Exception) -> str:
-    return error.status.message if isinstance(error, CallError) else str(error) or "timeout"
+    return error.details if isinstance(error, StatusError) else str(error) or "timeout"
 
 
 def _unreachable_members(via: Reply, replies: Sequence[Reply]) -> Iterator[str]:

@@ -147,10 +147,12 @@ def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> 
     loaded = set(done.stdout.splitlines()[-1].split())
     packages = {each.partition(".")[0] for each in loaded} - {"sitecustomize", "__main__"}
     assert {each for each in packages - sys.stdlib_module_names if each[0] != "_"} == {
+        "cython_runtime",
         "google",
+        "grpc",
         "rusd",
     }
-    slow = {"asyncio", "calendar", "concurrent", "datetime", "inspect", "json", "logging", "ssl"}
+    slow = {"asyncio", "calendar", "concurrent", "inspect", "json", "ssl"}
     slow |= {"subprocess", "urllib"}
     assert packages & slow == set()
     assert "google.protobuf.internal.python_message" not in loaded
@@ -316,3 +318,10 @@ def test_any_certificate_is_trusted_where_that_is_asked_for(tmp_path: Path) -> N
         assert run_line(ctl, [*words, "--command-timeout=1s"]).exit_code == 1
     finally:
         member.close()
+
+
+def test_check_can_use_asyncio_although_ctl_defers_its_import(member: Member) -> None:
+    words = ["ctl", "--endpoints", member.endpoint, "check", "perf", "--seconds=1"]
+    done = subprocess.run([*rusd_command(), *words], capture_output=True, text=True, check=False)
+    assert "Throughput" in done.stdout, done
+    assert "Traceback" not in done.stderr

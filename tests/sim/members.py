@@ -15,6 +15,7 @@ from typing import Any, Final, cast
 
 from rusd.api.errors import status_of
 from rusd.api.services import Services
+from rusd.client.errors import StatusError
 from rusd.config import load
 from rusd.environment import Environment, Thread
 from rusd.levels import LEVEL
@@ -25,7 +26,6 @@ from rusd.membership.decision import Wait
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
 from rusd.node.errors import DivergedError
-from rusd.wire.client import CallError
 from rusd.wire.grpc import Code, Status
 from rusd.wire.loopback import Origin, Receiver
 from rusd.wire.service import RequestHead
@@ -72,7 +72,7 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
         disk_space=machine.disk.space,
         peers=cast(Any, partial(SimulatedPeers, network, machine)),
         ask=partial(network.ask, machine),
-        connect_client=lambda _host, port, *_: _ClientConnection(network, machine, port),
+        connect_client=lambda options: _ClientConnection(network, machine, options.endpoints[0]),
         queue=machine.queue,
         hand_over=lambda queue, item: queue.put(item),
         store=lambda *_: StoreConnection(network.store, machine),
@@ -82,9 +82,10 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
 
 
 class _ClientConnection:
-    """In place of `rusd.wire.client.Connection`, for a thread of a process that joins."""
+    """In place of `SingleConnection` of `rusd.client`, for a thread of a process that joins."""
 
-    def __init__(self, network: Network, machine: Machine, port: int) -> None:
+    def __init__(self, network: Network, machine: Machine, endpoint: str) -> None:
+        port = int(endpoint.rpartition(":")[2])
         member: SimulatedMember | None = network.client_ports.get(port)
         if member is None or not member.serving or not network.reaches(machine, member.machine):
             raise ConnectionRefusedError("connection refused")
@@ -99,9 +100,9 @@ class _ClientConnection:
         try:
             response: bytes | Status = responses.get(seconds)
         except Empty:
-            raise CallError(Code.DEADLINE_EXCEEDED, "timeout") from None
+            raise StatusError("DEADLINE_EXCEEDED", "timeout") from None
         if isinstance(response, Status):
-            raise CallError(*response)
+            raise StatusError(response.code.name, response.message)
         return response
 
     def close(self) -> None:

@@ -2,11 +2,10 @@
 
 import click
 
-from rusd.cli.ctl import methods
-from rusd.cli.ctl.client import Failure
 from rusd.cli.ctl.commands import command, group
-from rusd.cli.ctl.errors import bad_arguments
+from rusd.cli.ctl.errors import Failure, bad_arguments
 from rusd.cli.ctl.session import Session
+from rusd.client import methods
 from rusd.config.literals import format_bool
 from rusd.pb import rpc_pb2 as rpc
 

@@ -8,14 +8,14 @@ from dataclasses import asdict, replace
 from typing import Final, TypeVar
 
 from rusd import COMPILE_REMEDY
-from rusd.cli.ctl.client import TIMED_OUT, Client, Failure
+from rusd.cli.ctl.adapter import TIMED_OUT, Client
 from rusd.cli.ctl.commands import command
-from rusd.cli.ctl.errors import Exit, unsupported
-from rusd.cli.ctl.methods import HASH_KV, STATUS
+from rusd.cli.ctl.errors import Exit, Failure, unsupported
 from rusd.cli.ctl.printing import encoded
 from rusd.cli.ctl.session import Session, connected, credentials
 from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.upgrade import MEMBERS
+from rusd.client.methods import HASH_KV, STATUS
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
 from rusd.upkeep.archive_status import cluster_archive, describe_recovery_point, recovery_point_age

@@ -1,20 +1,14 @@
 """`downgrade`: lowers the cluster's version, or cancels that. etcdctl has it since 3.6."""
 
-from typing import Final
-
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import bad_arguments
-from rusd.cli.ctl.methods import Method
 from rusd.cli.ctl.session import Session
+from rusd.client.methods import DOWNGRADE
 from rusd.pb import rpc_pb2 as rpc
-
-_DOWNGRADE: Final = Method(
-    "/etcdserverpb.Maintenance/Downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse
-)
 
 
 def _done(session: Session, request: rpc.DowngradeRequest) -> None:
-    answer = session.call(_DOWNGRADE, request)
+    answer = session.call(DOWNGRADE, request)
     name = rpc.DowngradeRequest.DowngradeAction.Name(request.action).lower()
     text = f"Downgrade {name} success, cluster version {answer.version}\n"
     session.printer.show(answer, lambda: text)

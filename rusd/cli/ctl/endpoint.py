@@ -6,15 +6,15 @@ from contextlib import suppress
 from typing import Any, TypeVar
 
 from rusd.cli.ctl import fields
-from rusd.cli.ctl.client import Client, Failure
+from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.commands import command, group
-from rusd.cli.ctl.errors import Exit
+from rusd.cli.ctl.errors import Exit, Failure
 from rusd.cli.ctl.flags import INT, Flag, flag, switch
-from rusd.cli.ctl.methods import ALARM, HASH_KV, MEMBER_LIST, RANGE, STATUS
 from rusd.cli.ctl.printing import plain
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import say, write
 from rusd.cli.table import Table, human
+from rusd.client.methods import ALARM, HASH_KV, MEMBER_LIST, RANGE, STATUS
 from rusd.config.literals import format_bool, format_duration, quote
 from rusd.pb import rpc_pb2 as rpc
 

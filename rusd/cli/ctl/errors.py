@@ -30,6 +30,14 @@ class Exit(Exception):  # noqa: N818
             say(f"{tinted('Error:', 'red', err=True)} {self.message}", err=True)
 
 
+class Failure(Exception):  # noqa: N818
+    """A call failed, or got no response; `text` is etcdctl's error text."""
+
+    def __init__(self, text: str) -> None:
+        super().__init__(text)
+        self.text = text
+
+
 def bad_arguments(text: str) -> Exit:
     return Exit(text, Code.BAD_ARGUMENTS)
 

@@ -4,7 +4,6 @@ import json
 
 import click
 
-from rusd.cli.ctl.client import address
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.flags import TEXT, Kind, flag, switch
@@ -31,7 +30,7 @@ def healthcheck(
 
     def get(path: str) -> tuple[int, bytes]:
         try:
-            return page(*address(endpoint, settings), settings, path)
+            return page(*settings.client_options().address(endpoint), settings, path)
         except Unreachable as error:
             raise Exit(f"{endpoint} is unhealthy: {error}") from None
 

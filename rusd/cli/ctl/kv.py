@@ -6,10 +6,10 @@ from typing import Any, Final
 from rusd.cli.ctl.commands import as_bytes, command
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, MOMENT, TEXT, flag, switch
-from rusd.cli.ctl.methods import COMPACT, DELETE_RANGE, PUT, RANGE, RANGE_STREAM
 from rusd.cli.ctl.printing import Printer
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import say
+from rusd.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, RANGE_STREAM
 from rusd.config.literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end

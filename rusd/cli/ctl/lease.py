@@ -1,20 +1,17 @@
 """`lease`: grant, revoke, timetolive, list, keep-alive."""
 
-import threading
 import time
 from collections.abc import Iterator
-from contextlib import closing
 from functools import partial
 from typing import Final
 
 import click
 
-from rusd.cli.ctl.client import Failure
 from rusd.cli.ctl.commands import command, group
-from rusd.cli.ctl.errors import Code, Exit, bad_arguments
+from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import switch
-from rusd.cli.ctl.methods import GRANT, KEEP_ALIVE, LEASES, REVOKE, TIME_TO_LIVE
 from rusd.cli.ctl.session import Session
+from rusd.client.methods import GRANT, KEEP_ALIVE, LEASES, REVOKE, TIME_TO_LIVE
 from rusd.config.literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 
@@ -110,7 +107,7 @@ def keep_alive(session: Session, words: tuple[str, ...], once: bool) -> None:
     if len(words) != 1:
         raise bad_arguments("lease keep-alive command needs lease ID as argument")
     number = lease_id(words[0])
-    for answer in renewals(session, number, threading.Event()):
+    for answer in _renewals(session, number):
         if answer.TTL <= 0:
             if once:
                 raise Exit(_NOT_FOUND, Code.BAD_CONNECTION)
@@ -126,32 +123,15 @@ def _kept(number: int, answer: rpc.LeaseKeepAliveResponse) -> str:
     return f"lease {shown(number)} keepalived with TTL({answer.TTL})\n"
 
 
-def renewals(
-    session: Session, number: int, stop: threading.Event
-) -> Iterator[rpc.LeaseKeepAliveResponse]:
-    """Renew a lease after each third of its TTL, until `stop`. Raises Failure."""
-    client = session.client
-    ttl = session.settings.command_timeout
-    heard = time.monotonic()
-    request = rpc.LeaseKeepAliveRequest(ID=number)
-    renewed = False
+def _renewals(session: Session, number: int) -> Iterator[rpc.LeaseKeepAliveResponse]:
+    """Renew a lease after each third of its TTL. Raises Failure after a TTL without a response."""
+    request, ttl = rpc.LeaseKeepAliveRequest(ID=number), 0
     while True:
-        try:
-            with closing(client.open(KEEP_ALIVE)) as stream:
-                stream.send(request)
-                for response in stream:
-                    ttl, heard, renewed = response.TTL, time.monotonic(), False
-                    yield response
-                    if stop.wait(max(ttl / 3, _LEAST_WAIT_SECONDS)):
-                        return
-                    stream.send(request)
-        except Failure as error:
-            if not renewed and client.renew_token(error.text):
-                renewed = True
-            elif error.lost and time.monotonic() - heard <= ttl:
-                client.leave()
-            else:
-                raise
+        timeout = max(ttl, session.settings.command_timeout)
+        response = session.client.call(KEEP_ALIVE, request, timeout)
+        yield response
+        ttl = response.TTL
+        time.sleep(max(ttl / 3, _LEAST_WAIT_SECONDS))
 
 
 lease = group(

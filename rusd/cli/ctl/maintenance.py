@@ -4,14 +4,13 @@ from pathlib import Path
 
 import click
 
-from rusd.cli.ctl.client import Failure
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.endpoint import ask_each, cluster_flag, named_endpoints
-from rusd.cli.ctl.errors import Exit, bad_arguments
+from rusd.cli.ctl.errors import Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import TEXT, flag
-from rusd.cli.ctl.methods import ALARM, DEFRAGMENT, MOVE_LEADER, STATUS
 from rusd.cli.ctl.session import Session
 from rusd.cli.table import human
+from rusd.client.methods import ALARM, DEFRAGMENT, MOVE_LEADER, STATUS
 from rusd.config.literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 from rusd.system import private_files

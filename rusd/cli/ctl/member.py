@@ -3,13 +3,13 @@
 import sys
 from shlex import quote
 
-from rusd.cli.ctl import methods
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import TEXT, flag, switch
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table
+from rusd.client import methods
 from rusd.config.literals import format_bool, parse_int
 from rusd.pb import rpc_pb2 as rpc
 

@@ -8,13 +8,13 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.client import Client
+from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, TEXT, UINT, flag, switch
-from rusd.cli.ctl.methods import RANGE, TXN
 from rusd.cli.ctl.session import Session, connected
 from rusd.cli.ctl.watch import Watcher, canceled_by
+from rusd.client.methods import RANGE, TXN
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end

@@ -3,9 +3,9 @@
 from collections.abc import Iterator
 from typing import Final
 
-from rusd.cli.ctl.client import Client, Failure
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.methods import RANGE, Method, Request, Response
+from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.errors import Exit, Failure
+from rusd.client.methods import RANGE, Method, Request, Response
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc

@@ -15,15 +15,15 @@ import click
 import grpc
 import grpc.aio
 
-from rusd.cli.ctl.client import Failure, address
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.endpoint import ask_each
-from rusd.cli.ctl.errors import Code, Exit
+from rusd.cli.ctl.errors import Code, Exit, Failure
 from rusd.cli.ctl.flags import INT, TEXT, flag, switch
-from rusd.cli.ctl.methods import COMPACT, DEFRAGMENT, DELETE_RANGE, PUT, RANGE
 from rusd.cli.ctl.reasons import Unreachable, page
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.streams import dial
+from rusd.client.dialing import channel_arguments
+from rusd.client.methods import COMPACT, DEFRAGMENT, DELETE_RANGE, PUT, RANGE
+from rusd.client.runtime import open_channel
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
@@ -82,10 +82,11 @@ async def _write(
     advance: Callable[[int], None],
 ) -> _Seen:
     """Send `requests` from `clients` clients, at most `rate` a second, until the time `until`."""
-    client = session.client
+    options, token = session.client.transport.options, session.client.token()
+    metadata = [("token", token)] if token else []
     endpoints = itertools.cycle(session.settings.endpoints)
     channels = [
-        dial(next(endpoints), session.settings, grpc.aio)
+        open_channel(grpc.aio, *channel_arguments(next(endpoints), options))
         for _ in range(min(clients, _MOST_CHANNELS))
     ]
     seen = _Seen()
@@ -104,7 +105,7 @@ async def _write(
             try:
                 await put(
                     request,
-                    metadata=client.metadata,
+                    metadata=metadata,
                     timeout=session.settings.command_timeout,
                 )
                 seen.took.append(time.monotonic() - sent)
@@ -302,7 +303,7 @@ def _resident(session: Session) -> float:
     settings = session.settings
     endpoint = settings.endpoints[0]
     try:
-        _, metrics = page(*address(endpoint, settings), settings, "/metrics")
+        _, metrics = page(*settings.client_options().address(endpoint), settings, "/metrics")
     except Unreachable as error:
         raise Exit(f"{endpoint}: {error}") from None
     found = _RESIDENT.search(metrics)

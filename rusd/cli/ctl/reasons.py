@@ -1,40 +1,22 @@
-"""Connects to members. When one cannot be reached, the error says why, in words that help."""
+"""Finds out why a member cannot be reached, and fetches its HTTP pages. This needs no grpcio."""
 
 import socket
 from contextlib import closing
 from typing import Any, Final
 
 from rusd.cli.ctl.settings import Settings
-from rusd.wire.client import Connection, trust
+from rusd.tls.trust import trust
 
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
 """OpenSSL's reasons when the other side answers without TLS."""
-_LEAST_SILENCE: Final = 10.0
-"""Seconds. Servers close connections on which more pings arrive; etcdctl has the same limit."""
+_GREETING: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
+"""A client's connection preface, with an empty SETTINGS frame (RFC 9113, section 3.4)."""
+_SETTINGS_TYPE: Final = b"\4"
 _MOST_SECONDS: Final = 1.0
 
 
 class Unreachable(Exception):  # noqa: N818
     """No connection to a member; the text is the reason."""
-
-
-def check_files(settings: Settings) -> None:
-    """Raises an OSError that names the file, as OpenSSL does not."""
-    for path in (settings.cacert, settings.key, settings.cert):
-        if path:
-            open(path, "rb").close()
-
-
-def connect(target: str, secure: bool, settings: Settings, seconds: float) -> Connection:
-    """Return a connection for calls to `target`, made within `seconds`; raises Unreachable."""
-    authority = "localhost" if target.startswith("unix:") else target
-    stream = dial(target, secure, settings, seconds, "h2")
-    try:
-        silence = max(settings.keepalive_time, _LEAST_SILENCE)
-        return Connection(stream, authority, seconds, silence, settings.keepalive_timeout)
-    except OSError as error:
-        stream.close()
-        raise Unreachable(_reason(error, "greeting", target, secure)) from None
 
 
 def dial(
@@ -55,7 +37,7 @@ def dial(
             stream.connect(path)
         if secure:
             doing = "TLS handshake"
-            check_files(settings)
+            settings.client_options().check_files()
             verify = not settings.insecure_skip_tls_verify
             context = trust(settings.cacert, settings.cert, settings.key, verify=verify)
             context.set_alpn_protocols([protocol])
@@ -86,9 +68,16 @@ def page(target: str, secure: bool, settings: Settings, path: str) -> tuple[int,
 def unreachable(target: str, secure: bool, settings: Settings) -> str:
     """Connect to `target` once; return the reason if that fails, else ""."""
     try:
-        connect(target, secure, settings, min(settings.dial_timeout, _MOST_SECONDS)).close()
+        stream = dial(target, secure, settings, min(settings.dial_timeout, _MOST_SECONDS), "h2")
     except Unreachable as error:
         return str(error)
+    try:
+        with stream, stream.makefile("rb") as received:
+            stream.sendall(_GREETING)
+            if received.read(4)[3:] != _SETTINGS_TYPE:
+                raise ConnectionResetError("no HTTP/2 there")
+    except OSError as error:
+        return _reason(error, "greeting", target, secure)
     return ""
 
 

@@ -2,11 +2,11 @@
 
 from typing import Final
 
-from rusd.cli.ctl import methods
 from rusd.cli.ctl.commands import as_bytes, command, group
 from rusd.cli.ctl.errors import bad_arguments
 from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.session import Session
+from rusd.client import methods
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end

@@ -4,15 +4,15 @@ import sys
 from functools import cached_property
 from typing import TYPE_CHECKING, Self, TypeVar
 
-from rusd.cli.ctl.client import Client, Failure
-from rusd.cli.ctl.errors import Code, Exit
-from rusd.cli.ctl.methods import Method, Request, Response
+from rusd.cli.ctl.errors import Code, Exit, Failure
 from rusd.cli.ctl.printing import Printer, printer
 from rusd.cli.ctl.settings import GLOBAL_FLAGS, Settings, variable_of
 from rusd.cli.ctl.terminal import say
+from rusd.client.methods import Method, Request, Response
 from rusd.config.literals import format_bool, format_duration
 
 if TYPE_CHECKING:
+    from rusd.cli.ctl.adapter import Client
     from rusd.cli.ctl.commands import Place
 
 T = TypeVar("T")
@@ -49,7 +49,7 @@ class Session:
         return printer(self._given.write_out, self._given.hex)
 
     @property
-    def client(self) -> Client:
+    def client(self) -> "Client":
         """The client, logged in; raises Exit if that fails."""
         if self._client is None:
             _ = self.printer  # an unknown format must end the command before its first call
@@ -77,8 +77,10 @@ def credentials(settings: Settings) -> tuple[str, str]:
     return user, password
 
 
-def connected(settings: Settings) -> Client:
+def connected(settings: Settings) -> "Client":
     """Return a client, logged in if the settings name a user; raise Exit if that fails."""
+    from rusd.cli.ctl.adapter import Client  # here, because `rusd healthcheck` needs no grpcio
+
     user, password = credentials(settings)
     try:
         client = Client(settings)

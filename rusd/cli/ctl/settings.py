@@ -6,9 +6,11 @@ from typing import Any, Final, NamedTuple
 
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.flags import INT, SECONDS, TEXT, Kind, flag, switch
+from rusd.client.options import Options
 
 FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
 _PREFIX: Final = "ETCDCTL_"
+_NEVER_S: Final = 365 * 24 * 3600.0
 
 GLOBAL_FLAGS: Final = (
     flag(
@@ -99,6 +101,25 @@ class Settings(NamedTuple):
     def with_defaults(cls, **given: Any) -> "Settings":
         defaults = {each.name: each.default for each in GLOBAL_FLAGS}
         return cls(**{**defaults, "command_timeout_given": "command_timeout" in given, **given})
+
+    def client_options(self) -> Options:
+        """Returns the options of a `rusd.client` transport, without user and password."""
+        return Options(
+            endpoints=self.endpoints,
+            token=self.auth_jwt_token,
+            cacert=self.cacert,
+            cert=self.cert,
+            key=self.key,
+            insecure_transport=self.insecure_transport,
+            insecure_skip_tls_verify=self.insecure_skip_tls_verify,
+            timeout=self.command_timeout,
+            # For etcdctl, 0 disables each of these three.
+            dial_timeout=self.dial_timeout if self.dial_timeout > 0 else self.command_timeout,
+            keepalive_time=self.keepalive_time if self.keepalive_time > 0 else _NEVER_S,
+            keepalive_timeout=self.keepalive_timeout if self.keepalive_timeout > 0 else _NEVER_S,
+            max_request_bytes=self.max_request_bytes,
+            max_response_bytes=self.max_recv_bytes,
+        )
 
     def unknown_variables(self) -> list[str]:
         """ETCDCTL_* variables in the environment that have no meaning."""

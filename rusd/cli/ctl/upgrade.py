@@ -6,9 +6,9 @@ from typing import Final
 import rusd
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import Exit, bad_arguments
-from rusd.cli.ctl.methods import Method
 from rusd.cli.ctl.session import Session
 from rusd.cli.table import Table
+from rusd.client.methods import Method
 from rusd.levels import RELEASES
 from rusd.pb import overview_pb2 as pb
 from rusd.upkeep.upgrade import UnsafeVersionError, check_target, newest, steps

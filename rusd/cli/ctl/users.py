@@ -5,12 +5,12 @@ from functools import partial
 
 import click
 
-from rusd.cli.ctl import methods
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import bad_arguments
 from rusd.cli.ctl.flags import TEXT, flag, switch
 from rusd.cli.ctl.roles import described
 from rusd.cli.ctl.session import Session, ask_password
+from rusd.client import methods
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 

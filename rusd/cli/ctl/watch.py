@@ -4,91 +4,58 @@ import os
 import subprocess
 import sys
 import threading
-import time
 from collections.abc import Iterator, Sequence
-from contextlib import closing
-from typing import TYPE_CHECKING, Any, Final
+from typing import Any, Final
 
 import click
 
-from rusd.cli.ctl.client import Client, Failure
+from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.commands import as_bytes, command
-from rusd.cli.ctl.errors import Code, Exit, bad_arguments
+from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import INT, flag, switch
-from rusd.cli.ctl.methods import WATCH
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.settings import WATCH_KEY, WATCH_RANGE_END
 from rusd.cli.ctl.txn import split
+from rusd.client.errors import ClientError
+from rusd.client.runtime import run
+from rusd.client.watch_stream import Subscription, WatchStream
 from rusd.config.literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-if TYPE_CHECKING:
-    from rusd.cli.ctl.streams import Stream
-
 _BAD_NUMBER: Final = "bad number of arguments"
 
 
 class Watcher:
-    """A watch. If its member is lost, it continues at the next one, without losing events."""
+    """A watch of `rusd.client` that yields etcd's messages. It has a stream of its own, so that it
+    prints only the progress that was requested for it.
+    """
 
-    def __init__(
-        self, client: Client, create: rpc.WatchCreateRequest, timeout_s: float | None = None
-    ) -> None:
-        """Nothing is sent before the iteration starts. `timeout_s` limits the attempts to create
-        the watch, by default to the command's timeout. Resuming has no time limit.
-        """
-        self._client = client
-        self._create = create
-        self._timeout_s = client.settings.command_timeout if timeout_s is None else timeout_s
-        self._stream: Stream[rpc.WatchRequest, rpc.WatchResponse] | None = None
+    def __init__(self, client: Client, create: rpc.WatchCreateRequest) -> None:
+        """Nothing is sent before the iteration starts."""
+        self._client, self._create = client, create
+        self._stream = WatchStream(client.transport)
+        self._subscription: Subscription | None = None
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
         """Iterate over the responses; one that cancels the watch is the last. Raises Failure."""
-        deadline = time.monotonic() + self._timeout_s
-        heard = renewed = False
-        while True:
+        with self._client.translating():
+            subscription = self._subscription = run(self._stream.subscribe(self._create))
             try:
-                with closing(self._client.open(WATCH)) as stream:
-                    stream.send(rpc.WatchRequest(create_request=self._create))
-                    self._stream = stream
-                    for response in stream:
-                        heard = True
-                        if not response.canceled:
-                            renewed = False
-                            self._advance(response)
-                            if not response.created:
-                                yield response
-                        elif not renewed and self._client.renew_token(response.cancel_reason):
-                            renewed = True
-                            break
-                        else:
-                            yield response
-                            return
-            except Failure as error:
-                if not error.lost:
+                while (response := run(self._stream.take(subscription, None))) is not None:
+                    yield response
+            except ClientError:
+                if subscription.cancellation is None:
                     raise
-                if not heard and time.monotonic() > deadline:
-                    raise self._client.late() from None
-                self._client.leave()
-
-    def _advance(self, response: rpc.WatchResponse) -> None:
-        """Set the revision to resume from: the first one that the responses have not covered."""
-        create, following = self._create, response.header.revision + 1
-        if response.events:
-            create.start_revision = response.events[-1].kv.mod_revision + 1
-        elif response.created:
-            # 0 means "from now on", which would skip what happens before the watch is resumed.
-            create.start_revision = create.start_revision or following
-        else:  # a progress notification
-            create.start_revision = max(create.start_revision, following)
+                yield subscription.cancellation
+            finally:
+                self._stream.unsubscribe(subscription)
 
     def ask_progress(self) -> None:
         """Ask for a progress notification; it comes as one of the answers."""
-        if self._stream is not None:
-            asked = rpc.WatchRequest(progress_request=rpc.WatchProgressRequest())
-            self._stream.send(asked)
+        if self._subscription is not None:
+            self._stream.request_progress(self._subscription)
 
 
 def create_request(

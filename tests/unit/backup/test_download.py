@@ -13,9 +13,10 @@ import pytest
 
 from rusd.backup.download import download
 from rusd.backup.reading import DigestError
-from rusd.cli.ctl.client import Client, Failure
-from rusd.cli.ctl.methods import SNAPSHOT
+from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.errors import Failure
 from rusd.cli.ctl.settings import Settings
+from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from tests.unit.backup.serving import Answer, in_blocks, served
 

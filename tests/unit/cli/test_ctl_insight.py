@@ -11,9 +11,9 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl import ctl
-from rusd.cli.ctl.client import Client
-from rusd.cli.ctl.methods import GRANT, PUT, RANGE, REVOKE, TXN
+from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.settings import Settings
+from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
 from tests.lines import run_line
 from tests.members import Member, running, rusd_command

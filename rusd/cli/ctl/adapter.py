@@ -1,0 +1,124 @@
+"""Adapts the transport of `rusd.client` to the commands: flags become its options, and its errors
+get etcdctl's texts. Commands print etcd's messages as they are, so they use this layer.
+"""
+
+from collections.abc import Iterator
+from contextlib import contextmanager
+from typing import Final
+
+from rusd.cli.ctl.errors import Failure
+from rusd.cli.ctl.reasons import unreachable
+from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.terminal import say
+from rusd.client.errors import NO_LEADER, ClientError
+from rusd.client.methods import Method, Request, Response
+from rusd.client.options import Options
+from rusd.client.runtime import ThreadRuntime, iterate, run
+from rusd.client.transport import Transport
+
+TIMED_OUT: Final = "context deadline exceeded"
+_SERVER_PREFIXES: Final = ("etcdserver: ", "auth: ", "election: ", "session: ", "rusd: ")
+
+
+class Client:
+    """Calls the members of a cluster, with the retry rules of `rusd.client`."""
+
+    def __init__(self, settings: Settings, *, retry: bool = True) -> None:
+        """Connects with the first call. Raises OSError and ValueError for the TLS files.
+
+        Without `retry`, a unary call to an unavailable member fails at once, with the reason.
+        """
+        self.settings, self._retry = settings, retry
+        options = settings.client_options()
+        options.check_files()
+        self.transport = self._transport(options)
+        self._has_warned = False
+
+    def _transport(self, options: Options) -> Transport:
+        return Transport(options, ThreadRuntime(), self._warn_if_all_unreachable)
+
+    def close(self) -> None:
+        run(self.transport.close())
+
+    def only(self, endpoint: str, *, retry: bool = True) -> "Client":
+        """Returns a client of one member, with the same login. The caller closes it."""
+        client = Client(self.settings._replace(endpoints=(endpoint,)), retry=retry)
+        client.transport = self.transport.only(endpoint, client._warn_if_all_unreachable)
+        return client
+
+    def log_in(self, user: str, password: str) -> None:
+        """Gets a token, unless auth is disabled. If that fails, later calls are anonymous. Raises
+        Failure.
+        """
+        anonymous = self.transport
+        self.transport = self._transport(anonymous.options._replace(user=user, password=password))
+        try:
+            self.token()
+        except Failure:
+            self.close()
+            self.transport = anonymous
+            raise
+        run(anonymous.close())
+
+    def token(self) -> str:
+        """Returns the token that calls carry, which may be empty. Raises Failure."""
+        with self.translating():
+            return run(self.transport.token(self.transport.deadline(None), self._retry))
+
+    def call(
+        self, method: Method[Request, Response], request: Request, seconds: float | None = None
+    ) -> Response:
+        """Makes a unary call within `seconds`, or the command's timeout. Raises Failure."""
+        with self.translating():
+            return run(self.transport.call(method, request, seconds, retry=self._retry))
+
+    def listen(
+        self, method: Method[Request, Response], request: Request, seconds: float | None = None
+    ) -> Iterator[Response]:
+        """Yields the responses of a streaming read, all within `seconds` if that is given. Raises
+        Failure.
+        """
+        with self.translating():
+            yield from iterate(self.transport.responses(method, request, seconds))
+
+    @contextmanager
+    def translating(self) -> Iterator[None]:
+        """Turns a ClientError into a Failure with etcdctl's text."""
+        try:
+            yield
+        except ClientError as error:
+            raise Failure(self._text(error)) from None
+
+    def _text(self, error: ClientError) -> str:
+        if error.code == "DEADLINE_EXCEEDED":
+            reasons = self._describe_all()
+            return f"{TIMED_OUT} ({reasons})" if reasons else TIMED_OUT
+        if not error.code or error.details.startswith(_SERVER_PREFIXES):
+            return error.details
+        if not self._retry and (reason := self._reason(self.settings.endpoints[0])):
+            return reason
+        name = error.code.title().replace("_", "")
+        return f"rpc error: code = {name} desc = {error.details}"
+
+    def _reason(self, endpoint: str) -> str:
+        """Connects to an endpoint to find out what is wrong, which gRPC does not say clearly."""
+        return unreachable(*self.transport.options.address(endpoint), self.settings)
+
+    def _describe_all(self) -> str:
+        lines = []
+        for endpoint in sorted(self.settings.endpoints):
+            if self.transport.failures.get(endpoint) == NO_LEADER:
+                lines.append(f"{endpoint}: no leader")
+            elif reason := self._reason(endpoint):
+                lines.append(f"{endpoint}: {reason}")
+        return "; ".join(lines)
+
+    def _warn_if_all_unreachable(self, _endpoint: str) -> None:
+        endpoints = self.settings.endpoints
+        if self._has_warned or not self._retry or self.transport.failures.keys() < {*endpoints}:
+            return
+        reasons = {endpoint: self._reason(endpoint) for endpoint in sorted(endpoints)}
+        if all(reasons.values()):
+            self._has_warned = True
+            text = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in reasons.items())
+            say(f"{text}; trying again", err=True)

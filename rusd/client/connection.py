@@ -1,0 +1,28 @@
+"""Blocking calls to exactly one server, without failover, retries or login."""
+
+from rusd.client.dialing import channel_arguments
+from rusd.client.errors import StatusError, is_transient
+from rusd.client.options import Options
+from rusd.client.runtime import Metadata, ThreadRuntime, run
+from rusd.client.transport import PROBE
+
+
+class SingleConnection:
+    """A connection for a sequence of calls that must all reach the same server."""
+
+    def __init__(self, options: Options) -> None:
+        """Connects to the first endpoint within the dial timeout. Raises OSError."""
+        self._channel = ThreadRuntime().channel(*channel_arguments(options.endpoints[0], options))
+        try:
+            self.call(PROBE, b"", options.dial_timeout)
+        except StatusError as status:
+            if is_transient(status):
+                self.close()
+                raise ConnectionError(status.details) from None
+
+    def call(self, path: str, message: bytes, timeout: float, metadata: Metadata = ()) -> bytes:
+        """Makes a unary call with serialized messages. Raises StatusError."""
+        return run(self._channel.call(path, message, timeout, metadata))
+
+    def close(self) -> None:
+        self._channel.close()
