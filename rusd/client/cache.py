@@ -6,6 +6,9 @@ The model is the reflector of Kubernetes' client-go.
 import threading
 from abc import ABC, abstractmethod
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
+from contextlib import suppress
+from dataclasses import replace
+from math import inf
 from time import monotonic
 from typing import Final, TypeVar
 
@@ -20,6 +23,7 @@ from rusd.client.watch import AsyncWatch
 T = TypeVar("T")
 
 _PAGE_SIZE: Final = 1000
+_PROGRESS_TIMEOUT_S: Final = 0.1
 _RETRY_TIMEOUT_S: Final = 3.0
 """A follower that waits for the cluster checks this often whether it was stopped."""
 
@@ -95,13 +99,33 @@ class Follower:
     async def _apply(self, watch: AsyncWatch) -> None:
         events = await watch.poll(0)
         with self.lock:
-            for event in events:
+            # `skip_ahead` may have passed the events of a key that came and went.
+            for event in (each for each in events if each.revision > self.revision):
                 if event.type is EventType.PUT:
                     self.items[event.key] = event.item
                 else:
                     self.items.pop(event.key, None)
                 self.changed_at = event.revision
-            self.revision = watch.revision
+            self.revision = max(self.revision, watch.revision)
+
+    async def skip_ahead(self, timeout: float) -> None:
+        """Moves `revision` to the store's, if a read shows that the keys are still the same.
+
+        Any caller may do this beside `advance`. Raises ClientError.
+        """
+        with self.lock:
+            revision, count = self.revision, len(self.items)
+        keys = Get(self._key, prefix=self._prefix, count_only=True)
+        newer = replace(
+            keys, count_only=False, keys_only=True, limit=1, min_mod_revision=revision + 1
+        )
+        response = await self._store.txn(success=[keys, newer], timeout=timeout)
+        counted, changed = response.results
+        assert isinstance(counted, RangeResult)
+        assert isinstance(changed, RangeResult)
+        with self.lock:
+            if self.revision == revision and counted.count == count and not changed.items:
+                self.revision = max(revision, response.revision)
 
     def stop(self) -> None:
         """Makes `advance` return False. Any thread may call this."""
@@ -216,11 +240,24 @@ class AsyncCache(CacheReader, AsyncResource):
 
     async def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
         """Waits until the cache has reached `revision`, such as that of an own write. Returns False
-        after `timeout` seconds. Before etcd 3.5.13, only changes under the prefix advance it.
+        after `timeout` seconds.
         """
+        deadline, follower = monotonic() + (inf if timeout is None else timeout), self._follower
         if self.revision < revision:
             self._store._watches.request_progress()
-        return await self._wait(lambda: self._follower.revision >= revision, timeout)
+        pause = _PROGRESS_TIMEOUT_S
+        while not await self._wait(
+            lambda: follower.revision >= revision, min(pause, deadline - monotonic())
+        ):
+            if (remaining := deadline - monotonic()) <= 0:
+                return False
+            # Servers drop a progress request while any watcher of the stream starts in the future,
+            # as that of a lock does in a quiet store.
+            with suppress(UnavailableError):
+                await follower.skip_ahead(min(remaining, _RETRY_TIMEOUT_S))
+            self._changed.notify()
+            pause = min(2 * pause, _RETRY_TIMEOUT_S)
+        return True
 
     async def wait_for_change(self, revision: int, timeout: float | None = None) -> bool:
         """Waits until a key has changed after `revision`, such as that of a `snapshot`. Returns

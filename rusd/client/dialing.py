@@ -50,7 +50,10 @@ def channel_arguments(endpoint: str, options: Options) -> ChannelArguments:
 
 def _read(path: FilePath) -> bytes:
     with open(path, "rb") as file:
-        return file.read()
+        content = file.read()
+    if not content.strip():  # gRPC would take an empty CA for none, and trust its default roots
+        raise OSError(f"{path} is empty")
+    return content
 
 
 def _system_authorities() -> bytes | None:

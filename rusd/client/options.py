@@ -25,7 +25,8 @@ class ClientOptions(TypedDict, total=False):
         keepalive_time: The silence after which a member with open calls is probed. Default 2.
         keepalive_timeout: How long to wait for the response to a probe. Default 1.
         max_request_bytes: The largest request to send; 0, the default, for no limit.
-        max_response_bytes: The largest response to accept; 0, the default, for no limit.
+        max_response_bytes: The largest response to accept; 0, the default, for no limit. Watches
+            share a stream, so a larger event fails all of them, and this client's locks.
     """
 
     user: str
@@ -161,6 +162,8 @@ def resolve(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Opti
             raise ValueError(f"{endpoint}: the scheme must be http, https, unix or unixs")
     if bool(options.user) != bool(options.password):
         raise ValueError("user and password must be given together")
+    if not (options.token.isascii() and options.token.isprintable()):
+        raise ValueError("the token must be printable ASCII, without a trailing newline")
     for name in ("timeout", "dial_timeout", "keepalive_time", "keepalive_timeout"):
         if not getattr(options, name) > 0:
             raise ValueError(f"{name} must be positive")

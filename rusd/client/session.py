@@ -41,8 +41,8 @@ class AsyncSession(AsyncResource):
     """A lease that is renewed until the session is closed or lost. A lost session stays lost."""
 
     def __init__(self, store: Store, ttl: int, timeout: float | None = None) -> None:
-        if ttl < 1:
-            raise ValueError("ttl must be at least 1 second")
+        if not isinstance(ttl, int) or ttl < 1:
+            raise ValueError("ttl must be at least 1 second, and an integer")
         self._store, self._transport = store, store._transport
         self._ttl, self._timeout = ttl, timeout
         self._lease = 0
@@ -117,11 +117,18 @@ class AsyncSession(AsyncResource):
         self._lose("it was closed")  # before the revocation lets another client in
         if self._lease and not self._is_revoked:
             self._is_revoked = True
-            timeout = min(self._ttl, self._transport.options.timeout)
             try:
-                await self._store.revoke_lease(self._lease, timeout=timeout)
-            except ClientError as error:
-                log.info("lease %x is left to expire: %s", self._lease, error)
+                await self._revoke()
+            except BaseException:  # after a cancellation, others must not wait for the whole TTL
+                self._transport.runtime.spawn(self._revoke(), "revocation")
+                raise
+
+    async def _revoke(self) -> None:
+        timeout = min(self._ttl, self._transport.options.timeout)
+        try:
+            await self._store.revoke_lease(self._lease, timeout=timeout)
+        except ClientError as error:
+            log.info("lease %x is left to expire: %s", self._lease, error)
 
     async def _start(self) -> None:
         deadline = self._transport.deadline(self._timeout)

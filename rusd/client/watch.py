@@ -66,7 +66,8 @@ class AsyncWatch(AsyncResource):
     async def _receive(self, timeout: float | None) -> bool:
         """Takes one response, which may have no events. Returns whether there was one."""
         if not self._is_started:
-            await self
+            await self._start()  # if this fails or is cancelled, the next call tries again
+            self._is_started = True
         if self._subscription is None:
             return False
         response = await self._stream.take(self._subscription, timeout)

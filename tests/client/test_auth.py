@@ -1,5 +1,6 @@
 """Passwords, token renewal and TLS."""
 
+import re
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -9,7 +10,7 @@ from rusd.client import AuthError, Client, Permission, UnavailableError
 from tests.certificates import Certificates
 from tests.client.conftest import FAST_FLAGS, LONG_TTL, WAIT_S, Connect
 from tests.client.test_watch import values
-from tests.members import Member
+from tests.members import Member, wait_for
 
 
 @pytest.fixture(scope="session")
@@ -95,13 +96,36 @@ def test_password_is_ignored_while_auth_is_disabled(connect: Connect, member: Me
     assert connect(member.endpoint, user="anybody", password="anything").get("k") is None
 
 
+def assert_rejects(db: Client, reason: str) -> None:
+    """Requires that calls fail, and repeats them until one has got far enough to say why."""
+
+    def has_reason() -> bool:
+        with pytest.raises(UnavailableError) as raised:
+            db.get("k", timeout=0.2)
+        return bool(re.search(reason, str(raised.value)))
+
+    wait_for(has_reason, WAIT_S, "the reason")
+
+
 def test_server_certificate_is_verified_unless_that_is_skipped(
     connect: Connect, secured: Member, tmp_path: Path
 ) -> None:
     files = {**_tls(secured, "user-root"), "cacert": Certificates.made(tmp_path)["ca.crt"]}
-    with pytest.raises(UnavailableError):
-        connect(secured.client_url, **files).get("k", timeout=0.2)
+    assert_rejects(connect(secured.client_url, **files), "(?i)ssl|tls|handshake|certificate")
     assert connect(secured.client_url, insecure_skip_tls_verify=True, **files).get("k") is None
+
+
+def test_empty_ca_file_does_not_mean_the_default_roots(
+    connect: Connect, secured: Member, tmp_path: Path
+) -> None:
+    (tmp_path / "empty").touch()
+    files = {**_tls(secured, "user-root"), "cacert": tmp_path / "empty"}
+    assert_rejects(connect(secured.client_url, **files), "is empty")
+
+
+def test_token_with_a_newline_is_rejected_before_any_call() -> None:
+    with pytest.raises(ValueError, match="trailing newline"):
+        Client("localhost:1", token="abc\n")
 
 
 def test_environment_is_read_only_without_endpoints(

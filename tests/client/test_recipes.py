@@ -20,6 +20,7 @@ from rusd.client import (
     lock,
     session,
 )
+from rusd.client.store import Store
 from rusd.client.watch_stream import WatchStream
 from tests.client.conftest import LONG_TTL, WAIT_S, Connect
 from tests.client.proxy import Proxy
@@ -305,6 +306,40 @@ def test_cache_follows_changes(db: Client) -> None:
         assert cache.wait_for_revision(db.put("outside", "").revision, WAIT_S)
     with pytest.raises(ClientClosedError):
         cache.get("c/b")
+
+
+def test_cache_reaches_a_revision_without_progress_responses(db: Client) -> None:
+    """The lock's watcher starts in the future, so the server drops progress requests."""
+    db.put("c/a", "1")
+    with db.cache("c/") as cache, db.lock("l", ttl=LONG_TTL) as held:
+        assert cache.wait_for_revision(held.token, WAIT_S / 2)
+        assert not cache.wait_for_revision(held.token + 1000, 0.3)
+
+
+@pytest.mark.parametrize("change", [Put("c/a", "2"), Delete("c/a")])
+def test_cache_does_not_skip_a_change_that_it_has_not_received(
+    db: Client, monkeypatch: pytest.MonkeyPatch, change: Put | Delete
+) -> None:
+    db.put("c/a", "1")
+    monkeypatch.setattr(WatchStream, "_on_events", lambda *_: None)
+    monkeypatch.setattr(WatchStream, "_on_progress", lambda *_: [])
+    with db.cache("c/") as cache:
+        assert not cache.wait_for_revision(db.txn(success=[change]).revision, 0.4)
+
+
+def test_interrupted_release_still_frees_the_lock(
+    db: Client, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    revoke = Store.revoke_lease
+
+    async def interrupted(*_: object, **__: object) -> None:
+        monkeypatch.setattr(Store, "revoke_lease", revoke)
+        raise InterruptedError
+
+    monkeypatch.setattr(Store, "revoke_lease", interrupted)
+    with pytest.raises(InterruptedError), db.lock("q", ttl=LONG_TTL):
+        pass
+    contenders(db, 0)
 
 
 def test_cache_lists_again_after_compaction(

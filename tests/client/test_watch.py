@@ -1,14 +1,24 @@
 """Watches deliver every event once and in order, or raise an error."""
 
+import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from rusd.client import Client, CompactedError, Delete, EventType, Put, Watch, watch_stream
+from rusd.client import (
+    AsyncClient,
+    Client,
+    CompactedError,
+    Delete,
+    EventType,
+    Put,
+    Watch,
+    watch_stream,
+)
 from tests.client.conftest import WAIT_S, Connect
 from tests.client.proxy import Proxy
 from tests.client.test_failover import IMPATIENT
-from tests.members import wait_for
+from tests.members import Member, wait_for
 
 
 def values(watch: Watch, count: int) -> list[bytes]:
@@ -131,3 +141,19 @@ def test_abandoned_watch_is_cancelled(db: Client, monkeypatch: pytest.MonkeyPatc
     watch = db.watch("k")
     db.put("k", "v")
     assert values(watch, 1) == [b"v"]
+
+
+def test_watch_whose_start_was_cancelled_starts_with_the_next_iteration(
+    member: Member, namespace: str
+) -> None:
+    async def main() -> bytes:
+        async with AsyncClient(member.endpoint, namespace=namespace, timeout=WAIT_S) as db:
+            revision = (await db.put("k", "v")).revision
+            watch = db.watch("k", start_revision=revision)
+            starting = asyncio.ensure_future(anext(watch))
+            await asyncio.sleep(0)
+            starting.cancel()
+            await asyncio.wait([starting])
+            return (await anext(watch)).value
+
+    assert asyncio.run(main()) == b"v"

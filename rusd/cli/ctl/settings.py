@@ -32,7 +32,10 @@ GLOBAL_FLAGS: Final = (
     flag("cert", TEXT, "", "Certificate to show to the members."),
     flag("key", TEXT, "", "Private key of --cert."),
     switch("insecure-transport", "Connect without TLS, unless the endpoint is an https URL.", True),
-    switch("insecure-skip-tls-verify", "Accept any certificate; only for tests."),
+    switch(
+        "insecure-skip-tls-verify",
+        "Trust the member's certificate if it has a name and is not expired; only for tests.",
+    ),
     flag("user", TEXT, "", "NAME[:PASSWORD]; asks for the password if it is not given."),
     flag("password", TEXT, "", "Password, if --user has none."),
     flag("auth-jwt-token", TEXT, "", "Token to log in with, instead of a name and a password."),
