@@ -172,6 +172,7 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation into site/: web pag
 	ln -s $(CURDIR)/rusd $(SITE)/source  # a decision links to it
 	$(BIN)/python docs/site/reference.py $(SITE)/source/reference
 	$(SITE)/bin/sphinx-build --quiet --fail-on-warning --keep-going -c docs/site -d $(SITE)/doctrees $(SITE)/source site
+	rm $(SITE)/source/rusd  # hatchling would follow it, and then leave rusd/ out of the wheel
 	cp -r docs/pictures site/docs
 	cp site/README.html site/index.html
 	@echo 'Read it: $(BIN)/python -m http.server --directory site 8000, then http://127.0.0.1:8000'
