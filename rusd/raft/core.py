@@ -431,6 +431,8 @@ class Core:
         """The message shows that its sender leads in this term."""
         if self.role is Role.FOLLOWER:
             self.leader, self.elapsed = message.sender, 0
+            if self.timeout < self.config.election_ticks:  # undo `hasten_election`
+                self._become(Role.FOLLOWER, message.sender)
         else:
             self.become_follower(self.term, message.sender)
 

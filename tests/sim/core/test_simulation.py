@@ -57,6 +57,7 @@ _KEPT = {
     7443: "a change of the configuration came late, and took away a majority",
     8245: "a candidate's request left when another had been elected, and had replaced its log",
     1798232916629870: "a snapshot that was on its way gave a replaced disk its lost entry back",
+    1798296099610533: "a follower kept a hastened election timeout after its leader returned",
 }
 """Seeds that failed, of the core or of the simulation, and why."""
 
