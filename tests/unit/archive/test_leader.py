@@ -15,7 +15,7 @@ from rusd.archive.layout import segments_name
 from rusd.mvcc import journal
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.upkeep.archive_status import recovery_point_age
-from tests.unit.archive.harness import Archive, findings_of, report_of
+from tests.unit.archive.harness import Archive, _Store, findings_of, report_of
 from tests.unit.running import SECONDS, Running, until
 
 
@@ -212,7 +212,7 @@ async def test_base_backup_that_is_corrupted_during_its_upload_is_not_trusted(
         if name.endswith(".zst"):
             flip_bit(archive.directory / name)
 
-    monkeypatch.setattr("tests.unit.archive.harness._Store._stamp", corrupt)
+    monkeypatch.setattr(_Store, "_stamp", corrupt)
     async with archive.member("data") as member:
         await until(lambda: "checksum does not match" in report_of(member).failure, "a failure")
         assert not archive.objects("*.manifest")

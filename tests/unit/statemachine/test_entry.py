@@ -69,7 +69,7 @@ def test_the_numbers_on_disk_do_not_change() -> None:
         ("IDENTITY", 23),
         ("DOWNGRADE", 24),
         ("LEVEL", 25),
-        ("TIMELINE", 26),
+        ("ARCHIVE", 26),
     ]
     origin, sequence = b"\x01" + bytes(7), b"\x02" + bytes(7)
     assert encode([(Kind.PUT, b"ab")], 1, 2) == (
