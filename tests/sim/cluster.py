@@ -55,6 +55,7 @@ HEALED: Final = 30.0
 _BEGINNING: Final = 90
 """Seconds for a cluster to start, and to turn auth on. Each message that is lost costs seven."""
 _ELECTION_TIMEOUT_S: Final = 1.0
+_UNLISTED: Final = "the cluster serves without this member, and does not list it"
 _UNDIALED: Final = 4
 """In one run of so many, the first member cannot be dialed."""
 _OVER_QUOTA: Final = 20_000
@@ -354,6 +355,8 @@ class Cluster:
             match text.split():
                 case ["raft.node:", candidate, "elected", "leader", leader, *_]:
                     self.count("elections", candidate == leader)
+            if text.startswith(_UNLISTED) and self._is_removed(member):
+                return  # it is true: the member was cut off when the operator removed it
             if level in ("error", "panic", "fatal") and not text.startswith(_EXPECTED):
                 is_told = text.startswith("a member's") or (self._lost and self._lost.name == name)
                 is_excluded = self._is_unidentified and text.startswith(_EXCLUDED)
@@ -371,6 +374,12 @@ class Cluster:
         member.on_end.append(lambda: self.world.after(1, self._restart, member))
         self.members[name] = member
         member.start()
+
+    def _is_removed(self, simulated: SimulatedMember) -> bool:
+        """Whether another member has applied this member's removal."""
+        others = [each.member for each in self.members.values() if each.member]
+        own = simulated.member
+        return own is not None and any(own.replica.id in each.membership.removed for each in others)
 
     def retire(self, name: str) -> None:
         """A member was removed: it ends, now or when it knows."""
