@@ -14,6 +14,6 @@ COMPILE_REMEDY = (
 
 def is_compiled() -> bool:
     """Whether the modules that each request passes are compiled, which makes them faster."""
-    from rusd import histogram
+    from rusd.runtime import histogram
 
     return not histogram.__file__.endswith(".py")

@@ -6,7 +6,7 @@ from contextlib import suppress
 from time import monotonic
 from typing import Final
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.wire.listener import Share
 
 _FEWEST: Final = 150

@@ -13,13 +13,13 @@ from queue import SimpleQueue
 from random import Random, SystemRandom
 from typing import Any, Final, Protocol
 
-from rusd import system
 from rusd.client.options import Options
-from rusd.levels import LEVEL
 from rusd.objectstore.connect import open_store
 from rusd.objectstore.interface import Store
 from rusd.peers.asking import ask
 from rusd.peers.transport import Peers
+from rusd.runtime import syscalls
+from rusd.runtime.feature_levels import LEVEL
 
 _RANDOM: Final = SystemRandom()
 _TO_WAKE: Final = 0.0002
@@ -70,11 +70,11 @@ class Environment:
     ticks: bool = True
     """Whether a timer ticks the Raft core; otherwise the caller does."""
     random: Random = _RANDOM
-    write: Callable[[int, bytes, int], None] = system.write
+    write: Callable[[int, bytes, int], None] = syscalls.write
     """Writes to a file: descriptor, data, offset."""
-    write_synced: Callable[[int, bytes, int], None] = system.write_synced
+    write_synced: Callable[[int, bytes, int], None] = syscalls.write_synced
     """The same, and returns when the data is on disk."""
-    disk_space: Callable[[Path], tuple[int, int]] = system.disk_space
+    disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space
     """Bytes that are free on a folder's disk, and bytes of the whole disk."""
     peers: Callable[..., Peers] = Peers
     """Makes the connections with the other members."""
@@ -92,7 +92,7 @@ class Environment:
 
     def executor(self, threads: int, name: str) -> Executor:
         """Threads for work that blocks, and that no write waits for at once."""
-        return ThreadPoolExecutor(threads, name, initializer=system.give_way)
+        return ThreadPoolExecutor(threads, name, initializer=syscalls.give_way)
 
     def thread(self, run: Callable[[], None], name: str) -> Thread:
         """Starts a thread that does not keep the process from ending."""

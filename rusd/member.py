@@ -10,7 +10,6 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from rusd import system
 from rusd.archive.archiver import Archiver, load_keyring
 from rusd.archive.clock import CommitTimes
 from rusd.archive.context import Context, Counters
@@ -18,8 +17,6 @@ from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
 from rusd.environment import REAL, Environment
 from rusd.lease.lessor import Lessor
-from rusd.levels import later_than
-from rusd.log import Logger
 from rusd.membership.discovery import discovered
 from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
 from rusd.membership.monitor import Health, HistoryMonitor
@@ -45,6 +42,9 @@ from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import Config as RaftConfig
 from rusd.raft.message import MessageKind
 from rusd.raft.raw_node import RawNode
+from rusd.runtime import syscalls
+from rusd.runtime.feature_levels import later_than
+from rusd.runtime.log import Logger
 from rusd.snapshots.receiving import SnapshotReceiver
 from rusd.snapshots.sending import SnapshotSender
 from rusd.storage import divergence
@@ -574,7 +574,7 @@ class Member:
             history=replica.raw,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
-            ).within(system.memory()),
+            ).within(syscalls.memory()),
         )
         sender = SnapshotSender(
             self.applier,

@@ -19,8 +19,6 @@ from rusd.config.listening import Place, places
 from rusd.descriptors import Descriptors
 from rusd.gateway.front import Front
 from rusd.gateway.late import LateHandler
-from rusd.log import Logger
-from rusd.log.bridge import standard_logger
 from rusd.member import GRPC_OVERHEAD, Member
 from rusd.membership.decision import Wait
 from rusd.metrics.archive import archive_families
@@ -36,6 +34,8 @@ from rusd.metrics.process import process_families
 from rusd.metrics.recent import EachRecent, Recent
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
+from rusd.runtime.log import Logger
+from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.tls.listeners import Tls
 from rusd.upkeep.member_checks import check_certificates
 from rusd.wire.address import is_path

@@ -21,15 +21,15 @@ from rusd.auth.passwords import Passwords, check_length
 from rusd.auth.store import Identity
 from rusd.auth.tokens import Login, digest, new_secret
 from rusd.auth.turns import Source
-from rusd.log import Logger
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import Tasks
 from rusd.statemachine.authority import PARSE, Authority
 from rusd.statemachine.entry import Kind
-from rusd.tasks import Tasks
 from rusd.wire.address import network
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, UnaryMethod

@@ -12,9 +12,9 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.backup.schema import SCHEMA_VERSION
 from rusd.backup.source import BackupError, Backups, OpenBackup, TooManyBackupsError
-from rusd.histogram import Histogram, exponential
-from rusd.log import Logger
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
+from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.loopback import LoopbackStream
 from rusd.wire.service import ServerStream, StreamMethod

@@ -10,7 +10,7 @@ from rusd.node.headers import Headers
 from rusd.node.reads import Done
 from rusd.node.reconfiguration import JOINS, Reconfiguration
 from rusd.pb import rpc_pb2 as rpc
-from rusd.tasks import Tasks
+from rusd.runtime.tasks import Tasks
 from rusd.wire.service import Call, Caller, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Cluster/"

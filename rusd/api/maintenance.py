@@ -10,7 +10,6 @@ import rusd
 from rusd.api import errors
 from rusd.api.parsing import parsed
 from rusd.api.slices import run_sliced
-from rusd.histogram import Histogram, exponential
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tables import DamagedTableError
@@ -20,10 +19,11 @@ from rusd.node.pipeline import Pipeline
 from rusd.node.replica import Replica
 from rusd.node.transfer import Transfer
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.tasks import Tasks
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
-from rusd.tasks import Tasks
 from rusd.upkeep.compactor import Compactor
 from rusd.upkeep.defragmentation import Defragmentation
 from rusd.upkeep.divergence import reason

@@ -17,9 +17,9 @@ from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
+from rusd.runtime.tasks import Tasks
 from rusd.statemachine.level import Level
 from rusd.statemachine.membership import Membership
-from rusd.tasks import Tasks
 from rusd.upkeep.acts import Acts
 from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.upkeep.finalization import Finalization, FinalizationError

@@ -12,8 +12,8 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.headers import Headers
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import KeyRange, key_range
+from rusd.runtime.tasks import Tasks
 from rusd.statemachine.rights import READ
-from rusd.tasks import Tasks
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 

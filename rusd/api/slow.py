@@ -3,8 +3,8 @@
 import time
 
 from rusd.config.literals import format_duration
-from rusd.log import Logger
 from rusd.pb.rpc_pb2 import RangeRequest
+from rusd.runtime.log import Logger
 
 
 class SlowReads:

@@ -31,8 +31,8 @@ from rusd.pb.overview_pb2 import Archive
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
+from rusd.runtime.tasks import Tasks
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
-from rusd.tasks import Tasks
 from rusd.upkeep.diagnostics import Check, Finding, Severity
 
 if TYPE_CHECKING:

@@ -11,12 +11,12 @@ from typing import Final, TypeVar
 from rusd.archive.clock import CommitTimes
 from rusd.archive.errors import ArchiveError
 from rusd.environment import Environment
-from rusd.log import Logger
 from rusd.node.pipeline import Pipeline
 from rusd.node.proposal import Proposal
 from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.objectstore.interface import Store, StoreError
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.archive import Update
 from rusd.statemachine.entry import Kind

@@ -14,7 +14,6 @@ from functools import partial
 from math import inf
 from typing import Final
 
-from rusd import installation
 from rusd.archive.base_backup import take_base_backup
 from rusd.archive.catalog import UNUSABLE, BaseBackup, Catalog, read_bases, verify_data
 from rusd.archive.check import ChainChecker, CheckResult
@@ -37,6 +36,7 @@ from rusd.archive.writer import SegmentWriter
 from rusd.backup.source import BackupError
 from rusd.objectstore.interface import ObjectInfo, Store, StoreError
 from rusd.pb import archive_pb2 as pb
+from rusd.runtime import installation
 from rusd.upkeep.diagnostics import Check, Finding, Severity
 
 _CUT_INTERVAL_S: Final = 1.0

@@ -6,8 +6,8 @@ from contextlib import suppress
 from struct import Struct
 from typing import Final, Protocol
 
-from rusd import installation
 from rusd.pb.archive_pb2 import Settings
+from rusd.runtime import installation
 
 REQUEST: Final = Struct(">BQI")
 """Precedes a request: its kind, the member's revision, and its size in bytes."""

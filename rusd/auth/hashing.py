@@ -20,9 +20,9 @@ from typing import Final
 
 import bcrypt
 
-from rusd import system
+from rusd.runtime import syscalls
 
-CORES: Final = system.cores()
+CORES: Final = syscalls.cores()
 THREADS: Final = min(4, CORES)
 
 _BURST: Final = 0.5

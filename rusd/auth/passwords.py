@@ -13,10 +13,10 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
 
-from rusd import installation
 from rusd.auth.errors import PasswordTooLongError
 from rusd.auth.hashing import THREADS
 from rusd.auth.turns import Source, Turns
+from rusd.runtime import installation
 
 LEAST_COST: Final = 4
 MOST_COST: Final = 31

@@ -15,7 +15,7 @@ from rusd.backup.reading import Backup
 from rusd.backup.restore import Bump, fill
 from rusd.backup.schema import SchemaError
 from rusd.bbolt import BboltError
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.storage.folders import lock_directory, sync_directory, wal_directory
 from rusd.storage.format import EtcdDataError, claim
 

@@ -8,9 +8,9 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
-from rusd import system
 from rusd.backup.reading import Advance, DigestError
 from rusd.pb.rpc_pb2 import SnapshotResponse
+from rusd.runtime import syscalls
 
 _DIGEST_BYTES: Final = 32
 _STDOUT: Final = Path("-"), Path("/dev/stdout")
@@ -55,7 +55,7 @@ def whole_file(path: Path) -> Iterator[BinaryIO]:
         with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             yield file
             file.flush()
-            system.sync(file.fileno())
+            syscalls.sync(file.fileno())
         unfinished.rename(path)
     except BaseException:
         unfinished.unlink(missing_ok=True)

@@ -9,7 +9,6 @@ from pathlib import Path
 from struct import Struct
 from typing import Final, NamedTuple
 
-from rusd import system
 from rusd.backup.forks import Forks
 from rusd.backup.reading import Advance, Backup
 from rusd.backup.records import Records, shown
@@ -17,6 +16,7 @@ from rusd.backup.schema import SchemaError
 from rusd.lease.lessor import Lessor
 from rusd.mvcc.records import LARGE, NO_REVISION, U64, delete_event, escape, field, varint
 from rusd.mvcc.tables import EVENTS, HISTORY, LATEST
+from rusd.runtime import syscalls
 from rusd.storage.engine import SortedFile
 
 _RUN_BYTES: Final = 64 << 20
@@ -53,7 +53,7 @@ class Loading:
         """Takes all records, and returns the last revision. Raises BboltError and SchemaError."""
         last = 0
         paths = map(self._path, count())
-        with Forks(min(_MOST_PROCESSES, system.cores())) as forks:
+        with Forks(min(_MOST_PROCESSES, syscalls.cores())) as forks:
             run: list[Step] = []
             size = 0
             for records in backup.records(advance):

@@ -16,7 +16,6 @@ from rusd.backup.loading import Loading
 from rusd.backup.reading import Advance, Backup
 from rusd.backup.schema import SchemaError
 from rusd.lease.lessor import Lessor
-from rusd.levels import LEVEL
 from rusd.mvcc.marks import LogExtent, Marks
 from rusd.mvcc.records import U64
 from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, new_batch, rows
@@ -24,6 +23,8 @@ from rusd.node.identity import Identity, founded_by
 from rusd.node.recovery import FIRST
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.raft.message import HardState
+from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.syscalls import private_files
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.epochs import epoch_row, initial_epoch
 from rusd.statemachine.level import level_row
@@ -32,7 +33,6 @@ from rusd.storage import folders
 from rusd.storage.engine import Engine
 from rusd.storage.format import claim
 from rusd.storage.wal import Wal
-from rusd.system import private_files
 
 
 class RestoreError(Exception):

@@ -27,7 +27,6 @@ from rusd.backup.download import whole_file
 from rusd.backup.reading import Advance
 from rusd.backup.wal_replay import quoted, replay_wal
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.levels import LEVEL, release_for
 from rusd.mvcc import packs
 from rusd.mvcc.marks import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in
 from rusd.mvcc.records import (
@@ -53,6 +52,7 @@ from rusd.mvcc.tables import (
     rows_under,
 )
 from rusd.mvcc.views import parse
+from rusd.runtime.feature_levels import LEVEL, release_for
 from rusd.statemachine.level import Level
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
 from rusd.storage.engine import Engine

@@ -14,7 +14,7 @@ from pathlib import Path
 from threading import Lock
 from typing import IO, Final, TypeVar
 
-from rusd import installation
+from rusd.runtime import installation
 from rusd.storage.engine import Engine
 from rusd.storage.folders import checkpoint_folder
 

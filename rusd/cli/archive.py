@@ -335,8 +335,8 @@ def _scratch(parent: Path) -> Iterator[Path]:
 def _export(data: Path, output: Path) -> None:
     """Writes a data directory as a backup file with a checksum."""
     from rusd.backup.content import export
+    from rusd.runtime.syscalls import private_files
     from rusd.storage.folders import current
-    from rusd.system import private_files
 
     with private_files(), output.open("xb") as file:
         export(current(data / "member"), file, int)

@@ -53,8 +53,8 @@ def _run(args: Sequence[str]) -> NoReturn:
     from rusd.auth.provider import provider
 
     provider(config.auth_token, config.auth_token_ttl)
+    from rusd.runtime.signals import end
     from rusd.server import run
-    from rusd.signals import end
 
     gc.freeze()
     gc.enable()

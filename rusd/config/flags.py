@@ -28,7 +28,7 @@ from rusd.config.syntax import (
     choice,
 )
 from rusd.config.url import Url
-from rusd.log.outputs import Rotation
+from rusd.runtime.log.sinks import Rotation
 
 
 class Support(Enum):

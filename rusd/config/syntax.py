@@ -8,7 +8,7 @@ from typing import Any, Final, NamedTuple
 from rusd.config import literals
 from rusd.config.feature_gates import parse_feature_gates
 from rusd.config.url import Url, in_order, parse_url, parse_urls
-from rusd.log.outputs import Rotation
+from rusd.runtime.log.sinks import Rotation
 
 
 class Syntax(NamedTuple):

@@ -5,7 +5,7 @@ import hashlib
 from dataclasses import dataclass
 from typing import Final
 
-from rusd import installation
+from rusd.runtime import installation
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 
 _TYPES: Final = {

@@ -12,7 +12,7 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from rusd import installation
+from rusd.runtime import installation
 
 MOST_LINES: Final = 100_000
 """Of an object in YAML; printing them takes one or two seconds."""

@@ -15,7 +15,7 @@ from math import ceil
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from rusd.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential
 
 _TTLS: Final = exponential(1, 2, 24)
 _ROW: Final = Struct(">qqQ")

@@ -19,8 +19,8 @@ from rusd.config.srv import look_up
 from rusd.config.syntax import InitialMember, parse_initial_cluster
 from rusd.config.url import in_order, parse_url, same_address
 from rusd.environment import silence_grpc
-from rusd.log import Logger
 from rusd.node.errors import BootstrapError
+from rusd.runtime.log import Logger
 from rusd.statemachine.identity import member_id
 from rusd.tls.trust import trust
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 
 from rusd.config import Config
-from rusd.log import Logger
 from rusd.membership.probe import Urls, urls_of
 from rusd.mvcc.marks import marks_in
 from rusd.node.errors import BootstrapError
@@ -20,6 +19,7 @@ from rusd.node.recovery import FIRST
 from rusd.pb import membership_pb2 as pb
 from rusd.raft.history import History, Position, Relation, decode_epoch
 from rusd.raft.message import EntryKind
+from rusd.runtime.log import Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH, load_epochs
 from rusd.statemachine.membership import Membership
 from rusd.storage import divergence

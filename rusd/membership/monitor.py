@@ -17,7 +17,6 @@ from google.protobuf.message import DecodeError
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.environment import Environment
-from rusd.log import Logger
 from rusd.membership import conflicts, control
 from rusd.membership.conflicts import Verdict, View
 from rusd.membership.decision import is_generated
@@ -39,6 +38,7 @@ from rusd.peers.protocol import Method, decode_position, encode_position
 from rusd.peers.transport import Peers
 from rusd.raft.history import Relation
 from rusd.raft.message import Divergence
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.upkeep.diagnostics import Check, Finding, Severity
 from rusd.upkeep.revision_times import RevisionTimes

@@ -16,7 +16,6 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.environment import Environment
-from rusd.log import Logger
 from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, Health, HistoryMonitor
 from rusd.membership.rejoin import RETRYABLE
 from rusd.node.errors import TransferError
@@ -27,6 +26,7 @@ from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
+from rusd.runtime.log import Logger
 from rusd.statemachine.identity import Origin
 from rusd.statemachine.membership import Membership
 from rusd.storage.divergence import blocking_aside

@@ -16,7 +16,6 @@ from google.protobuf.message import DecodeError
 from rusd.config import Config
 from rusd.config.checks import check_bootstrap
 from rusd.environment import Environment
-from rusd.log import SILENT, Logger
 from rusd.membership import decision
 from rusd.membership.decision import (
     AddMember,
@@ -47,6 +46,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
 from rusd.peers.protocol import Method, decode_position, encode_position
 from rusd.peers.transport import Peers
 from rusd.raft.history import History
+from rusd.runtime.log import SILENT, Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH
 from rusd.storage import divergence
 

@@ -5,7 +5,7 @@ from enum import Enum
 from functools import partial
 from typing import Final, NamedTuple, TypeAlias
 
-from rusd.histogram import Histogram
+from rusd.runtime.histogram import Histogram
 
 Value: TypeAlias = float | Histogram
 Reading: TypeAlias = Value | Mapping[tuple[str, ...], Value]

@@ -11,11 +11,11 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from rusd.environment import REAL
-from rusd.log import Logger
 from rusd.mvcc.tables import DamagedTableError
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import PARSE
 from rusd.statemachine.entry import Kind
 from rusd.storage.errors import DamagedLogError

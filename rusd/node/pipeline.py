@@ -15,8 +15,6 @@ from typing import Any, Final, NamedTuple
 from rusd.auth.store import Identity
 from rusd.config.literals import format_duration
 from rusd.environment import REAL, Environment
-from rusd.histogram import SIZES, Histogram, exponential
-from rusd.log import Logger
 from rusd.mvcc.deletion import Steps
 from rusd.mvcc.marks import Logged
 from rusd.node.connections import Connections
@@ -35,6 +33,8 @@ from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChange, ConfChangeError
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
+from rusd.runtime.histogram import SIZES, Histogram, exponential
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier, DefectError, Request, Work, without_frames
 from rusd.statemachine.entry import MEMBER, Kind, batch_of, encode, encode_identity
 from rusd.statemachine.epochs import epoch_row

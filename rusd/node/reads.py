@@ -8,7 +8,6 @@ from contextlib import suppress
 from typing import Final
 
 from rusd.environment import REAL, Environment
-from rusd.histogram import SIZES, Histogram
 from rusd.node.errors import (
     DivergedError,
     FailedReadError,
@@ -17,6 +16,7 @@ from rusd.node.errors import (
 )
 from rusd.node.replica import Replica
 from rusd.raft.message import ReadState
+from rusd.runtime.histogram import SIZES, Histogram
 
 Done = Callable[[Exception | None], None]
 """Called with None when the read may be answered, or with the error that prevents it."""

@@ -7,8 +7,6 @@ from typing import Final, NamedTuple
 
 from rusd.environment import REAL
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.levels import LEVEL, SINCE
-from rusd.log import Logger
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.marks import LogExtent
 from rusd.mvcc.tables import rows_under
@@ -19,6 +17,8 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, changed, is_joint
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, EntryKind, HardState, Persisted, Snapshot
+from rusd.runtime.feature_levels import LEVEL, SINCE
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
 from rusd.statemachine.level import level_row

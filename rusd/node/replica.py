@@ -10,8 +10,6 @@ from functools import partial
 from typing import Final, Protocol
 
 from rusd.environment import REAL, Environment
-from rusd.histogram import Histogram, exponential
-from rusd.log import Logger
 from rusd.mvcc.deletion import Steps
 from rusd.node.log_writer import Job, LogWriter
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
@@ -27,6 +25,8 @@ from rusd.raft.message import (
     Role,
 )
 from rusd.raft.raw_node import RawNode
+from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.log import Logger
 from rusd.snapshots.staging import Staged
 from rusd.statemachine.alarms import Raised
 from rusd.statemachine.entry import batch_of

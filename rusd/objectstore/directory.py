@@ -18,7 +18,6 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from rusd import system
 from rusd.objectstore.calls import Calls
 from rusd.objectstore.interface import (
     UNREADABLE,
@@ -31,6 +30,7 @@ from rusd.objectstore.interface import (
 )
 from rusd.objectstore.location import check_name, is_valid_name
 from rusd.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWriter
+from rusd.runtime import syscalls
 from rusd.storage.folders import make_directory
 
 _T = TypeVar("_T")
@@ -155,7 +155,7 @@ class DirectoryStore:
                     with suppress(FileExistsError):
                         os.mkdir(part, 0o700, dir_fd=directory)
                     # Also if it exists: its creator may not have synced it yet.
-                    system.sync(directory)
+                    syscalls.sync(directory)
                 flags = os.O_RDONLY | os.O_DIRECTORY | os.O_NOFOLLOW
                 parent, directory = directory, os.open(part, flags, dir_fd=directory)
                 os.close(parent)
@@ -239,7 +239,7 @@ class DirectoryStore:
         move: Callable[[Path, int, str], None],
     ) -> None:
         file.flush()
-        system.sync(file.fileno())
+        syscalls.sync(file.fileno())
         file.close()
         parent, _, leaf = name.rpartition("/")
         for attempt in range(1, _PUBLISH_ATTEMPTS + 1):
@@ -249,7 +249,7 @@ class DirectoryStore:
                         move(temporary, directory, leaf)
                     finally:
                         # Also if the name is taken: the caller may rely on the existing object.
-                        system.sync(directory)
+                        syscalls.sync(directory)
                 return
             except FileExistsError:
                 raise AlreadyExistsError(f"{self._root / name} already exists") from None
@@ -262,7 +262,7 @@ class DirectoryStore:
             for leaf in leaves:
                 with suppress(FileNotFoundError, IsADirectoryError):
                     os.unlink(leaf, dir_fd=directory)
-            system.sync(directory)
+            syscalls.sync(directory)
         with suppress(OSError):  # the first directory that is not empty
             while parent:
                 parent, _, leaf = parent.rpartition("/")

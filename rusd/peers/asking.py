@@ -5,7 +5,6 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import rusd
-from rusd.log import SILENT
 from rusd.peers.connection import Connection, Local, Secure
 from rusd.peers.dial import dial
 from rusd.peers.errors import PeerCallError, PeerProtocolError, PeerUnreachableError, RefusedError
@@ -20,6 +19,7 @@ from rusd.peers.protocol import (
     decode_answer,
     encode_call,
 )
+from rusd.runtime.log import SILENT
 
 
 async def ask(

@@ -21,8 +21,6 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final, Protocol, cast
 
-from rusd.levels import LEVEL
-from rusd.log import Logger
 from rusd.peers.errors import PeerProtocolError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
@@ -37,6 +35,8 @@ from rusd.peers.protocol import (
 from rusd.peers.shares import Arrivals, TimeShare, Turns
 from rusd.peers.traffic import Traffic
 from rusd.raft.history import Position
+from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.log import Logger
 from rusd.wire.address import remote_address
 
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16

@@ -9,7 +9,6 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from rusd.levels import SINCE
 from rusd.peers.answering import Answering, Handler
 from rusd.peers.connection import Connection, Local
 from rusd.peers.errors import PeerProtocolError, RefusedError
@@ -33,6 +32,7 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.shares import Arrivals, Rate, TimeShare
 from rusd.raft.message import Message
+from rusd.runtime.feature_levels import SINCE
 
 StreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 

@@ -12,7 +12,7 @@ from rusd.peers.dial import dial, use_lent
 from rusd.peers.errors import PeerCallError, PeerProtocolError, PeerUnreachableError, RefusedError
 from rusd.peers.inbound import Acceptor
 from rusd.peers.protocol import Call, FrameKind, Frames, Purpose, Reason, decode_answer, encode_call
-from rusd.tasks import Tasks
+from rusd.runtime.tasks import Tasks
 
 _MOST_REASONS: Final = 20
 _FIRST_BACKOFF: Final = 1 / 20

@@ -18,7 +18,6 @@ from typing import Final, Protocol, TypeVar
 from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtobufMessage
 
-from rusd.levels import LEVEL, release_for
 from rusd.pb import peer_pb2 as pb
 from rusd.peers.errors import PeerProtocolError, RefusedError
 from rusd.raft.history import Position, Relation
@@ -31,10 +30,11 @@ from rusd.raft.message import (
     MessageKind,
     Snapshot,
 )
+from rusd.runtime.feature_levels import LEVEL, release_for
 
 PROTOCOL: Final = 1
 """Members with different numbers refuse each other, so this one never changes: what is new in the
-protocol has a feature level (`rusd.levels`)."""
+protocol has a feature level (`rusd.runtime.feature_levels`)."""
 MAGIC: Final = 0x72757364
 MAX_HELLO_BYTES: Final = 16 << 10
 MAX_NUMBER: Final = (1 << 63) - 1

@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from rusd.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential
 
 _ROUND_TRIPS: Final = exponential(0.0001, 2, 16)
 

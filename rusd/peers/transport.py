@@ -19,8 +19,6 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 
 import rusd
-from rusd.levels import LEVEL
-from rusd.log import Logger
 from rusd.peers.answering import Handler
 from rusd.peers.connection import Connection, Local, Secure
 from rusd.peers.errors import PeerUnreachableError
@@ -30,7 +28,9 @@ from rusd.peers.outbound import Peer
 from rusd.peers.protocol import BULK_KINDS, CommittedHistory, encode_message
 from rusd.peers.traffic import Traffic
 from rusd.raft.message import Message
-from rusd.tasks import Tasks
+from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import Tasks
 from rusd.wire.address import host_port
 from rusd.wire.listener import Listener, Share, Wrap, accepting
 

@@ -9,10 +9,11 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rusd.environment import REAL, Environment
-from rusd.log import Logger
 from rusd.mvcc.tables import DamagedTableError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import Tasks
 from rusd.snapshots import protocol
 from rusd.snapshots.channel import CUT_OFF, Channel
 from rusd.snapshots.limits import SnapshotLimits
@@ -21,7 +22,6 @@ from rusd.snapshots.transfers import Transfers
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
 from rusd.storage.folders import remove_leftovers
-from rusd.tasks import Tasks
 
 T = TypeVar("T")
 

@@ -17,12 +17,13 @@ from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from rusd.environment import REAL, Environment
-from rusd.log import Logger
 from rusd.mvcc.marks import extent_in
 from rusd.mvcc.tables import DamagedTableError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import Tasks
 from rusd.snapshots import protocol
 from rusd.snapshots.channel import CUT_OFF, Channel
 from rusd.snapshots.limits import Pace, SnapshotLimits
@@ -33,7 +34,6 @@ from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine, prune, state_table
 from rusd.storage.folders import checkpoint_folder
 from rusd.storage.verification import verify_database
-from rusd.tasks import Tasks
 
 T = TypeVar("T")
 

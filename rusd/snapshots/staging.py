@@ -11,15 +11,15 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rusd import system
 from rusd.environment import REAL, Environment
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.levels import release_for
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.marks import LOGGED_ROW, LogExtent
 from rusd.mvcc.tables import new_batch, rows_under
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
+from rusd.runtime import syscalls
+from rusd.runtime.feature_levels import release_for
 from rusd.snapshots.protocol import FileInfo, SnapshotError
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.level import Level
@@ -106,7 +106,7 @@ class Staging:
             self._complete[file] = crc
             self._synced.append(self._syncing.submit(_sync_and_close, descriptor))
         elif size // _SYNC_BYTES > offset // _SYNC_BYTES:
-            self._synced.append(self._syncing.submit(system.sync_data, descriptor))
+            self._synced.append(self._syncing.submit(syscalls.sync_data, descriptor))
         if len(self._synced) > _SYNCS_AHEAD:
             self._synced.pop(0).result()
 
@@ -216,7 +216,7 @@ class Staged:
 
 def _sync_and_close(descriptor: int) -> None:
     try:
-        system.sync(descriptor)
+        syscalls.sync(descriptor)
     finally:
         os.close(descriptor)
 

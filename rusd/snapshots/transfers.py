@@ -3,7 +3,7 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from rusd.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential
 
 _SECONDS: Final = exponential(0.1, 2, 10)
 

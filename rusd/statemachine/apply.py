@@ -21,7 +21,6 @@ from google.protobuf.message import Message
 
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthStore, Identity
-from rusd.histogram import DISK_SECONDS, Histogram
 from rusd.lease.lessor import Expiry, Lease, LeaseError, Lessor
 from rusd.mvcc import long_txn, txn
 from rusd.mvcc.deletion import LARGE, NotAtOnceError, Steps, erase_ahead, in_order, write_ahead
@@ -50,6 +49,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.raft.message import ConfState
+from rusd.runtime.histogram import DISK_SECONDS, Histogram
 from rusd.statemachine import authority
 from rusd.statemachine.alarms import AlarmError, Alarms, CorruptError
 from rusd.statemachine.archive import ArchiveRows, Update

@@ -1,12 +1,12 @@
-"""The cluster's feature level (`rusd.levels`), as its replicated state has it."""
+"""The cluster's feature level (`rusd.runtime.feature_levels`), as its replicated state has it."""
 
 from collections.abc import Callable
 from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from rusd import levels
 from rusd.pb.fields import is_repeated
+from rusd.runtime import feature_levels
 from rusd.statemachine.entry import Kind
 
 
@@ -26,16 +26,18 @@ class Level:
 
     def set(self, number: int) -> None:
         self.number = number
-        self.later_kinds = frozenset(Kind[name] for name in levels.later_than(number, "entry"))
+        self.later_kinds = frozenset(
+            Kind[name] for name in feature_levels.later_than(number, "entry")
+        )
         """Entries that must not be proposed yet."""
-        self.later_fields = levels.later_than(number, "field")
+        self.later_fields = feature_levels.later_than(number, "field")
         """Fields of requests that have no meaning yet."""
         for follow_up in self.on_change:
             follow_up()
 
     def has(self, name: str) -> bool:
-        """Whether a part of `rusd.levels.SINCE` may be written."""
-        return levels.SINCE[name] <= self.number
+        """Whether a part of `rusd.runtime.feature_levels.SINCE` may be written."""
+        return feature_levels.SINCE[name] <= self.number
 
     def understood(self, made: type[Message], message: bytes) -> bytes:
         """A message of a class as this level understands it: without the later fields. All members

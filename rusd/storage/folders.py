@@ -12,8 +12,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from rusd import system
-from rusd.log import Logger
+from rusd.runtime import syscalls
+from rusd.runtime.log import Logger
 
 KEYSPACE: Final = "keyspace"
 _CHECKPOINT: Final = "checkpoint"
@@ -118,7 +118,7 @@ def replace_file(path: Path, text: str) -> None:
     with unfinished.open("w", encoding="utf-8") as file:
         file.write(text)
         file.flush()
-        system.sync(file.fileno())
+        syscalls.sync(file.fileno())
     unfinished.rename(path)
     sync_directory(path.parent)
 
@@ -126,7 +126,7 @@ def replace_file(path: Path, text: str) -> None:
 def sync_directory(path: Path) -> None:
     fd = os.open(path, os.O_RDONLY)
     try:
-        system.sync(fd)
+        syscalls.sync(fd)
     finally:
         os.close(fd)
 

@@ -3,7 +3,7 @@
     format 3
     program rusd 0.2.0
 
-The second line names the program that wrote the number. Each feature level (`rusd.levels`) has a
+The second line names the program that wrote the number. Each feature level (`rusd.runtime.feature_levels`) has a
 format. A start never changes it: so an older program can be started again on the directory, until
 the cluster's level is raised. The format is raised before that, and from then on an older program
 refuses the directory. A directory without that file counts as 0; 0 and 1 are from before 0.1.0.
@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Final
 
 import rusd
-from rusd.levels import LEVEL
+from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.folders import replace_file
 
 _FIRST: Final = 2

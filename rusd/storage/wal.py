@@ -31,9 +31,9 @@ from pathlib import Path
 from time import monotonic
 from typing import Final
 
-from rusd import system
-from rusd.histogram import DISK_SECONDS, Histogram
 from rusd.raft.message import Entry, HardState
+from rusd.runtime import syscalls
+from rusd.runtime.histogram import DISK_SECONDS, Histogram
 from rusd.storage.errors import DamagedLogError, NoRoomError
 from rusd.storage.folders import make_directory, sync_directory
 from rusd.storage.removal import remove_in_steps
@@ -100,9 +100,9 @@ class Wal:
     def __init__(
         self,
         directory: Path,
-        put: Put = system.write_synced,
+        put: Put = syscalls.write_synced,
         remover: Executor | None = None,
-        disk_space: Callable[[Path], tuple[int, int]] = system.disk_space,
+        disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space,
     ) -> None:
         """`put` writes to a file. With `system.write` (--unsafe-no-fsync) the kernel decides when
         that reaches the disk. `remover` removes old files. `disk_space` is as in `system`.
@@ -327,7 +327,7 @@ class Wal:
         unfinished = self.directory / _UNFINISHED
         descriptor = os.open(unfinished, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600)
         try:
-            system.allocate(descriptor, SEGMENT_BYTES)
+            syscalls.allocate(descriptor, SEGMENT_BYTES)
         except OSError as error:
             os.close(descriptor)
             unfinished.unlink()
@@ -356,9 +356,9 @@ class Wal:
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
         # Bytes after the last frame are a torn frame: they become zeros again.
         os.ftruncate(self._fd, self._offset)
-        system.allocate(self._fd, SEGMENT_BYTES)
+        syscalls.allocate(self._fd, SEGMENT_BYTES)
         if self._offset:
-            system.sync(self._fd)
+            syscalls.sync(self._fd)
         else:
             self._write_beginning()
 
@@ -368,9 +368,9 @@ class Wal:
         if self.snapshot.index:
             records += _mark_record(_KIND_BEGINNING if begins else _KIND_SNAPSHOT, self.snapshot)
         frame = _frame(records)
-        system.write(self._fd, frame, self._offset)
+        syscalls.write(self._fd, frame, self._offset)
         self._offset = len(frame)
-        system.sync(self._fd)
+        syscalls.sync(self._fd)
 
     def _check(self) -> None:
         """Reads all frames: finds the ends of the log, the hard state, and damage."""

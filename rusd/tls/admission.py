@@ -14,7 +14,7 @@ from typing import Any, cast
 from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.tls.files import Reloaded, read_revocations
 from rusd.tls.purpose import is_good_for
 from rusd.tls.settings import Settings

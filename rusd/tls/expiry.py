@@ -5,7 +5,7 @@ from collections.abc import Iterable, Iterator
 from datetime import UTC, datetime
 from typing import Final
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.tls.files import Reloaded, read_certificates
 
 _DAY: Final = 24 * 3600.0

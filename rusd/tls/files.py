@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.tls.errors import ExpiredError, TlsError
 
 T = TypeVar("T")

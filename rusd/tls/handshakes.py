@@ -9,8 +9,8 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final
 
-from rusd.log import Logger
-from rusd.tasks import Tasks
+from rusd.runtime.log import Logger
+from rusd.runtime.tasks import Tasks
 from rusd.tls.admission import Admission
 from rusd.tls.files import Reloaded
 from rusd.tls.reasons import reason_of

@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from rusd.config import Config
 from rusd.config.listening import Place
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.wire.listener import Wrap
 
 if TYPE_CHECKING:

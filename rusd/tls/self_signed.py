@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-from rusd import system
-from rusd.log import Logger
+from rusd.runtime import syscalls
+from rusd.runtime.log import Logger
 from rusd.tls.errors import TlsError
 from rusd.tls.files import check_pair
 from rusd.tls.settings import Settings
@@ -93,7 +93,7 @@ def _write(path: Path, content: bytes, mode: int) -> None:
     with os.fdopen(descriptor, "wb") as file:
         file.write(content)
         file.flush()
-        system.sync(descriptor)
+        syscalls.sync(descriptor)
     part.rename(path)
 
 

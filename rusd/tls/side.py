@@ -12,7 +12,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.config.url import Url
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.tls.admission import Admission
 from rusd.tls.context import dial_context, server_context
 from rusd.tls.dialing import Dialing

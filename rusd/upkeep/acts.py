@@ -4,7 +4,7 @@ from collections import Counter, deque
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 
 _KEPT: Final = 20
 

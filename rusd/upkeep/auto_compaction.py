@@ -5,12 +5,12 @@ from collections import deque
 from functools import partial
 from typing import Final, Protocol
 
-from rusd.log import Logger
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.pipeline import Pipeline
 from rusd.node.proposal import Proposal
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CompactionRequest
+from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind
 
 _HOUR: Final = 3600.0

@@ -3,9 +3,9 @@
 import asyncio
 from concurrent.futures import Executor
 
-from rusd.histogram import LONG_SECONDS, Histogram
-from rusd.log import Logger
 from rusd.node.fault_reports import Damage
+from rusd.runtime.histogram import LONG_SECONDS, Histogram
+from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 
 

@@ -8,10 +8,10 @@ member shows the alarm NOSPACE to its own clients.
 import asyncio
 from typing import Final
 
-from rusd.log import Logger
 from rusd.node.pipeline import Pipeline
 from rusd.node.replica import Replica
 from rusd.node.transfer import Transfer
+from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import DiskFullError
 
 _AGAIN: Final = 1.0

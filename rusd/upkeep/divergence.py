@@ -7,11 +7,11 @@ restarts it in a loop. `rusd.membership.monitor` decides whether and how the mem
 from pathlib import Path
 from typing import Final
 
-from rusd.log import Logger
 from rusd.node.errors import DivergedError
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads
 from rusd.raft.message import Divergence
+from rusd.runtime.log import Logger
 from rusd.storage.divergence import keep_divergence
 
 _ADVICE_ON_LOSS: Final = (

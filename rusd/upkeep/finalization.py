@@ -1,5 +1,5 @@
 """Finalizes an upgrade: raises the cluster's feature level to what all members know (see
-`rusd.levels`).
+`rusd.runtime.feature_levels`).
 
 The leader does it by itself, when all members have known a higher level for a while. Until then,
 the release before can be started again on each member's data.
@@ -14,14 +14,14 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from rusd.levels import release_for
-from rusd.log import Logger
 from rusd.node.pipeline import Pipeline
 from rusd.node.proposal import Proposal
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
+from rusd.runtime.feature_levels import release_for
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
 from rusd.storage.format import raise_format

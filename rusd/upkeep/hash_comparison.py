@@ -11,7 +11,6 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
-from rusd.log import Logger
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
 from rusd.mvcc.tables import DamagedTableError
@@ -23,6 +22,7 @@ from rusd.pb.rpc_pb2 import CORRUPT
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.upkeep.compactor import Compactor
 

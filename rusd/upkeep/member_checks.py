@@ -7,17 +7,17 @@ from ipaddress import ip_address
 from pathlib import Path
 from typing import Final
 
-from rusd import system
 from rusd.auth.store import AuthStore
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
-from rusd.histogram import Histogram
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.fault_reports import ADVICE, Damage
 from rusd.peers.transport import Peers
 from rusd.raft.raw_node import RawNode
+from rusd.runtime import syscalls
+from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
 from rusd.upkeep.diagnostics import Check, Finding, Severity, display_name
 from rusd.upkeep.divergence import reason
@@ -88,7 +88,7 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
             "Use a faster disk, or a dedicated one for --wal-dir",
         )
     wal = Path(config.wal_dir or config.data_dir)
-    free, _ = system.disk_space(wal)
+    free, _ = syscalls.disk_space(wal)
     if free < _MIN_FREE_BYTES:
         yield Finding(
             Check.DISK_SPACE,

@@ -4,10 +4,10 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from rusd.log import Logger
 from rusd.node.pipeline import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 
 DEFAULT: Final = 2 << 30

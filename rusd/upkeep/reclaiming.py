@@ -13,11 +13,11 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from rusd.log import Logger
 from rusd.node.connections import Connections
 from rusd.node.pipeline import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import SMALL
 from rusd.upkeep.acts import Acts

@@ -21,7 +21,7 @@ from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
-from rusd.tasks import Tasks
+from rusd.runtime.tasks import Tasks
 from rusd.upkeep.lease_expiry import LeaseExpiry
 
 _LEASE: Final = struct.Struct(">q")

@@ -7,9 +7,9 @@ from pathlib import Path
 from typing import Final
 
 from rusd.environment import Environment
-from rusd.log import Logger
 from rusd.mvcc.tables import DamagedTableError
 from rusd.node.fault_reports import Damage
+from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 from rusd.storage.folders import checkpoint_folder
 from rusd.storage.verification import verify_database

@@ -7,9 +7,9 @@ entry needs the disks of all others: one more slow disk would stop the cluster.
 import asyncio
 from typing import Final
 
-from rusd.log import Logger
 from rusd.node.replica import Replica
 from rusd.node.transfer import Transfer
+from rusd.runtime.log import Logger
 from rusd.upkeep.acts import Acts
 
 _LOOK: Final = 0.2

@@ -9,9 +9,9 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
-from rusd.log import Logger
 from rusd.node.recovery import KEPT_BYTES
 from rusd.node.replica import Replica
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 
 _MARK_BYTES, _MARK_ENTRIES = 1 << 20, 1000

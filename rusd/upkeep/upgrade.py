@@ -3,8 +3,8 @@
 import re
 from collections.abc import Iterator, Sequence
 
-from rusd.levels import RELEASES
 from rusd.pb.overview_pb2 import MemberState
+from rusd.runtime.feature_levels import RELEASES
 
 
 class UnsafeVersionError(Exception):

@@ -12,7 +12,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
-from rusd.system import share_socket
+from rusd.runtime.syscalls import share_socket
 from rusd.wire.address import host_port, is_path
 
 Factory = Callable[[], asyncio.Protocol]

@@ -9,7 +9,7 @@ from socket import socket
 from time import monotonic
 from typing import Final, cast
 
-from rusd import system
+from rusd.runtime import syscalls
 from rusd.wire.address import remote_address
 from rusd.wire.http import HttpHandler
 from rusd.wire.http1.connection import Http1Connection
@@ -71,7 +71,7 @@ class Server:
         self._listeners: list[Listener] = []
         self._arrivals: set[_Arrival] = set()
         self._connections: set[_Any] = set()
-        most = limits.max_held_bytes or system.memory() // 4
+        most = limits.max_held_bytes or syscalls.memory() // 4
         self._memory = Memory(most, lambda: self._connections, log)
         self.holds = self._memory.take
         """Takes the bytes that a connection begins to hold."""

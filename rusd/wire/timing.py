@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final
 
-from rusd.histogram import Histogram
+from rusd.runtime.histogram import Histogram
 from rusd.wire.service import Call, Client, ObservedClient
 
 _BOUNDS: Final[Sequence[float]] = (0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0)

@@ -17,7 +17,7 @@ from pathlib import Path
 from urllib.request import urlopen
 
 import rusd
-from rusd import system
+from rusd.runtime import syscalls
 
 _TELLING_SECONDS = 0.2  # the kernel counts in hundredths
 
@@ -40,7 +40,7 @@ def syncs_a_second(folder: Path) -> float:
         begin, count = time.monotonic(), 0
         while time.monotonic() - begin < 0.5:
             os.write(descriptor, bytes(350))
-            system.sync_data(descriptor)
+            syscalls.sync_data(descriptor)
             count += 1
         return count / (time.monotonic() - begin)
     finally:

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd import system
+from rusd.runtime import syscalls
 from tests.cluster.child import ChildError
 from tests.cluster.disk import SECTOR, Disk
 
@@ -36,7 +36,7 @@ def write(path: Path, data: bytes, offset: int = 0, sync: bool = False) -> None:
     descriptor = os.open(path, os.O_CREAT | os.O_WRONLY, 0o600)
     os.pwrite(descriptor, data, offset)
     if sync:
-        system.sync_data(descriptor)
+        syscalls.sync_data(descriptor)
     os.close(descriptor)
 
 

@@ -14,7 +14,7 @@ import yaml
 
 from rusd.config import Config, load
 from rusd.config.checks import check_bootstrap
-from rusd.supervisor import READY
+from rusd.runtime.sd_notify import READY
 
 _ROOT = Path(__file__).parents[2]
 _FILES = _ROOT / "cluster" / "kubeadm"

@@ -11,10 +11,10 @@ import pytest
 
 from rusd.cli.ctl import ctl
 from rusd.config import Config, ConfigError, load
-from rusd.log import SILENT
 from rusd.membership.discovery import discovered
 from rusd.node.errors import BootstrapError
 from rusd.node.identity import founder
+from rusd.runtime.log import SILENT
 from rusd.testing import Gateway
 from tests.certificates import Certificates
 from tests.conftest import StartMember

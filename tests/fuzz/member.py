@@ -18,11 +18,11 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.auth.tokens import SimpleTokens
 from rusd.environment import Environment
-from rusd.log import Logger
-from rusd.log.bridge import log_loop_exceptions
 from rusd.mvcc.hashing import hash_history
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.peers.transport import Peers
+from rusd.runtime.log import Logger
+from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status

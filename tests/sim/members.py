@@ -18,14 +18,14 @@ from rusd.api.services import Services
 from rusd.client.errors import StatusError
 from rusd.config import load
 from rusd.environment import Environment, Thread
-from rusd.levels import LEVEL
-from rusd.log import Logger
-from rusd.log.bridge import log_loop_exceptions
 from rusd.member import Ends, Member
 from rusd.membership.decision import Wait
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
 from rusd.node.errors import DivergedError
+from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.log import Logger
+from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.wire.grpc import Code, Status
 from rusd.wire.loopback import Origin, Receiver
 from rusd.wire.service import RequestHead

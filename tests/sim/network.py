@@ -14,8 +14,6 @@ from typing import Any, Final
 
 from greenlet import getcurrent
 
-from rusd.levels import LEVEL
-from rusd.log import Logger
 from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
 from rusd.peers.protocol import (
     BULK_KINDS,
@@ -26,6 +24,8 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.traffic import Traffic
 from rusd.raft.message import Message, MessageKind
+from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.log import Logger
 from tests.sim.archive import ObjectStore
 from tests.sim.machines import Fiber, Machine, World
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rusd.descriptors import Descriptors, database_files
-from rusd.log import SILENT, Logger
+from rusd.runtime.log import SILENT, Logger
 
 
 @pytest.fixture

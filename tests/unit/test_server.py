@@ -11,8 +11,8 @@ import pytest
 from rusd import server
 from rusd.api.services import Services
 from rusd.config import load
-from rusd.log import Logger
 from rusd.member import Member
+from rusd.runtime.log import Logger
 from rusd.wire.server import Server
 from tests.members import free_ports
 from tests.unit.running import SECONDS, until

@@ -19,7 +19,6 @@ from unittest.mock import AsyncMock, patch
 import uvloop
 
 from rusd.environment import Environment
-from rusd.levels import LEVEL
 from rusd.membership.startup import Startup, StartupHooks
 from rusd.node.identity import Identity
 from rusd.node.pipeline import PipelineLimits
@@ -28,6 +27,7 @@ from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.transport import Peers
 from rusd.raft.message import NOBODY, Message
+from rusd.runtime.feature_levels import LEVEL
 from rusd.statemachine.entry import Kind
 from rusd.storage.wal import Wal
 from rusd.wire.grpc import Status

@@ -8,7 +8,7 @@ from typing import Final
 
 import pytest
 
-from rusd.levels import LEVEL
+from rusd.runtime.feature_levels import LEVEL
 from rusd.testing import NotReadyError
 from tests.cluster.calls import await_agreement
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for

@@ -15,11 +15,11 @@ from typing import Any, Final
 import pytest
 
 from rusd.environment import REAL
-from rusd.levels import RELEASES as LEVELS
 from rusd.membership.local import Disk, Local
 from rusd.mvcc.tables import Tables, rows
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
+from rusd.runtime.feature_levels import RELEASES as LEVELS
 from rusd.statemachine.level import Level, level_row
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import tables_of

@@ -1,5 +1,5 @@
 """What a developer of the next release may do: each kind of change, with and without its line in
-`rusd/levels.py`.
+`rusd/runtime/feature_levels.py`.
 
 The next release is made of today's sources by replacing some of their text. With the line, members
 of both work together, and the change takes effect when the upgrade is finalized. Without it, a test
@@ -15,8 +15,8 @@ from typing import Final, NamedTuple
 import pytest
 
 import rusd
-from rusd.levels import LEVEL
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime.feature_levels import LEVEL
 from tests.cluster.calls import ask, await_agreement, status
 from tests.members import Cluster, Member, running_cluster, rusd_command
 
@@ -95,7 +95,7 @@ CHANGES: Final = {
 
 def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
     """The command of the next release, with its sources in a folder."""
-    for part in ("rusd", "protos", "tests/upgrade", "tests/unit/test_levels.py"):
+    for part in ("rusd", "protos", "tests/upgrade", "tests/unit/runtime/test_feature_levels.py"):
         source, target = ROOT / part, folder / part
         target.parent.mkdir(parents=True, exist_ok=True)
         if source.is_dir():
@@ -105,10 +105,18 @@ def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
     edits = (
         *change.edits,
         ("rusd/__init__.py", f'"{rusd.__version__}"', '"99.0.0"'),
-        ("rusd/levels.py", f"LEVEL: Final = {LEVEL}\n", f"LEVEL: Final = {LEVEL + 1}\n"),
-        ("rusd/levels.py", "RELEASES: Final = {", f'RELEASES: Final = {{{LEVEL + 1}: "99.0.0", '),
         (
-            "rusd/levels.py",
+            "rusd/runtime/feature_levels.py",
+            f"LEVEL: Final = {LEVEL}\n",
+            f"LEVEL: Final = {LEVEL + 1}\n",
+        ),
+        (
+            "rusd/runtime/feature_levels.py",
+            "RELEASES: Final = {",
+            f'RELEASES: Final = {{{LEVEL + 1}: "99.0.0", ',
+        ),
+        (
+            "rusd/runtime/feature_levels.py",
             "SINCE: Final[Mapping[str, int]] = {\n",
             f"SINCE: Final[Mapping[str, int]] = {{\n{line}",
         ),
@@ -172,7 +180,7 @@ def test_without_its_line_a_test_names_the_change(tmp_path: Path, kind: str) -> 
     next_release(tmp_path, CHANGES[kind], "")
     program = (
         f"import sys; sys.path.insert(0, {str(tmp_path)!r}); "
-        "import pytest; pytest.main(['-q', 'tests/unit/test_levels.py'])"
+        "import pytest; pytest.main(['-q', 'tests/unit/runtime/test_feature_levels.py'])"
     )
     done = subprocess.run(
         [sys.executable, "-P", "-c", program],

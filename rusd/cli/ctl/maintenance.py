@@ -13,7 +13,7 @@ from rusd.cli.table import human
 from rusd.client.methods import ALARM, DEFRAGMENT, MOVE_LEADER, STATUS
 from rusd.config.literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
-from rusd.system import private_files
+from rusd.runtime.syscalls import private_files
 
 
 def _alarms(answer: rpc.AlarmResponse) -> str:

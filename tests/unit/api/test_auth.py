@@ -14,7 +14,6 @@ from rusd.auth.errors import VerifyOnlyError
 from rusd.auth.hashing import THREADS
 from rusd.auth.store import Identity
 from rusd.auth.tokens import NoTokens, SimpleTokens
-from rusd.log import Logger
 from rusd.node.pipeline import PipelineLimits
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (
@@ -28,6 +27,7 @@ from rusd.pb.rpc_pb2 import (
     AuthUserDeleteRequest,
     AuthUserGrantRoleRequest,
 )
+from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
 from tests.unit.auth.test_passwords import held

@@ -13,8 +13,8 @@ from rusd.api import backup as backups
 from rusd.api import errors
 from rusd.api.backup import BackupService
 from rusd.backup.source import Backups
-from rusd.log import Logger
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
+from rusd.runtime.log import Logger
 from rusd.wire.service import StreamHandler
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import until

@@ -10,7 +10,6 @@ from rusd.backup.content import export
 from rusd.backup.reading import Backup
 from rusd.backup.restore import Bump, restore
 from rusd.lease.lessor import Lessor
-from rusd.log import Logger
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
@@ -32,6 +31,7 @@ from rusd.pb.rpc_pb2 import (
     RequestOp,
     TxnRequest,
 )
+from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine

@@ -11,15 +11,15 @@ from pathlib import Path
 
 import pytest
 
-from rusd import system
 from rusd.backup import schema
 from rusd.backup.conversion import convert
 from rusd.backup.reading import Backup
 from rusd.backup.restore import Bump, restore
 from rusd.config import load
-from rusd.log import Logger
 from rusd.node.identity import founder
 from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime import syscalls
+from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 from rusd.storage.format import EtcdDataError, is_etcds
 from rusd.testing import NotReadyError
@@ -155,7 +155,7 @@ def test_a_database_that_is_ahead_of_the_log_is_refused(small: Path) -> None:
 
 STEPS = (
     *((Path, "mkdir"), (Path, "rename"), (Path, "unlink"), (os, "fsync")),
-    *((Engine, "take"), (system, "write_synced")),
+    *((Engine, "take"), (syscalls, "write_synced")),
 )
 
 

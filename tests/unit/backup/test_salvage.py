@@ -19,7 +19,6 @@ from rusd.backup.restore import Bump, restore
 from rusd.backup.salvage import Report, salvage
 from rusd.backup.wal_replay import quoted
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.log import Logger
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, rows_under
@@ -28,6 +27,7 @@ from rusd.node.recovery import recover
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import User
 from rusd.raft.message import Entry, HardState
+from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind, encode
 from rusd.storage.divergence import put_aside
 from rusd.storage.engine import Engine

@@ -5,7 +5,7 @@ import pytest
 from rusd.config.flags import DEFAULTS, FLAGS
 from rusd.config.syntax import InitialMember
 from rusd.config.url import Url, parse_url
-from rusd.log.outputs import Rotation
+from rusd.runtime.log.sinks import Rotation
 from tests.unit.config.loading import ADVERTISED, config
 
 

@@ -8,9 +8,9 @@ import pytest
 
 from cluster.tls.authority import Authority
 from rusd.config import Config, ConfigError, load
-from rusd.log import SILENT
 from rusd.membership.discovery import discovered
 from rusd.node.identity import founder
+from rusd.runtime.log import SILENT
 from tests.certificates import Certificates
 from tests.members import Cluster
 from tests.unit.domain import Zone, answering

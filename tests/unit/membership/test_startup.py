@@ -8,12 +8,12 @@ import pytest
 
 from rusd.config import load
 from rusd.environment import REAL
-from rusd.log import Logger
 from rusd.membership import startup
 from rusd.membership.local import Disk, Local, Restart, inspect, restart_after
 from rusd.membership.startup import Startup, StartupHooks
 from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
+from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind
 from rusd.storage.divergence import put_aside
 from tests.members import free_ports

@@ -3,10 +3,10 @@
 import threading
 from collections.abc import Callable
 
-from rusd.histogram import Histogram
 from rusd.metrics.exposition import CONTENT_TYPE, Exposition, render
 from rusd.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.metrics.process import process_families
+from rusd.runtime.histogram import Histogram
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.compat.scrape import parse
 from tests.unit.gateway.test_gateway import Exchange

@@ -5,10 +5,10 @@ from itertools import count
 
 import pytest
 
-from rusd.histogram import Histogram
 from rusd.metrics import recent
 from rusd.metrics.family import Kind, counter, gauge, histogram
 from rusd.metrics.recent import Recent, within
+from rusd.runtime.histogram import Histogram
 from rusd.wire.http import HttpRequest
 from tests.unit.gateway.test_gateway import Exchange
 from tests.unit.running import until

@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from rusd.log import Logger
 from rusd.mvcc.tables import DamagedTableError
 from rusd.node.fault_reports import ADVICE, MAKE_ROOM, Damage, advice
+from rusd.runtime.log import Logger
 from rusd.storage.errors import DamagedLogError, NoRoomError
 
 DAMAGED = "Corruption: block checksum mismatch in /data/member/keyspace/000012.sst"

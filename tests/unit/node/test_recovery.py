@@ -9,7 +9,6 @@ from pathlib import Path
 import pytest
 
 from rusd.lease.lessor import Lessor
-from rusd.log import SILENT
 from rusd.mvcc.marks import LogExtent, Logged
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, DamagedDataError
@@ -18,6 +17,7 @@ from rusd.node.recovery import Recovered, recover
 from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
+from rusd.runtime.log import SILENT
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind, encode
 from rusd.statemachine.epochs import EMPTY_EPOCH

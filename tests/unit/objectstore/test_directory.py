@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from rusd import system
 from rusd.objectstore.connect import open_store
 from rusd.objectstore.interface import (
     UNREADABLE,
@@ -22,6 +21,7 @@ from rusd.objectstore.interface import (
     Store,
     StoreError,
 )
+from rusd.runtime import syscalls
 from tests.members import wait_for
 
 
@@ -67,7 +67,7 @@ def test_content_is_synced_before_its_name(
 ) -> None:
     synced = []
     monkeypatch.setattr(
-        system, "sync", lambda fd: synced.append((os.fstat(fd).st_ino, (root / "b/1").exists()))
+        syscalls, "sync", lambda fd: synced.append((os.fstat(fd).st_ino, (root / "b/1").exists()))
     )
     store.create("b/1", b"1")
     file, top, parent = ((root / name).stat().st_ino for name in ("b/1", "", "b"))
@@ -171,7 +171,7 @@ def test_close_releases_a_call_on_a_hung_mount(
         released.wait()
         raise OSError
 
-    monkeypatch.setattr(system, "sync", hang)
+    monkeypatch.setattr(syscalls, "sync", hang)
     with ThreadPoolExecutor(1) as pool:
         try:
             call = pool.submit(store.create, "a/2", b"")

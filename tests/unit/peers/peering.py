@@ -10,11 +10,11 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Self
 
-from rusd.log import Logger
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
 from rusd.raft.message import Message
+from rusd.runtime.log import Logger
 from rusd.tls.admission import Admission
 from rusd.tls.context import server_context
 from rusd.tls.dialing import Dialing

@@ -7,7 +7,6 @@ from dataclasses import replace
 
 import pytest
 
-from rusd.levels import LEVEL, release_for
 from rusd.peers.asking import ask
 from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
 from rusd.peers.limits import PeerLimits
@@ -26,6 +25,7 @@ from rusd.peers.protocol import (
     frame,
 )
 from rusd.raft.message import Entry, Message, MessageKind
+from rusd.runtime.feature_levels import LEVEL, release_for
 from tests.members import free_ports
 from tests.unit.peers.peering import (
     CLUSTER,

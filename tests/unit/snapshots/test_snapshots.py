@@ -13,12 +13,12 @@ from typing import Any
 
 import pytest
 
-from rusd import system
 from rusd.lease.lessor import Lessor
-from rusd.log import Logger
 from rusd.node.recovery import recover
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from rusd.raft.message import Entry, Snapshot
+from rusd.runtime import syscalls
+from rusd.runtime.log import Logger
 from rusd.snapshots import channel, protocol
 from rusd.snapshots.channel import Channel
 from rusd.snapshots.limits import Pace, SnapshotLimits
@@ -303,11 +303,11 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
 ) -> None:
     """Also where the replaced log goes beyond the snapshot's index."""
     steps = [
-        (system, "sync"),
+        (syscalls, "sync"),
         (os, "pwritev"),
         (os, "pwrite"),
         (os, "ftruncate"),
-        (system, "allocate"),
+        (syscalls, "allocate"),
         (Path, "open"),
         (Path, "rename"),
         (Path, "unlink"),

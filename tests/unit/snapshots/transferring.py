@@ -8,11 +8,11 @@ from pathlib import Path
 from random import Random
 
 from rusd.lease.lessor import Lessor
-from rusd.log import Logger
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot
+from rusd.runtime.log import Logger
 from rusd.snapshots.limits import SnapshotLimits
 from rusd.snapshots.receiving import SnapshotReceiver
 from rusd.snapshots.sending import SnapshotSender

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 from rusd.storage.folders import current, keep_private, make_current, remove_leftovers
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 import rusd
-from rusd.levels import LEVEL
+from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.format import claim, raise_format
 from rusd.testing import Member
 

@@ -12,8 +12,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from rusd import system
 from rusd.raft.message import Entry, HardState
+from rusd.runtime import syscalls
 from rusd.storage import wal as wal_module
 from rusd.storage.errors import DamagedLogError, NoRoomError
 from rusd.storage.wal import Mark, Wal
@@ -151,7 +151,7 @@ def test_short_frames_find_their_blocks_written(
 
     def put(descriptor: int, data: bytes, offset: int) -> None:
         writes.append((offset, offset + len(data)))
-        system.write(descriptor, data, offset)
+        syscalls.write(descriptor, data, offset)
 
     log, entries = Wal(tmp_path, put), [Entry(1, index, noise(300)) for index in range(1, 591)]
     for entry in entries:
@@ -298,7 +298,7 @@ def test_after_a_failed_append_the_log_takes_no_more(
 ) -> None:
     """A sync that succeeds after a failed one does not say that the first one's data is on disk."""
     fail: Callable[..., None] = lambda *_: failing(0)  # noqa: E731
-    log = Wal(tmp_path, system.write_synced if sync else system.write)
+    log = Wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
     monkeypatch.setattr(os, "pwritev" if sync and ONE_CALL else "pwrite", fail)
     with pytest.raises(OSError, match="Input/output error"):
         log.append([Entry(1, 1, b"a")])
@@ -323,7 +323,7 @@ def test_a_roll_without_room_waits_and_loses_nothing(
             return SimpleNamespace(f_blocks=before.f_blocks, f_frsize=before.f_frsize, f_bavail=1)
         raise OSError(28, "No space left on device")
 
-    monkeypatch.setattr(os if step == "statvfs" else system, step, full)
+    monkeypatch.setattr(os if step == "statvfs" else syscalls, step, full)
     for attempt in range(3):
         with pytest.raises(NoRoomError, match="No space left"):
             log.append([Entry(1, 2 + attempt, noise(3000))])

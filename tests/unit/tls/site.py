@@ -7,7 +7,7 @@ from typing import Any
 
 from cluster.tls.authority import Authority, Credential
 from rusd.config import Config, load
-from rusd.log import SILENT, Logger
+from rusd.runtime.log import SILENT, Logger
 from rusd.tls.admission import Admission
 from rusd.tls.context import dial_context
 from rusd.tls.dialing import Dialing

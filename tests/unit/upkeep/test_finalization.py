@@ -6,12 +6,12 @@ from dataclasses import replace
 from pathlib import Path
 from unittest.mock import patch
 
-from rusd import levels
 from rusd.api.errors import LEASE_NOT_FOUND, NOT_FINALIZED
 from rusd.environment import REAL
-from rusd.levels import LEVEL
 from rusd.pb.rpc_pb2 import CompactionRequest, CompactionResponse, PutRequest, PutResponse
 from rusd.raft.message import Message, MessageKind
+from rusd.runtime import feature_levels
+from rusd.runtime.feature_levels import LEVEL
 from tests.unit.running import running
 
 NEXT = LEVEL + 1
@@ -22,7 +22,7 @@ WITH_LEASE = PutRequest(key=b"a", value=b"1", lease=7)
 
 @contextmanager
 def new_in_the_next_level(name: str) -> Iterator[None]:
-    with patch.object(levels, "SINCE", {**levels.SINCE, name: NEXT}):
+    with patch.object(feature_levels, "SINCE", {**feature_levels.SINCE, name: NEXT}):
         yield
 
 

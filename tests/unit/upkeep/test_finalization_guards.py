@@ -9,9 +9,9 @@ from unittest.mock import patch
 import pytest
 
 from rusd.environment import REAL
-from rusd.levels import LEVEL
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import Method
+from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.format import claim
 from rusd.upkeep.finalization import FinalizationError
 from tests.unit.running import Running, running, until

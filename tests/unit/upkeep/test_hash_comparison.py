@@ -7,14 +7,14 @@ from pathlib import Path
 
 import pytest
 
-from rusd.log import Logger
 from rusd.mvcc.tables import rows
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
+from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import Kind
 from rusd.upkeep.hash_comparison import UNKNOWN, CorruptDataError, HashComparison, corrupt
-from tests.unit.log.lines import events
 from tests.unit.running import Recorder, until
+from tests.unit.runtime.log.lines import events
 from tests.unit.trio import Member, Trio, three
 
 

@@ -48,7 +48,7 @@ async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
         for _ in range(600):
             member.wal.syncs.observe(0.1)
         assert "the disk is slow" in findings(member, Check.FSYNC)[1].message
-        with patch("rusd.system.disk_space", return_value=(300 << 20, 1 << 30)):
+        with patch("rusd.runtime.syscalls.disk_space", return_value=(300 << 20, 1 << 30)):
             (space,) = findings(member, Check.DISK_SPACE)
         assert "only 300 MiB are free" in space.message
 

@@ -10,7 +10,6 @@ from typing import Any
 import pytest
 
 from rusd.api.errors import NO_SPACE
-from rusd.log import Logger
 from rusd.pb.rpc_pb2 import (
     NOSPACE,
     CompactionRequest,
@@ -18,6 +17,7 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
     PutResponse,
 )
+from rusd.runtime.log import Logger
 from rusd.upkeep import reclaiming
 from tests.unit.running import Running, running, until
 from tests.unit.trio import joined, stop, three

@@ -9,10 +9,10 @@ from itertools import count
 from pathlib import Path
 
 from rusd.environment import REAL, Environment
-from rusd.log import Logger
 from rusd.mvcc.tables import EVENTS, DamagedTableError
 from rusd.node.fault_reports import Damage
 from rusd.raft.message import Message, MessageKind
+from rusd.runtime.log import Logger
 from rusd.upkeep.scrub import Scrubber
 from tests.unit.running import SECONDS, until
 from tests.unit.snapshots.transferring import Site, pair

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from rusd.config.url import parse_url
-from rusd.system import private_files
+from rusd.runtime.syscalls import private_files
 from rusd.wire.listener import Factory, Listener, Share, accepting
 
 

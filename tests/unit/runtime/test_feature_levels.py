@@ -1,11 +1,11 @@
-"""What is new since a release has a line in `rusd/levels.py`, and nothing of it ever changes."""
+"""What is new since a release has a line in `rusd/runtime/feature_levels.py`, and nothing of it ever changes."""
 
 from pathlib import Path
 from typing import Final
 
 import pytest
 
-from rusd.levels import LEVEL, RELEASES, SINCE
+from rusd.runtime.feature_levels import LEVEL, RELEASES, SINCE
 from tests.upgrade.vocabulary import vocabulary
 
 _RELEASED: Final = Path(__file__).parents[1] / "upgrade" / "releases"
@@ -32,7 +32,9 @@ def test_all_that_is_new_has_a_level() -> None:
     released = [level for level in RELEASES if (_RELEASED / RELEASES[level]).is_dir()]
     known = known_to(RELEASES[max(released)])
     new = {line.split(" = ")[0] for line in _TODAY if line not in known}
-    assert new <= SINCE.keys(), "add these to SINCE in rusd/levels.py, with the level LEVEL"
+    assert new <= SINCE.keys(), (
+        "add these to SINCE in rusd/runtime/feature_levels.py, with the level LEVEL"
+    )
     assert all(
         since == 1 or max(released) < since <= LEVEL for since in map(SINCE.get, new) if since
     )

@@ -6,7 +6,7 @@ import signal
 from collections.abc import Callable
 from typing import Final, NoReturn
 
-from rusd.log import Logger
+from rusd.runtime.log import Logger
 
 _NAMES: Final = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
 

@@ -6,7 +6,7 @@ import traceback
 import warnings
 from typing import Any, TextIO
 
-from rusd.log.logger import Logger
+from rusd.runtime.log.logger import Logger
 
 
 class _Bridge(logging.Handler):

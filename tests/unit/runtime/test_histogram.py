@@ -1,9 +1,9 @@
-"""rusd/histogram.py: each value is counted once, in the bucket that its size asks for."""
+"""rusd/runtime/histogram.py: each value is counted once, in the bucket that its size asks for."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.histogram import DISK_SECONDS, Histogram, exponential
+from rusd.runtime.histogram import DISK_SECONDS, Histogram, exponential
 
 
 def test_a_bound_is_in_its_bucket_and_what_is_larger_in_the_next() -> None:

@@ -26,14 +26,14 @@ SHARED: Final = """
     bcrypt google._upb google.protobuf google.protobuf.internal google.protobuf.pyext
     google_crc32c rocksdict
     rusd.auth.errors rusd.auth.hashing rusd.auth.permissions rusd.auth.store rusd.backup.schema
-    rusd.descriptors rusd.histogram rusd.installation rusd.lease.lessor
-    rusd.log.logger rusd.log.outputs
+    rusd.descriptors rusd.runtime.histogram rusd.runtime.installation rusd.lease.lessor
+    rusd.runtime.log.logger rusd.runtime.log.sinks
     rusd.mvcc.marks rusd.mvcc.packs rusd.mvcc.records rusd.mvcc.tables
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2
     rusd.raft.confchange rusd.raft.history rusd.raft.message
     rusd.statemachine.alarms rusd.statemachine.identity rusd.statemachine.membership
     rusd.storage.engine rusd.storage.folders rusd.storage.manifest
-    rusd.system rusd.wire.address rusd.wire.listener
+    rusd.runtime.syscalls rusd.wire.address rusd.wire.listener
 """
 """Modules that a member has loaded, and that its processes import again; of packages that are not
 rusd's, all modules."""

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.supervisor import READY, STOPPING, tell
+from rusd.runtime.sd_notify import READY, STOPPING, tell
 from tests.members import Member, rusd_command
 
 _SECONDS = 60.0

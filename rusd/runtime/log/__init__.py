@@ -1,5 +1,5 @@
 """The log: a line for each event. Writing it neither stops nor blocks the member."""
 
-from rusd.log.logger import SILENT, Logger
+from rusd.runtime.log.logger import SILENT, Logger
 
 __all__ = ["SILENT", "Logger"]

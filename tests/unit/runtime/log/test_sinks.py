@@ -15,9 +15,9 @@ from pathlib import Path
 
 import pytest
 
-from rusd.log import Logger, outputs
-from rusd.log.outputs import BACKLOG, Rotation
-from tests.unit.log.lines import events
+from rusd.runtime.log import Logger, sinks
+from rusd.runtime.log.sinks import BACKLOG, Rotation
+from tests.unit.runtime.log.lines import events
 
 
 def test_several_outputs_get_every_line(path: Path, capfd: pytest.CaptureFixture[str]) -> None:
@@ -167,7 +167,7 @@ def test_a_reader_that_is_gone_stops_nothing(make: Callable[[], tuple[int, int]]
 
 def test_a_closed_stderr_and_a_full_disk_stop_nothing() -> None:
     program = (
-        "import sys; from rusd.log import Logger\n"
+        "import sys; from rusd.runtime.log import Logger\n"
         "log = Logger(outputs=['stderr', '/dev/full'])\n"
         "for _ in range(100): log.info('x')\n"
         "log.close(); print('alive')"
@@ -241,7 +241,7 @@ def test_a_rotating_file_makes_its_folder_and_keeps_its_mode(path: Path) -> None
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """A socket that takes entries in journald's place."""
     where = str(tmp_path / "journal")
-    monkeypatch.setattr(outputs, "JOURNAL", where)
+    monkeypatch.setattr(sinks, "JOURNAL", where)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(where)
         yield listener
@@ -290,7 +290,7 @@ def test_a_journal_that_does_not_exist_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = str(tmp_path / "none")
-    monkeypatch.setattr(outputs, "JOURNAL", missing)
+    monkeypatch.setattr(sinks, "JOURNAL", missing)
     with pytest.raises(FileNotFoundError) as caught:
         Logger(outputs=["systemd/journal"])
     assert caught.value.filename == missing

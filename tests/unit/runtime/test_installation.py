@@ -1,4 +1,4 @@
-"""rusd/installation.py: what a member holds of the installed files.
+"""rusd/runtime/installation.py: what a member holds of the installed files.
 
 `tests/compat/test_replaced.py` has a member whose files are replaced.
 """
@@ -12,7 +12,7 @@ from pathlib import Path
 
 import bcrypt
 
-from rusd import installation
+from rusd.runtime import installation
 from tests.unit.test_imports import MODULES, imported
 
 PROCESSES = ("rusd.auth.hashing", "rusd.backup.export")
@@ -38,7 +38,7 @@ def closure(modules: Iterable[str]) -> set[str]:
 
 
 def test_the_modules_that_processes_import_again_are_held() -> None:
-    shared = closure(PROCESSES) & closure(["rusd.server"]) | {"rusd.installation"}
+    shared = closure(PROCESSES) & closure(["rusd.server"]) | {"rusd.runtime.installation"}
     listed = {each for each in installation.SHARED.split() if each.startswith("rusd.")}
     assert listed == shared
 
@@ -69,7 +69,7 @@ def test_a_library_is_loaded_where_open_files_have_no_path() -> None:
     program = """
 import os, sys
 from importlib.machinery import ModuleSpec
-from rusd.installation import _Library
+from rusd.runtime.installation import _Library
 loader = _Library("bcrypt._bcrypt", os.open(sys.argv[1], os.O_RDONLY))
 loader.path = "/none"
 module = loader.create_module(ModuleSpec("bcrypt._bcrypt", loader))

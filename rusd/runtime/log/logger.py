@@ -14,7 +14,7 @@ import threading
 import time
 from collections.abc import Sequence
 
-from rusd.log.outputs import Rotation, open_output
+from rusd.runtime.log.sinks import Rotation, open_output
 
 LONGEST_BYTES_FIELD = 512
 """Longest part of a field of bytes (a key, a request) that a line shows."""

@@ -14,9 +14,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.log import SILENT, Logger
-from rusd.log.logger import LEVELS, LONGEST_BYTES_FIELD
-from tests.unit.log.lines import events
+from rusd.runtime.log import SILENT, Logger
+from rusd.runtime.log.logger import LEVELS, LONGEST_BYTES_FIELD
+from tests.unit.runtime.log.lines import events
 
 
 def here() -> int:
@@ -167,10 +167,15 @@ def test_the_silent_logger_writes_nothing(capfd: pytest.CaptureFixture[str]) -> 
 def test_a_logger_loads_nothing_else_of_rusd() -> None:
     """Above all not the flags."""
     program = (
-        "import sys; from rusd.log import Logger; Logger().info('x')\n"
+        "import sys; from rusd.runtime.log import Logger; Logger().info('x')\n"
         "print(*sorted(name for name in sys.modules if name.startswith('rusd')))"
     )
     done = subprocess.run(
         [sys.executable, "-c", program], capture_output=True, text=True, check=True
     )
-    assert done.stdout.split() == ["rusd", "rusd.log", "rusd.log.logger", "rusd.log.outputs"]
+    assert done.stdout.split() == [
+        "rusd",
+        "rusd.runtime.log",
+        "rusd.runtime.log.logger",
+        "rusd.runtime.log.sinks",
+    ]

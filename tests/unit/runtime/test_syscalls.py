@@ -1,4 +1,4 @@
-"""rusd/system.py: files are on disk as told, with the calls that macOS lacks and without them."""
+"""rusd/runtime/syscalls.py: files are on disk as told, with the calls that macOS lacks and without them."""
 
 import fcntl
 import os
@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd import system
+from rusd.runtime import syscalls
 
 LINUX = ("RWF_DSYNC", "fdatasync", "posix_fallocate", "sched_getaffinity")
 UNKNOWN = 9999
@@ -19,7 +19,7 @@ def calls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     if request.param == "macos":
         for name in LINUX:
             monkeypatch.delattr(os, name, raising=False)
-        monkeypatch.setattr(system, "_PREALLOCATE", UNKNOWN)
+        monkeypatch.setattr(syscalls, "_PREALLOCATE", UNKNOWN)
     return str(request.param)
 
 
@@ -27,13 +27,13 @@ def test_what_is_written_is_there_and_has_its_room(tmp_path: Path, calls: str) -
     data = os.urandom(100_000)
     fd = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
     for size in (100, 20 << 20, 1):
-        system.allocate(fd, size)
+        syscalls.allocate(fd, size)
     found = os.fstat(fd)
     assert (found.st_size, found.st_blocks * 512 >= 20 << 20) == (20 << 20, True), calls
-    for write, offset in ((system.write, 0), (system.write_synced, 100_000)):
+    for write, offset in ((syscalls.write, 0), (syscalls.write_synced, 100_000)):
         write(fd, data, offset)
-    system.sync(fd)
-    system.sync_data(fd)
+    syscalls.sync(fd)
+    syscalls.sync_data(fd)
     assert os.pread(fd, 200_001, 0) == data + data + b"\0"
     os.close(fd)
 
@@ -44,15 +44,15 @@ def test_a_short_write_is_finished_and_synced(
     pwrite, synced = os.pwrite, list[int]()
     monkeypatch.setattr(os, "pwrite", lambda fd, data, at: pwrite(fd, data[:7], at))
     monkeypatch.setattr(os, "pwritev", lambda fd, data, at, _: pwrite(fd, data[0][:7], at))
-    monkeypatch.setattr(system, "sync_data", synced.append)
+    monkeypatch.setattr(syscalls, "sync_data", synced.append)
     fd = os.open(tmp_path / "file", os.O_CREAT | os.O_RDWR)
-    system.write_synced(fd, bytes(range(100)), 5)
+    syscalls.write_synced(fd, bytes(range(100)), 5)
     assert (os.pread(fd, 200, 5), synced) == (bytes(range(100)), [fd]), calls
     os.close(fd)
 
 
 def test_the_processors_are_counted(calls: str) -> None:
-    assert system.cores() >= 1, calls
+    assert syscalls.cores() >= 1, calls
 
 
 @pytest.mark.parametrize(("command", "syncs"), [(fcntl.F_GETFD, 0), (UNKNOWN, 1)])
@@ -62,7 +62,7 @@ def test_macos_is_asked_for_its_honest_sync_and_else_for_fsync(
     """Other commands stand in for F_FULLFSYNC: one that succeeds, and one that no file knows."""
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
-    monkeypatch.setattr(system, "_FULL_SYNC", command)
+    monkeypatch.setattr(syscalls, "_FULL_SYNC", command)
     with (tmp_path / "file").open("w") as file:
-        system.sync(file.fileno())
+        syscalls.sync(file.fileno())
     assert len(synced) == syncs

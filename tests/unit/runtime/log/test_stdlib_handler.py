@@ -7,9 +7,9 @@ from pathlib import Path
 
 import pytest
 
-from rusd.log import Logger
-from rusd.log.bridge import log_loop_exceptions, log_warnings, standard_logger
-from tests.unit.log.lines import events
+from rusd.runtime.log import Logger
+from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings, standard_logger
+from tests.unit.runtime.log.lines import events
 
 
 def test_an_exception_that_no_code_handles_is_logged(path: Path) -> None:

@@ -1,0 +1,1 @@
+"""Process-level support: logging, signals, background tasks, system calls and feature levels."""
