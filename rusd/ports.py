@@ -16,7 +16,6 @@ from rusd.api.variables import variables
 from rusd.auth.provider import Provider
 from rusd.config import Config, ConfigError
 from rusd.config.listening import Place, places
-from rusd.descriptors import Descriptors
 from rusd.gateway.front import Front
 from rusd.gateway.late import LateHandler
 from rusd.member import GRPC_OVERHEAD, Member
@@ -39,14 +38,15 @@ from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.tls.listeners import Tls
 from rusd.upkeep.member_checks import check_certificates
 from rusd.wire.address import is_path
+from rusd.wire.fd_budget import Descriptors
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpHandler
+from rusd.wire.inprocess import Loopback
+from rusd.wire.latency import Timer
 from rusd.wire.limits import Limits
 from rusd.wire.listener import Share, bind_tcp
-from rusd.wire.loopback import Loopback
 from rusd.wire.server import Protocols, Server
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
-from rusd.wire.timing import Timer
 
 if TYPE_CHECKING:
     from rusd.tracing import Tracing

@@ -18,7 +18,6 @@ import rusd
 from rusd.api.errors import status_of
 from rusd.auth.provider import TokenOptionsError, provider
 from rusd.config import Config, ConfigError
-from rusd.descriptors import raise_limit
 from rusd.member import Ends, Member
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
@@ -36,6 +35,7 @@ from rusd.storage.format import is_etcds
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import open_tls
 from rusd.upkeep.hash_comparison import CorruptDataError
+from rusd.wire.fd_budget import raise_limit
 
 _SOON: Final = 1.0
 """Seconds: a start that takes longer is told to those who watch the member."""

@@ -16,7 +16,7 @@ from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
-from rusd.wire.loopback import LoopbackStream
+from rusd.wire.inprocess import LoopbackStream
 from rusd.wire.service import ServerStream, StreamMethod
 
 _BLOCK_BYTES: Final = 256 << 10

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError, Message
 from rusd.api import errors
 from rusd.api.own_calls import CallError, InnerClient
 from rusd.wire.grpc import Code, Status
-from rusd.wire.loopback import Loopback
+from rusd.wire.inprocess import Loopback
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 
 M = TypeVar("M", bound=Message)

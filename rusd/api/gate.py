@@ -17,6 +17,7 @@ from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.statemachine.membership import Membership
+from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Status
 from rusd.wire.service import (
     Call,
@@ -26,7 +27,6 @@ from rusd.wire.service import (
     StreamMethod,
     UnaryMethod,
 )
-from rusd.wire.turn import Turn
 
 Method = UnaryMethod | StreamMethod
 

@@ -13,7 +13,7 @@ from rusd.api import errors
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
 from rusd.wire.grpc import Status
-from rusd.wire.loopback import Loopback, LoopbackStream, Origin
+from rusd.wire.inprocess import Loopback, LoopbackStream, Origin
 from rusd.wire.service import RequestHead, ServerStream
 
 M = TypeVar("M", bound=Message)

@@ -13,9 +13,9 @@ from google.protobuf.message import DecodeError
 
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
+from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Status
 from rusd.wire.service import Call, Named, ObservedClient, RequestHead
-from rusd.wire.turn import Turn
 
 _MOST: Final = 1000
 """Samples that are kept. With one more, half of them are dropped, and the next ones are rarer."""

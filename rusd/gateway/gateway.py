@@ -19,8 +19,8 @@ from rusd.gateway.paths import ROUTES, Route
 from rusd.gateway.status import HTTP_STATUS
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
-from rusd.wire.loopback import Handle, Loopback, LoopbackStream, Origin
-from rusd.wire.rotation import Rotation
+from rusd.wire.inprocess import Handle, Loopback, LoopbackStream, Origin
+from rusd.wire.round_robin import Rotation
 from rusd.wire.service import RequestHead
 
 T = TypeVar("T")

@@ -9,8 +9,8 @@ from rusd.api.http_health import Checks
 from rusd.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.pb.pool import POOL
 from rusd.wire.grpc import Code
+from rusd.wire.latency import Timer
 from rusd.wire.server import Server
-from rusd.wire.timing import Timer
 
 _LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
 _NAMES: Final[dict[int, str]] = {

@@ -2,8 +2,8 @@
 
 from typing import TYPE_CHECKING
 
-from rusd.descriptors import Descriptors
 from rusd.metrics.family import Family, counter, gauge
+from rusd.wire.fd_budget import Descriptors
 
 if TYPE_CHECKING:
     from rusd.tls.expiry import Expiry  # which a member without TLS does not load

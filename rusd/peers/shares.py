@@ -11,7 +11,7 @@ import asyncio
 from time import monotonic
 from typing import Final, Protocol
 
-from rusd.wire.rotation import Rotation, Sender
+from rusd.wire.round_robin import Rotation, Sender
 
 _GAP: Final = 0.002
 """Shortest pause between two turns, in seconds: the tasks that a turn has started need time too."""

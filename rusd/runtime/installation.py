@@ -26,7 +26,7 @@ SHARED: Final = """
     bcrypt google._upb google.protobuf google.protobuf.internal google.protobuf.pyext
     google_crc32c rocksdict
     rusd.auth.errors rusd.auth.hashing rusd.auth.permissions rusd.auth.store rusd.backup.schema
-    rusd.descriptors rusd.runtime.histogram rusd.runtime.installation rusd.lease.lessor
+    rusd.wire.fd_budget rusd.runtime.histogram rusd.runtime.installation rusd.lease.lessor
     rusd.runtime.log.logger rusd.runtime.log.sinks
     rusd.mvcc.marks rusd.mvcc.packs rusd.mvcc.records rusd.mvcc.tables
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2

@@ -24,9 +24,9 @@ from rocksdict import (
     SstFileWriter,
 )
 
-from rusd.descriptors import database_files
 from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, Tables
 from rusd.storage.folders import checkpoint_folder, current, make_directory
+from rusd.wire.fd_budget import database_files
 
 _MIB: Final = 1 << 20
 _BLOCK_CACHE: Final = 32 * _MIB

@@ -15,7 +15,7 @@ from rusd.tls.admission import Admission
 from rusd.tls.files import Reloaded
 from rusd.tls.reasons import reason_of
 from rusd.tls.transport import TlsTransport
-from rusd.wire.rotation import Rotation
+from rusd.wire.round_robin import Rotation
 
 Factory = Callable[[], asyncio.Protocol]
 

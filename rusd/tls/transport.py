@@ -13,7 +13,7 @@ from typing import Any, Final, cast
 
 from rusd.tls.reasons import reason_of
 from rusd.wire.address import remote_address
-from rusd.wire.rotation import Rotation
+from rusd.wire.round_robin import Rotation
 
 _READ_BYTES: Final = 256 << 10
 

@@ -11,20 +11,20 @@ from typing import Final, cast
 
 from rusd.runtime import syscalls
 from rusd.wire.address import remote_address
+from rusd.wire.call_stats import Counts
+from rusd.wire.dispatcher import Turn
 from rusd.wire.http import HttpHandler
 from rusd.wire.http1.connection import Http1Connection
 from rusd.wire.http2.connection import Connection
 from rusd.wire.http2.frames import PREFACE
-from rusd.wire.http2.plain import plain_method
-from rusd.wire.http2.routing import Router
+from rusd.wire.http2.http_exchange import plain_method
+from rusd.wire.http2.router import Router
+from rusd.wire.inprocess import Loopback
 from rusd.wire.limits import Limits
 from rusd.wire.listener import Factory, Listener, Share, Wrap, accepting
-from rusd.wire.loopback import Loopback
-from rusd.wire.memory import Memory
+from rusd.wire.memory_limit import Memory
 from rusd.wire.service import StreamMethod, UnaryMethod
-from rusd.wire.tally import Counts
 from rusd.wire.transport import LINGER
-from rusd.wire.turn import Turn
 
 __all__ = ["Limits", "Server"]
 

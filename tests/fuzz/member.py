@@ -26,7 +26,7 @@ from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status
-from rusd.wire.loopback import LoopbackStream, Origin
+from rusd.wire.inprocess import LoopbackStream, Origin
 from rusd.wire.service import RequestHead
 from tests.fuzz.calls import Call, Method, World
 from tests.unit.mvcc.opened import finished

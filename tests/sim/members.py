@@ -27,7 +27,7 @@ from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.wire.grpc import Code, Status
-from rusd.wire.loopback import Origin, Receiver
+from rusd.wire.inprocess import Origin, Receiver
 from rusd.wire.service import RequestHead
 from tests.files import copy_at_one_moment
 from tests.sim.archive import START, StoreConnection

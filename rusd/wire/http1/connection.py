@@ -14,9 +14,9 @@ from typing import Final, Protocol, cast
 
 from rusd.wire.address import remote_address
 from rusd.wire.http import HeaderFields, HttpHandler, HttpListener, HttpRequest, HttpResponse
-from rusd.wire.http1.reader import Arrived, Bad, RequestReader
+from rusd.wire.http1.parser import Arrived, Bad, RequestReader
 from rusd.wire.limits import Limits
-from rusd.wire.rotation import Rotation
+from rusd.wire.round_robin import Rotation
 from rusd.wire.transport import LINGER, end_sending
 
 

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.wire.address import remote_address
 from rusd.wire.grpc import Code, Status
+from rusd.wire.http2.backpressure import WaitingCalls
 from rusd.wire.http2.frames import (
     DATA,
     END_HEADERS,
@@ -24,8 +25,9 @@ from rusd.wire.http2.frames import (
     frame_head,
     rst_stream,
 )
+from rusd.wire.http2.inbound_flow import Incoming
 from rusd.wire.http2.messages import PREFIX_BYTES, BodyReader, Refused
-from rusd.wire.http2.receiving import Incoming
+from rusd.wire.http2.outbound_flow import Outgoing
 from rusd.wire.http2.responses import (
     OK_TRAILERS,
     RESPONSE_HEADERS,
@@ -33,7 +35,6 @@ from rusd.wire.http2.responses import (
     trailers,
     trailers_only,
 )
-from rusd.wire.http2.sending import Outgoing
 from rusd.wire.http2.streams import (
     ABANDONED,
     ANSWERED,
@@ -46,14 +47,13 @@ from rusd.wire.http2.streams import (
     Stream,
     Streams,
 )
-from rusd.wire.http2.waiting import WaitingCalls
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rusd.wire.http2.routing import Opening
+    from rusd.wire.dispatcher import Turn
+    from rusd.wire.http2.router import Opening
     from rusd.wire.limits import Limits
-    from rusd.wire.turn import Turn
 
 _STREAM_BYTES: Final = 1024
 """Memory of an open stream without its messages."""

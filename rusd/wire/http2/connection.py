@@ -43,14 +43,14 @@ from rusd.wire.http2.frames import (
 )
 from rusd.wire.http2.hpack import HeaderDecoder
 from rusd.wire.http2.messages import PREFIX_BYTES, Refused
-from rusd.wire.http2.routing import Opening, Router, validate_trailers
+from rusd.wire.http2.router import Opening, Router, validate_trailers
 from rusd.wire.http2.streams import OPENED, WITH_SERVICE, OpenCall, Stream
 from rusd.wire.limits import Limits
 from rusd.wire.transport import LINGER, end_sending
 
 if TYPE_CHECKING:
-    from rusd.wire.tally import Counts
-    from rusd.wire.turn import Turn
+    from rusd.wire.call_stats import Counts
+    from rusd.wire.dispatcher import Turn
 
 
 class Registry(Protocol):

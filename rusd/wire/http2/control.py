@@ -32,7 +32,7 @@ from rusd.wire.http2.frames import (
 )
 
 if TYPE_CHECKING:
-    from rusd.wire.http2.sending import Outgoing
+    from rusd.wire.http2.outbound_flow import Outgoing
     from rusd.wire.http2.streams import Streams
     from rusd.wire.limits import Limits
 

@@ -23,7 +23,7 @@ from hpack.huffman_table import (
 from hpack.table import HeaderTable
 
 from rusd.wire.http2.frames import ConnectionFault, ErrorCode
-from rusd.wire.http2.routing import FIELD_OVERHEAD, TIMEOUT, Field, Opening, Router, timed
+from rusd.wire.http2.router import FIELD_OVERHEAD, TIMEOUT, Field, Opening, Router, timed
 from rusd.wire.limits import Limits
 
 _STATIC: Final = HeaderTable.STATIC_TABLE

@@ -9,19 +9,19 @@ from struct import Struct
 from typing import TYPE_CHECKING, Final
 
 from rusd.wire.grpc import Code, Status
-from rusd.wire.http2.flow import ReceiveWindow, SendQueue
 from rusd.wire.http2.frames import DATA, MAX_STREAM_ID, ConnectionFault, ErrorCode
 from rusd.wire.http2.messages import PREFIX_BYTES, BodyReader, MessageReader
 from rusd.wire.http2.responses import RESPONSE_HEADERS, trailers, trailers_only
+from rusd.wire.http2.windows import ReceiveWindow, SendQueue
 
 if TYPE_CHECKING:
     from collections.abc import Sequence
 
+    from rusd.wire.call_stats import Counts
     from rusd.wire.http2.calls import Calls
-    from rusd.wire.http2.routing import Opening
+    from rusd.wire.http2.router import Opening
     from rusd.wire.limits import Limits
     from rusd.wire.service import Call, RequestHead, StreamHandler
-    from rusd.wire.tally import Counts
 
 _pack_prefix: Final = Struct(">BI").pack
 _pack_data: Final = Struct(">HBBBIBI").pack  # frame head and message prefix

@@ -5,6 +5,7 @@ from typing import Any, Final, cast
 
 from rusd.api.gate import Gate
 from rusd.api.identities import Identities, identity_of
+from rusd.wire.dispatcher import Turn
 from rusd.wire.service import (
     Call,
     RequestHead,
@@ -13,7 +14,6 @@ from rusd.wire.service import (
     StreamMethod,
     UnaryMethod,
 )
-from rusd.wire.turn import Turn
 from tests.unit.api.fakes import Handler, RecordedStream
 from tests.unit.running import Recorder, Running
 

@@ -15,9 +15,9 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import prefix_end
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.statemachine.entry import Kind
+from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Status
 from rusd.wire.service import UnaryMethod
-from rusd.wire.turn import Turn
 from tests.unit.running import Recorder, Running, call, running
 from tests.unit.users import RIGHTS, Calling, Users
 

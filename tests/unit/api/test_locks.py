@@ -17,7 +17,7 @@ from rusd.pb.election_pb2 import LeaderRequest, LeaderResponse
 from rusd.pb.lock_pb2 import LockRequest
 from rusd.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest
 from rusd.wire.grpc import Code, Status
-from rusd.wire.loopback import LoopbackStream
+from rusd.wire.inprocess import LoopbackStream
 from rusd.wire.service import RequestHead
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.running import Running, called_inside, running, until

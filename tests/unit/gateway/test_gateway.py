@@ -9,11 +9,11 @@ from typing import Any
 from rusd.gateway.gateway import Gateway
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import PutRequest, PutResponse, RangeResponse, WatchResponse
+from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HeaderFields, HttpListener, HttpRequest, HttpResponse
-from rusd.wire.loopback import Loopback
+from rusd.wire.inprocess import Loopback
 from rusd.wire.service import Call, ServerStream, StreamMethod, UnaryMethod
-from rusd.wire.turn import Turn
 
 SECONDS = 20.0
 

@@ -21,7 +21,7 @@ from rusd.tls.files import Reloaded
 from rusd.tls.handshakes import HandshakeLimits, Handshakes
 from rusd.tls.settings import Settings
 from rusd.tls.transport import TlsTransport
-from rusd.wire import rotation
+from rusd.wire import round_robin
 from tests.unit.collecting import uncollected
 from tests.unit.tls.site import SECONDS, Lines, Site, dialing
 
@@ -104,7 +104,9 @@ async def test_many_handshakes_at_once_leave_others_their_turn(
     site: Site, lines: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Each reading of the clock takes a quarter of a time slice.
-    monkeypatch.setattr(rotation, "monotonic", count(1.0, rotation.Rotation.SLICE / 4).__next__)
+    monkeypatch.setattr(
+        round_robin, "monotonic", count(1.0, round_robin.Rotation.SLICE / 4).__next__
+    )
     settings = site.peers()
     hello = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):

@@ -12,7 +12,7 @@ import pytest
 
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
-from rusd.wire.loopback import LoopbackStream
+from rusd.wire.inprocess import LoopbackStream
 from rusd.wire.service import RequestHead
 from tests.members import wait_for
 

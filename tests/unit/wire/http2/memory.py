@@ -6,13 +6,13 @@ from typing import Any
 
 from hpack import Encoder
 
+from rusd.wire.dispatcher import Turn
 from rusd.wire.http2 import frames
 from rusd.wire.http2.connection import Connection
 from rusd.wire.http2.frames import Setting
-from rusd.wire.http2.routing import Router
+from rusd.wire.http2.router import Router
 from rusd.wire.limits import Limits
 from rusd.wire.service import StreamMethod, UnaryMethod
-from rusd.wire.turn import Turn
 
 from ..peer import Service, prefixed
 

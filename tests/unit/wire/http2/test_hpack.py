@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from rusd.wire.http2.frames import ConnectionFault, ErrorCode
 from rusd.wire.http2.hpack import HeaderDecoder
-from rusd.wire.http2.routing import Router
+from rusd.wire.http2.router import Router
 from rusd.wire.limits import Limits
 from rusd.wire.service import Call
 

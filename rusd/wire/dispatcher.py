@@ -15,11 +15,11 @@ from collections.abc import Callable, Sequence
 from time import monotonic
 from typing import Final, Protocol
 
+from rusd.wire.call_stats import Tally
 from rusd.wire.grpc import Code, Status
-from rusd.wire.rotation import Rotation
+from rusd.wire.latency import Timer
+from rusd.wire.round_robin import Rotation
 from rusd.wire.service import Call, Client, UnaryMethod
-from rusd.wire.tally import Tally
-from rusd.wire.timing import Timer
 
 _CANCELLED: Final = Status(Code.CANCELLED)
 

@@ -8,8 +8,8 @@ from typing import TYPE_CHECKING, Final
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rusd.wire.http2.receiving import Incoming
-    from rusd.wire.http2.sending import Outgoing
+    from rusd.wire.http2.inbound_flow import Incoming
+    from rusd.wire.http2.outbound_flow import Outgoing
     from rusd.wire.http2.streams import Stream, Streams
     from rusd.wire.limits import Limits
 

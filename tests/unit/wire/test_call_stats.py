@@ -1,13 +1,13 @@
-"""rusd/wire/tally.py: every call counts once when it begins, and once when it ends, however."""
+"""rusd/wire/call_stats.py: every call counts once when it begins, and once when it ends, however."""
 
 from collections.abc import Callable
 
+from rusd.wire.call_stats import Counts
 from rusd.wire.grpc import Code
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
+from rusd.wire.latency import Timer
 from rusd.wire.service import Call
-from rusd.wire.tally import Counts
-from rusd.wire.timing import Timer
 from tests.members import wait_for
 
 from .peer import DEADLINE, RawClient, Serving, prefixed, serving

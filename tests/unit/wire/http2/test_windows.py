@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.wire.http2.flow import Budget, ReceiveWindow, SendQueue
+from rusd.wire.http2.windows import Budget, ReceiveWindow, SendQueue
 
 
 @given(st.lists(st.integers(0, 400), max_size=50))

@@ -1,4 +1,4 @@
-"""rusd/descriptors.py: the shares of clients, members and the database in file descriptors."""
+"""rusd/wire/fd_budget.py: the shares of clients, members and the database in file descriptors."""
 
 import json
 import resource
@@ -8,8 +8,8 @@ from pathlib import Path
 
 import pytest
 
-from rusd.descriptors import Descriptors, database_files
 from rusd.runtime.log import SILENT, Logger
+from rusd.wire.fd_budget import Descriptors, database_files
 
 
 @pytest.fixture
@@ -51,7 +51,7 @@ def test_a_full_listener_is_logged_once_a_minute(tmp_path: Path) -> None:
 def test_the_soft_limit_is_raised_to_the_hard_one() -> None:
     script = """if True:
         import resource
-        from rusd.descriptors import raise_limit
+        from rusd.wire.fd_budget import raise_limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (200, 400))
         print(raise_limit(), *resource.getrlimit(resource.RLIMIT_NOFILE))
     """

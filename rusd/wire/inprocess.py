@@ -8,10 +8,10 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import Final, Protocol, TypeAlias
 
+from rusd.wire.call_stats import Tally
+from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import RequestHead, StreamHandler, StreamMethod
-from rusd.wire.tally import Tally
-from rusd.wire.turn import Turn
 
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _NO_ANSWER: Final = Status(Code.INTERNAL, "the call ended without an answer")

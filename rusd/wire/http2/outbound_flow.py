@@ -15,7 +15,6 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterable
 from typing import TYPE_CHECKING, Final
 
-from rusd.wire.http2.flow import widened
 from rusd.wire.http2.frames import (
     DATA,
     DEFAULT_WINDOW,
@@ -27,6 +26,7 @@ from rusd.wire.http2.frames import (
     StreamFault,
     frame_head,
 )
+from rusd.wire.http2.windows import widened
 
 if TYPE_CHECKING:
     from rusd.wire.http2.streams import Stream

@@ -7,14 +7,14 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from rusd.wire.grpc import Code
-from rusd.wire.http2.flow import Budget, ReceiveWindow
 from rusd.wire.http2.frames import DEFAULT_WINDOW, ConnectionFault, ErrorCode, window_update
 from rusd.wire.http2.messages import PREFIX_BYTES, Refused
+from rusd.wire.http2.windows import Budget, ReceiveWindow
 
 if TYPE_CHECKING:
     from collections.abc import Callable
 
-    from rusd.wire.http2.sending import Outgoing
+    from rusd.wire.http2.outbound_flow import Outgoing
     from rusd.wire.http2.streams import Stream
     from rusd.wire.limits import Limits
 
