@@ -54,7 +54,7 @@ def _run(args: Sequence[str]) -> NoReturn:
 
     provider(config.auth_token, config.auth_token_ttl)
     from rusd.runtime.signals import end
-    from rusd.server import run
+    from rusd.server.run import run
 
     gc.freeze()
     gc.enable()

@@ -30,7 +30,7 @@ def stop_on_signals(
 
 
 def end(code: int) -> NoReturn:
-    """Ends the process for `code`, the result of `rusd.server.run`. After a signal the process
+    """Ends the process for `code`, the result of `rusd.server.run.run`. After a signal the process
     kills itself with the same, as etcd does, unless it is process 1, as in a container.
     """
     if code < 0:

@@ -39,7 +39,7 @@ def main(client: int) -> None:
     # These imports take long; forked members do not repeat them.
     import rusd.cli
     import rusd.gateway.gateway
-    import rusd.server  # noqa: F401
+    import rusd.server.run  # noqa: F401
 
     gc.collect()
     gc.freeze()

@@ -23,7 +23,6 @@ from rusd.api.errors import status_of
 from rusd.auth.provider import provider
 from rusd.config import load
 from rusd.gateway.paths import ROUTES
-from rusd.member import Ends, Member
 from rusd.mvcc.records import varint
 from rusd.peers.protocol import (
     PING,
@@ -35,10 +34,11 @@ from rusd.peers.protocol import (
     encode_message,
 )
 from rusd.peers.protocol import Method as PeerMethod
-from rusd.ports import Ports
 from rusd.raft.message import Message as RaftMessage
 from rusd.raft.message import MessageKind
 from rusd.runtime.log import Logger
+from rusd.server.listeners import Ports
+from rusd.server.member import Ends, Member
 from rusd.tls.listeners import open_tls
 from rusd.wire.http2 import frames
 from tests.fuzz.calls import Method

@@ -180,7 +180,7 @@ MUTATIONS: Final = {
         (_DECISION,),
     ),
     "forces-new-cluster-again": Mutation(
-        "member.py",
+        "server/member.py",
         "config.force_new_cluster and not forced.exists()",
         "config.force_new_cluster",
         (
@@ -285,7 +285,7 @@ MUTATIONS: Final = {
         ("tests/unit/membership/test_rejoin.py",),
     ),
     "one-peer-removes": Mutation(
-        "member.py",
+        "server/member.py",
         "len(self._refused_by) >= min(2, len(self.membership.members) - 1)",
         "True",
         (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
@@ -709,7 +709,7 @@ MUTATIONS: Final = {
         ),
     ),
     "disarm-when-disabled": Mutation(
-        "member.py",
+        "server/member.py",
         "if config.reclaim_space:",
         "if True:",
         (f"{_ALARMS}::test_alarm_is_not_cleared_with_reclaim_space_disabled",),

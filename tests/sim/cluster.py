@@ -23,13 +23,13 @@ from unittest.mock import patch
 from rocksdict import Env
 
 from rusd.backup.source import OpenBackup
-from rusd.member import Member
 from rusd.mvcc import deletion, long_txn
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.tables import rows
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
 from rusd.runtime.feature_levels import LEVEL
+from rusd.server.member import Member
 from rusd.statemachine import apply
 from rusd.storage import engine, wal
 from rusd.storage.engine import Engine

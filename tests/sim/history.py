@@ -13,11 +13,11 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from rusd.member import Member
 from rusd.mvcc.packs import events_in
 from rusd.mvcc.records import REVISION
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
+from rusd.server.member import Member
 from tests.sim.violation import require
 
 _EVENT: Final = 12

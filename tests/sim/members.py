@@ -14,11 +14,9 @@ from queue import Empty
 from typing import Any, Final, cast
 
 from rusd.api.errors import status_of
-from rusd.api.services import Services
 from rusd.client.errors import StatusError
 from rusd.config import load
 from rusd.environment import Environment, Thread
-from rusd.member import Ends, Member
 from rusd.membership.decision import Wait
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
@@ -26,6 +24,8 @@ from rusd.node.errors import DivergedError
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
+from rusd.server.member import Ends, Member
+from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import Origin, Receiver
 from rusd.wire.service import RequestHead
@@ -186,7 +186,7 @@ class SimulatedMember:
         self._task = loop.create_task(self._run(self.machine, restart))
 
     async def _run(self, machine: Machine, restart: Restart | None) -> None:
-        """As `rusd.server` does it."""
+        """As `rusd.server.run` does it."""
         log = self.log.of(machine)
 
         async def waiting(wait: Wait) -> None:

@@ -8,13 +8,13 @@ from typing import Final
 
 from rusd.auth.store import AuthStore
 from rusd.lease.lessor import Lessor
-from rusd.member import Member
 from rusd.mvcc.watch import Watchers
 from rusd.node.log_writer import LogWriter
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.raft.core import Core
+from rusd.server.member import Member
 from rusd.snapshots.receiving import SnapshotReceiver
 from rusd.snapshots.staging import Staging
 from rusd.upkeep.disk_space import DiskSpace

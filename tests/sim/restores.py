@@ -36,12 +36,12 @@ from rusd.archive.envelope import seal
 from rusd.archive.restore import RESOLUTION_MS, Chain, Point
 from rusd.backup.source import OpenBackup
 from rusd.cli import archive as command_line
-from rusd.member import Member
 from rusd.mvcc import journal, long_txn
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.auth_pb2 import Permission
 from rusd.raft.history import Epoch, History
+from rusd.server.member import Member
 from rusd.statemachine import apply
 from rusd.upkeep.archive_status import recovery_point_age
 from tests.methods import UNARY

@@ -12,10 +12,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from rusd.member import Member
 from rusd.mvcc.records import REVISION
 from rusd.mvcc.tables import DamagedTableError, rows
 from rusd.pb.kv_pb2 import Event
+from rusd.server.member import Member
 from tests.sim.history import _EVENT
 from tests.sim.machines import World
 from tests.sim.members import SimulatedMember

@@ -10,14 +10,14 @@ from pathlib import Path
 from typing import Any, Self
 
 from rusd.api.errors import status_of
-from rusd.api.services import Services
 from rusd.config import Config, load
 from rusd.environment import REAL, Environment
-from rusd.member import Ends, Member
 from rusd.mvcc.tables import Tables
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
+from rusd.server.member import Ends, Member
+from rusd.server.services import Services
 from rusd.statemachine.entry import Kind
 from rusd.wire.grpc import Status
 from rusd.wire.limits import Limits

@@ -88,7 +88,7 @@ def test_the_log_gives_the_same_rows_again(
 ) -> None:
     """All members must have the same state, whichever release has applied an entry."""
     # A WAL without a database is otherwise refused as corrupt.
-    monkeypatch.setattr("rusd.member.inspect", lambda *_: Local(Disk.EMPTY))
+    monkeypatch.setattr("rusd.server.member.inspect", lambda *_: Local(Disk.EMPTY))
     kept = data_of(release, tmp_path)
     level = level_of(release)
     with tables_of(current(kept / "member")) as tables:

@@ -53,7 +53,7 @@ class RequestReader:
 
     def end(self) -> None:
         """No more bytes come. Breaks the reference cycle with the parser, because the garbage
-        collector runs rarely (`rusd.server`).
+        collector runs rarely (`rusd.server.run`).
         """
         del self._parser
 

@@ -114,7 +114,7 @@ class Outgoing:
 
     def end(self) -> None:
         """The connection is gone: drop its callbacks. This breaks a reference cycle, because the
-        garbage collector runs rarely (`rusd.server`).
+        garbage collector runs rarely (`rusd.server.run`).
         """
         self.mark, self.drained, self._holds = _nothing, _nothing, _nothing
 

@@ -8,7 +8,6 @@ from typing import Any, cast
 import pytest
 
 from rusd.api import errors
-from rusd.metrics.member import member_families
 from rusd.node import log_writer
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
@@ -18,6 +17,7 @@ from rusd.pb.rpc_pb2 import (
     PutRequest,
     RangeRequest,
 )
+from rusd.server.metrics.member import member_families
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.unit.api.test_maintenance import Service, serving
 from tests.unit.gateway.test_gateway import Exchange

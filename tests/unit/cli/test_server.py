@@ -86,7 +86,7 @@ NOT_AT_START = {
     "rusd.gateway.gateway",
     "rusd.testing",
     "rusd.tls.settings",
-    "rusd.tracing",
+    "rusd.server.tracing",
     "yaml",
 }
 
@@ -103,7 +103,7 @@ def test_a_plain_start_loads_and_shows_others_nothing_that_it_need_not(tmp_path:
     finally:
         member.close()
     loaded = {line.rpartition("|")[2].strip() for line in lines if line.startswith("import time:")}
-    assert {"rusd.cli.start", "rusd.server", "rocksdict"} <= loaded
+    assert {"rusd.cli.start", "rusd.server.run", "rocksdict"} <= loaded
     assert loaded & NOT_AT_START == set()
 
 

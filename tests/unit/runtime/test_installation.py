@@ -38,7 +38,7 @@ def closure(modules: Iterable[str]) -> set[str]:
 
 
 def test_the_modules_that_processes_import_again_are_held() -> None:
-    shared = closure(PROCESSES) & closure(["rusd.server"]) | {"rusd.runtime.installation"}
+    shared = closure(PROCESSES) & closure(["rusd.server.run"]) | {"rusd.runtime.installation"}
     listed = {each for each in installation.SHARED.split() if each.startswith("rusd.")}
     assert listed == shared
 
@@ -56,7 +56,7 @@ def packages(nodes: Iterable[ast.AST]) -> set[str]:
 
 def test_packages_that_are_imported_late_are_held() -> None:
     """What is left of those that are loaded at the start is held in any case."""
-    at_start = [MODULES[module].body for module in closure(["rusd.server"])]
+    at_start = [MODULES[module].body for module in closure(["rusd.server.run"])]
     others = [
         ast.walk(tree) for name, tree in MODULES.items() if name.split(".")[1:2] not in COMMANDS
     ]

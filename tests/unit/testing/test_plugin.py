@@ -153,7 +153,7 @@ def test_a_session_without_members_starts_nothing(pytester: pytest.Pytester) -> 
         import sys
         from rusd.testing import processes
         assert processes._current is None
-        assert "rusd.server" not in sys.modules
+        assert "rusd.server.run" not in sys.modules
         assert "http.client" not in sys.modules
     """
     run(pytester, tests).assert_outcomes(passed=1)

@@ -1,4 +1,4 @@
-"""rusd/server.py: a server stops in a fixed order, and a start that fails leaves nothing open."""
+"""rusd/server/run.py: a server stops in a fixed order, and a start that fails leaves nothing open."""
 
 import asyncio
 import socket
@@ -8,15 +8,15 @@ from typing import Any
 
 import pytest
 
-from rusd import server
-from rusd.api.services import Services
 from rusd.config import load
-from rusd.member import Member
 from rusd.runtime.log import Logger
+from rusd.server import run
+from rusd.server.member import Member
+from rusd.server.services import Services
 from rusd.wire.server import Server
 from tests.members import free_ports
 from tests.unit.running import SECONDS, until
-from tests.unit.test_member import open_files
+from tests.unit.server.test_member import open_files
 
 STEPS = (
     (Member, "resign"),  # clients that wait for a leader are refused, another member leads
@@ -47,7 +47,7 @@ class Running:
             ],
             {},
         )
-        monkeypatch.setattr(server, "stop_on_signals", lambda *given: self.stops.append(given[2]))
+        monkeypatch.setattr(run, "stop_on_signals", lambda *given: self.stops.append(given[2]))
         # They are the process's, which goes on here.
         for name in (
             "raise_limit",
@@ -55,7 +55,7 @@ class Running:
             "_share_the_interpreter",
             "_keep_freed_memory",
         ):
-            monkeypatch.setattr(server, name, lambda: None)
+            monkeypatch.setattr(run, name, lambda: None)
         for kind, name in STEPS:
             monkeypatch.setattr(kind, name, self._noting(kind, name))
 
@@ -69,7 +69,7 @@ class Running:
         return noting
 
     async def serve(self) -> object:
-        return await server._serve(self.config, Logger(outputs=()))
+        return await run._serve(self.config, Logger(outputs=()))
 
 
 @pytest.mark.parametrize("code", [0, 1])
@@ -81,7 +81,7 @@ def test_a_server_stops_from_its_clients_to_its_disk(
 
     async def test() -> None:
         ready: list[str] = []
-        monkeypatch.setattr(server, "tell", ready.append)
+        monkeypatch.setattr(run, "tell", ready.append)
         served = asyncio.ensure_future(running.serve())
         await until(lambda: ready or served.done(), "it is ready")
         running.stops[0](OSError("a failed write") if code else 0)

@@ -5,8 +5,8 @@ from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
-from rusd.metrics.family import Family, Reading
 from rusd.runtime.histogram import Histogram
+from rusd.server.metrics.family import Family, Reading
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 
 if TYPE_CHECKING:

@@ -10,12 +10,12 @@ from itertools import accumulate
 from typing import Final
 from urllib.parse import parse_qs
 
-from rusd.metrics.family import Family, Kind
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.histogram import Histogram
 from rusd.runtime.tasks import Tasks
+from rusd.server.metrics.family import Family, Kind
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 
 _SECONDS: Final = 10.0

@@ -1,4 +1,4 @@
-"""One member of a cluster, without any client service. `rusd/api/services.py` adds these."""
+"""One member of a cluster, without any client service. `rusd/server/services.py` adds these."""
 
 import asyncio
 import math

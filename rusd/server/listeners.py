@@ -11,30 +11,30 @@ from rusd.api.access import NEEDS
 from rusd.api.gate import Refused
 from rusd.api.http import Http, browsers_to, get_only, version
 from rusd.api.http_health import starting
-from rusd.api.services import Services
 from rusd.api.variables import variables
 from rusd.auth.provider import Provider
 from rusd.config import Config, ConfigError
 from rusd.config.listening import Place, places
 from rusd.gateway.front import Front
 from rusd.gateway.late import LateHandler
-from rusd.member import GRPC_OVERHEAD, Member
 from rusd.membership.decision import Wait
-from rusd.metrics.archive import archive_families
-from rusd.metrics.calls import CallMetrics, check_families
-from rusd.metrics.disk import corruption_families, disk_families, space_family
-from rusd.metrics.exposition import Exposition
-from rusd.metrics.family import Family
-from rusd.metrics.keyspace import keyspace_families
-from rusd.metrics.listeners import listener_families
-from rusd.metrics.member import member_families, membership_families
-from rusd.metrics.peers import peer_families, snapshot_families
-from rusd.metrics.process import process_families
-from rusd.metrics.recent import EachRecent, Recent
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
+from rusd.server.member import GRPC_OVERHEAD, Member
+from rusd.server.metrics.archive import archive_families
+from rusd.server.metrics.disk import corruption_families, disk_families, space_family
+from rusd.server.metrics.family import Family
+from rusd.server.metrics.grpc import CallMetrics, check_families
+from rusd.server.metrics.handler import Exposition
+from rusd.server.metrics.history import EachRecent, Recent
+from rusd.server.metrics.keyspace import keyspace_families
+from rusd.server.metrics.listeners import listener_families
+from rusd.server.metrics.member import member_families, membership_families
+from rusd.server.metrics.peers import peer_families, snapshot_families
+from rusd.server.metrics.process import process_families
+from rusd.server.services import Services
 from rusd.tls.listeners import Tls
 from rusd.upkeep.member_checks import check_certificates
 from rusd.wire.address import is_path
@@ -49,7 +49,7 @@ from rusd.wire.server import Protocols, Server
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 
 if TYPE_CHECKING:
-    from rusd.tracing import Tracing
+    from rusd.server.tracing import Tracing
 
 _DRAIN_SECONDS: Final = 5.0
 """How long calls that are under way may go on when the member stops."""
@@ -304,7 +304,7 @@ def tracing_for(config: Config, log: Logger) -> "Tracing | None":
     if not config.enable_distributed_tracing:
         return None
     try:
-        from rusd.tracing import Tracing
+        from rusd.server.tracing import Tracing
     except ImportError as error:
         raise ConfigError(
             f"--enable-distributed-tracing needs more: pip install 'rusd[tracing]' ({error})"

@@ -1,12 +1,12 @@
-"""rusd/metrics/exposition.py: values read on the loop come out in Prometheus' format."""
+"""rusd/server/metrics/handler.py: values read on the loop come out in Prometheus' format."""
 
 import threading
 from collections.abc import Callable
 
-from rusd.metrics.exposition import CONTENT_TYPE, Exposition, render
-from rusd.metrics.family import Family, Reading, counter, gauge, histogram
-from rusd.metrics.process import process_families
 from rusd.runtime.histogram import Histogram
+from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
+from rusd.server.metrics.handler import CONTENT_TYPE, Exposition, render
+from rusd.server.metrics.process import process_families
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.compat.scrape import parse
 from tests.unit.gateway.test_gateway import Exchange

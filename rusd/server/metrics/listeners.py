@@ -2,7 +2,7 @@
 
 from typing import TYPE_CHECKING
 
-from rusd.metrics.family import Family, counter, gauge
+from rusd.server.metrics.family import Family, counter, gauge
 from rusd.wire.fd_budget import Descriptors
 
 if TYPE_CHECKING:

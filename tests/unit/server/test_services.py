@@ -1,4 +1,4 @@
-"""rusd/api/services.py: all methods of a member."""
+"""rusd/server/services.py: all methods of a member."""
 
 from pathlib import Path
 

@@ -5,7 +5,7 @@ import resource
 from pathlib import Path
 from typing import Final
 
-from rusd.metrics.family import Family, counter, gauge
+from rusd.server.metrics.family import Family, counter, gauge
 
 _PROC: Final = Path("/proc/self")
 _UNLIMITED: Final = 2.0**64 - 1

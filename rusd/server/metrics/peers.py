@@ -2,9 +2,9 @@
 
 from collections.abc import Callable, Mapping
 
-from rusd.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.peers.traffic import Traffic
 from rusd.peers.transport import Peers
+from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.snapshots.transfers import Transfers
 
 

@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from rusd.api.backup import BackupService
-from rusd.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.node.fault_reports import Damage
+from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal

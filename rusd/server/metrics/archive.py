@@ -3,8 +3,8 @@
 from collections.abc import Callable
 
 from rusd.archive.archiver import Archiver
-from rusd.metrics.family import Family, counter, gauge
 from rusd.pb.overview_pb2 import Archive
+from rusd.server.metrics.family import Family, counter, gauge
 from rusd.upkeep.archive_status import recovery_point_age
 
 

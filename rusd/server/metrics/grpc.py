@@ -6,8 +6,8 @@ from typing import Final
 from google.protobuf.descriptor import MethodDescriptor
 
 from rusd.api.http_health import Checks
-from rusd.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.pb.pool import POOL
+from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.wire.grpc import Code
 from rusd.wire.latency import Timer
 from rusd.wire.server import Server

@@ -1,14 +1,14 @@
-"""rusd/metrics/recent.py: the last hour of a member, in memory."""
+"""rusd/server/metrics/history.py: the last hour of a member, in memory."""
 
 import json
 from itertools import count
 
 import pytest
 
-from rusd.metrics import recent
-from rusd.metrics.family import Kind, counter, gauge, histogram
-from rusd.metrics.recent import Recent, within
 from rusd.runtime.histogram import Histogram
+from rusd.server.metrics import history
+from rusd.server.metrics.family import Kind, counter, gauge, histogram
+from rusd.server.metrics.history import Recent, within
 from rusd.wire.http import HttpRequest
 from tests.unit.gateway.test_gateway import Exchange
 from tests.unit.running import until
@@ -29,8 +29,8 @@ def test_what_most_are_within(counts: list[int], part: float, expected: float) -
 
 
 async def test_samples_are_what_happened_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recent, "_SECONDS", 0.001)
-    monkeypatch.setattr(recent, "_METRICS", {"reads": "a", "keys": "b", "sync": "c"})
+    monkeypatch.setattr(history, "_SECONDS", 0.001)
+    monkeypatch.setattr(history, "_METRICS", {"reads": "a", "keys": "b", "sync": "c"})
     times, reads = Histogram((1.0, 2.0)), count()
 
     def read() -> int:

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.metrics.disk import space_family
+from rusd.server.metrics.disk import space_family
 
 
 def test_each_folder_has_the_free_space_of_its_disk(tmp_path: Path) -> None:

@@ -18,18 +18,18 @@ import rusd
 from rusd.api.errors import status_of
 from rusd.auth.provider import TokenOptionsError, provider
 from rusd.config import Config, ConfigError
-from rusd.member import Ends, Member
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
 from rusd.node.errors import BootstrapError, DamagedDataError, DivergedError
 from rusd.node.fault_reports import advice
-from rusd.ports import Ports, StartupPorts, listen_to_members, tracing_for
 from rusd.runtime import installation
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.sd_notify import READY, STOPPING, tell
 from rusd.runtime.signals import stop_on_signals
 from rusd.runtime.syscalls import give_way, private_files, threads_named
+from rusd.server.listeners import Ports, StartupPorts, listen_to_members, tracing_for
+from rusd.server.member import Ends, Member
 from rusd.storage.errors import DamagedLogError
 from rusd.storage.format import is_etcds
 from rusd.tls.errors import TlsError

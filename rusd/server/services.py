@@ -25,9 +25,9 @@ from rusd.archive.query_client import QueryClient
 from rusd.auth.passwords import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
 from rusd.backup.source import Backups
 from rusd.config import Config
-from rusd.member import GRPC_OVERHEAD, Member
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
+from rusd.server.member import GRPC_OVERHEAD, Member
 from rusd.wire.server import Server
 from rusd.wire.service import StreamMethod, UnaryMethod
 

@@ -1,4 +1,4 @@
-"""rusd/member.py: a start that fails at any step closes what it opened."""
+"""rusd/server/member.py: a start that fails at any step closes what it opened."""
 
 import gc
 import os
@@ -40,7 +40,7 @@ async def test_a_start_that_fails_closes_what_it_opened(
 
     for step in STEPS:
         with monkeypatch.context() as patched:
-            patched.setattr(f"rusd.member.{step}", fail)
+            patched.setattr(f"rusd.server.member.{step}", fail)
             with pytest.raises(OSError, match="a fault of the test"):
                 async with running(tmp_path):
                     pass

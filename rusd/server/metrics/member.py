@@ -7,12 +7,12 @@ import rusd
 from rusd.config.feature_gates import MEANINGFUL
 from rusd.membership.conflicts import Verdict
 from rusd.membership.monitor import HistoryMonitor
-from rusd.metrics.family import Family, counter, gauge, histogram
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads
 from rusd.node.reconfiguration import Reconfiguration
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
+from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.level import Level
 from rusd.upkeep.acts import Acts
