@@ -1,4 +1,4 @@
-"""Writes rusd/kubernetes/fields.json: the fields of the objects that Kubernetes stores.
+"""Writes rusd/console/kubernetes/fields.json: the fields of the objects that Kubernetes stores.
 
 Their numbers and types stand in the .proto files of Kubernetes' published Go modules; their names,
 and whether an empty one is shown, in the tags of the Go structs. To be run for each new release of
@@ -29,7 +29,7 @@ KNOWN: Final = {
     "k8s.io.apimachinery.pkg.runtime.RawExtension": "json",
     "k8s.io.apimachinery.pkg.util.intstr.IntOrString": "intorstring",
 }
-"""Types that rusd/kubernetes/ shows in a way of their own, by its names for them."""
+"""Types that rusd/console/kubernetes/ shows in a way of their own, by its names for them."""
 
 _PACKAGE: Final = re.compile(r"^package (.+);", re.M)
 _MESSAGE: Final = re.compile(r"^message (\w+) \{\n(.*?)^\}", re.M | re.S)

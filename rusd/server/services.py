@@ -11,20 +11,20 @@ from rusd.api.gate import Gate
 from rusd.api.grpc_health import Health
 from rusd.api.http_health import Checks
 from rusd.api.identities import Identities
-from rusd.api.insight import Insight
 from rusd.api.kv import KV
 from rusd.api.lease import LeaseService
 from rusd.api.lock import Lock
 from rusd.api.maintenance import Maintenance
-from rusd.api.objects import Objects
-from rusd.api.overview import Overview
-from rusd.api.past import PastService
 from rusd.api.slow import SlowReads
 from rusd.api.watch import Watch
 from rusd.archive.query_client import QueryClient
 from rusd.auth.passwords import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
 from rusd.backup.source import Backups
 from rusd.config import Config
+from rusd.console.archive_service import PastService
+from rusd.console.cluster_status import Overview
+from rusd.console.insight_service import Insight
+from rusd.console.yaml_service import Objects
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.server.member import GRPC_OVERHEAD, Member

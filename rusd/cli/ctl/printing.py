@@ -165,8 +165,8 @@ class YamlPrinter(Printer):
 
     def _manifest(self, each: kv.KeyValue) -> None:
         """Print an object without what only the cluster that had it can use."""
-        from rusd.kubernetes import as_yaml, decoded
-        from rusd.kubernetes.manifests import manifest
+        from rusd.console.kubernetes import as_yaml, decoded
+        from rusd.console.kubernetes.manifests import manifest
 
         found = decoded(each.value)
         if not (isinstance(found, dict) and {"apiVersion", "kind"} <= found.keys()):
@@ -183,7 +183,7 @@ class YamlPrinter(Printer):
         self._print(each.value)
 
     def _print(self, data: Any) -> None:
-        from rusd.kubernetes import as_yaml
+        from rusd.console.kubernetes import as_yaml
 
         write(as_yaml(self._readable(data)))
 
@@ -197,7 +197,7 @@ class YamlPrinter(Printer):
             return data
         if self.hexadecimal:
             return self.text(data).decode()
-        from rusd.kubernetes import decoded
+        from rusd.console.kubernetes import decoded
 
         found = decoded(data)
         if found is not None:

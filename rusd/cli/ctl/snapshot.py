@@ -247,7 +247,7 @@ def _shown(status: "Status", form: str) -> str:
     if form == "json":
         return encoded(document)
     if form == "yaml":
-        from rusd.kubernetes import as_yaml
+        from rusd.console.kubernetes import as_yaml
 
         return as_yaml(document)
     if form == "fields":

@@ -9,9 +9,9 @@ from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.session import Session
 from rusd.cli.table import Table
 from rusd.client.methods import Method
+from rusd.console.upgrade_status import UnsafeVersionError, check_target, newest, steps
 from rusd.pb import overview_pb2 as pb
 from rusd.runtime.feature_levels import RELEASES
-from rusd.upkeep.upgrade import UnsafeVersionError, check_target, newest, steps
 
 MEMBERS: Final = Method("/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, True)
 _FINALIZE: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)

@@ -6,9 +6,9 @@ import pytest
 
 import rusd
 from rusd.cli.ctl.upgrade import upgrade
+from rusd.console.upgrade_status import UnsafeVersionError, check_target, steps
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import MemberState, Report
-from rusd.upkeep.upgrade import UnsafeVersionError, check_target, steps
 from tests.lines import run_line
 from tests.members import Member, running, rusd_command
 

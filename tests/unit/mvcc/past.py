@@ -3,9 +3,9 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from rusd.mvcc.history import differences, history
+from rusd.console.key_history import differences, history
+from rusd.console.key_usage import Grouping, Usage, usage
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.usage import Grouping, Usage, usage
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
 from tests.unit.mvcc.model import Model

@@ -10,9 +10,10 @@ import pytest
 from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
+from rusd.console import key_history, key_usage
 from rusd.mvcc import changes as changes_module
 from rusd.mvcc import content as content_module
-from rusd.mvcc import deletion, hashing, history, long_txn, packs, ranges, usage, views
+from rusd.mvcc import deletion, hashing, long_txn, packs, ranges, views
 from rusd.mvcc import keyspace as keyspace_module
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.deletion import write_ahead
@@ -44,9 +45,9 @@ def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(views, "_EVENTS_AT_LEAST", views._EVENTS_AT_LEAST)
     monkeypatch.setattr(ranges, "_CHUNK_BYTES", 200)
     monkeypatch.setattr(views, "_FROM_MEMORY", 3)
-    monkeypatch.setattr(usage, "_CHUNK", 3)
-    monkeypatch.setattr(usage, "_PACKED", 1)
-    for module in (ranges, views, changes_module, history):
+    monkeypatch.setattr(key_usage, "_CHUNK", 3)
+    monkeypatch.setattr(key_usage, "_PACKED", 1)
+    for module in (ranges, views, changes_module, key_history):
         monkeypatch.setattr(module, "_SLICE", 2)
     monkeypatch.setattr(keyspace_module, "LARGE", 500)
     monkeypatch.setattr(content_module, "_BLOCK", 2)

@@ -1,4 +1,4 @@
-"""rusd/api/overview.py: one member says how all are."""
+"""rusd/console/cluster_status.py: one member says how all are."""
 
 import rusd
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from rusd.kubernetes.manifests import manifest
+from rusd.console.kubernetes.manifests import manifest
 
 OWNED = {
     "apiVersion": "apps/v1",

@@ -13,17 +13,17 @@ from google.protobuf.message import Message
 from rusd.api import errors
 from rusd.api.identities import Identities, identity_of
 from rusd.api.parsing import parsed
-from rusd.api.sampling import Kind, Sample, Sampler
 from rusd.api.slices import run_sliced
 from rusd.api.watch import Watch, WatchStream
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
 from rusd.auth.tokens import TokenAheadError
+from rusd.console.key_history import differences, history
+from rusd.console.key_search import search
+from rusd.console.key_usage import Grouping, Usage, usage
+from rusd.console.request_sampler import Kind, Sample, Sampler
 from rusd.mvcc.errors import UnknownTimeError
-from rusd.mvcc.history import differences, history
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.search import search
-from rusd.mvcc.usage import Grouping, Usage, usage
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads

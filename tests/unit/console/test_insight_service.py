@@ -10,7 +10,7 @@ import pytest
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.mvcc.search import search
+from rusd.console.key_search import search
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import prefix_end
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest

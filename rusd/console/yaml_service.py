@@ -48,6 +48,6 @@ class Objects:
 
 
 def _yaml(values: list[bytes]) -> list[str]:
-    from rusd.kubernetes import to_yaml  # on the thread, because it reads a table of 200 kB
+    from rusd.console.kubernetes import to_yaml  # on the thread, because it reads a table of 200 kB
 
     return [to_yaml(value) or "" for value in values]

@@ -11,6 +11,7 @@ from rusd.api.backup import BackupService
 from rusd.api.maintenance import Maintenance
 from rusd.api.parsing import parsed
 from rusd.archive.archiver import Archiver
+from rusd.console.upgrade_status import newest, steps
 from rusd.node.headers import Headers
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
@@ -23,7 +24,6 @@ from rusd.statemachine.membership import Membership
 from rusd.upkeep.acts import Acts
 from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.upkeep.finalization import Finalization, FinalizationError
-from rusd.upkeep.upgrade import newest, steps
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 

@@ -1,7 +1,7 @@
 """Shows the objects that Kubernetes stores as YAML. An object of 1 MB may take a second."""
 
-from rusd.kubernetes.objects import decoded
-from rusd.kubernetes.printing import as_yaml
+from rusd.console.kubernetes.decode import decoded
+from rusd.console.kubernetes.yaml_dump import as_yaml
 
 __all__ = ["as_yaml", "decoded", "to_yaml"]
 

@@ -206,4 +206,4 @@ _FORMS: Final[dict[str, Callable[[Any], Any]]] = {
 
 @cache
 def _table() -> Any:
-    return json.loads(installation.data("rusd.kubernetes")["fields.json"])
+    return json.loads(installation.data("rusd.console.kubernetes")["fields.json"])

@@ -8,8 +8,8 @@ from typing import Final
 
 import pytest
 
-from rusd.kubernetes import as_yaml, decoded, to_yaml
-from rusd.kubernetes.objects import MOST_LINES
+from rusd.console.kubernetes import as_yaml, decoded, to_yaml
+from rusd.console.kubernetes.decode import MOST_LINES
 
 OBJECTS: Final = Path(__file__).with_name("objects")
 

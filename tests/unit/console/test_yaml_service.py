@@ -1,4 +1,4 @@
-"""rusd/api/objects.py: what Kubernetes stores, as text."""
+"""rusd/console/yaml_service.py: what Kubernetes stores, as text."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.api.objects import Objects
+from rusd.console.yaml_service import Objects
 from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from tests.unit.running import Recorder, call
 
