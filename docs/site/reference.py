@@ -14,9 +14,9 @@ from urllib.request import urlopen
 
 import rusd.client
 import rusd.testing
+from rusd.api.http.routes import ROUTES
 from rusd.cli.manual import SECTIONS
 from rusd.config.flags import FLAGS, IGNORED, Flag
-from rusd.gateway.paths import ROUTES
 
 PROTOS: Final = Path(__file__).parents[2] / "protos"
 _FORMS: Final = "How flags are given"

@@ -9,8 +9,8 @@ from hashlib import sha256
 from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
-from rusd.api.identities import identity_of
-from rusd.api.parsing import parsed
+from rusd.api.authenticator import identity_of
+from rusd.api.decode import parsed
 from rusd.auth.errors import (
     AuthError,
     AuthFailedError,

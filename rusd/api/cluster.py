@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
-from rusd.api.parsing import parsed
+from rusd.api.decode import parsed
 from rusd.node.headers import Headers
 from rusd.node.reads import Done
 from rusd.node.reconfiguration import JOINS, Reconfiguration

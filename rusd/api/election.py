@@ -3,9 +3,9 @@
 from contextlib import aclosing, suppress
 from typing import Final
 
-from rusd.api.call_tasks import CallTasks, Send
-from rusd.api.lock_queue import change_own, end_of, oldest, prefix_of, take_place, wait_turn
-from rusd.api.own_calls import CallError, InnerClient, first_event
+from rusd.api.async_handlers import CallTasks, Send
+from rusd.api.concurrency import change_own, end_of, oldest, prefix_of, take_place, wait_turn
+from rusd.api.local_client import CallError, InnerClient, first_event
 from rusd.pb import election_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event

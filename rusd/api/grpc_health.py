@@ -5,7 +5,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.parsing import parsed
+from rusd.api.decode import parsed
 from rusd.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, ServerStream, StreamHandler, StreamMethod, UnaryMethod

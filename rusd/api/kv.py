@@ -8,10 +8,10 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.identities import Identities, identity_of
-from rusd.api.parsing import parsed
-from rusd.api.slices import report, run_sliced, share
-from rusd.api.slow import SlowReads
+from rusd.api.authenticator import Identities, identity_of
+from rusd.api.decode import parsed
+from rusd.api.read_scheduler import report, run_sliced, share
+from rusd.api.slow_log import SlowReads
 from rusd.api.validate import (
     SHORT_TXN,
     check_delete_range,

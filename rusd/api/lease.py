@@ -8,9 +8,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.identities import Identities, StreamUser, identity_of
-from rusd.api.parsing import parsed
-from rusd.api.slices import run_sliced
+from rusd.api.authenticator import Identities, StreamUser, identity_of
+from rusd.api.decode import parsed
+from rusd.api.read_scheduler import run_sliced
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.lease.lessor import MAX_TTL, Lessor, NoSuchLeaseError
 from rusd.mvcc.keyspace import Keyspace

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from rusd.api.call_tasks import CallTasks, Send
-from rusd.api.lock_queue import take_place, wait_turn
-from rusd.api.own_calls import CallError, InnerClient
+from rusd.api.async_handlers import CallTasks, Send
+from rusd.api.concurrency import take_place, wait_turn
+from rusd.api.local_client import CallError, InnerClient
 from rusd.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from rusd.wire.service import StreamMethod
 

@@ -8,8 +8,8 @@ from typing import Final
 
 import rusd
 from rusd.api import errors
-from rusd.api.parsing import parsed
-from rusd.api.slices import run_sliced
+from rusd.api.decode import parsed
+from rusd.api.read_scheduler import run_sliced
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tables import DamagedTableError

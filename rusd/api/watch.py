@@ -8,7 +8,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.identities import Identities, StreamUser
+from rusd.api.authenticator import Identities, StreamUser
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.batches import Piece, Selection, fragments
 from rusd.mvcc.keyspace import Keyspace

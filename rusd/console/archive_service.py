@@ -3,8 +3,8 @@
 from typing import Final
 
 from rusd.api import errors
-from rusd.api.identities import Identities, identity_of
-from rusd.api.parsing import parsed
+from rusd.api.authenticator import Identities, identity_of
+from rusd.api.decode import parsed
 from rusd.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity

@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Final
 
 import rusd
-from rusd.api.backup import BackupService
+from rusd.api.decode import parsed
 from rusd.api.maintenance import Maintenance
-from rusd.api.parsing import parsed
+from rusd.api.snapshot import BackupService
 from rusd.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest, steps
 from rusd.node.headers import Headers

@@ -11,9 +11,9 @@ from typing import Final
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.api.identities import Identities, identity_of
-from rusd.api.parsing import parsed
-from rusd.api.slices import run_sliced
+from rusd.api.authenticator import Identities, identity_of
+from rusd.api.decode import parsed
+from rusd.api.read_scheduler import run_sliced
 from rusd.api.watch import Watch, WatchStream
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity

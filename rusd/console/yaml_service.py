@@ -6,7 +6,7 @@ from functools import partial
 from typing import Final
 
 from rusd.api import errors
-from rusd.api.parsing import parsed
+from rusd.api.decode import parsed
 from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from rusd.wire.service import Call, Client, UnaryMethod
 

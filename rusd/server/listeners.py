@@ -7,16 +7,16 @@ from functools import partial
 from socket import socket
 from typing import TYPE_CHECKING, Final
 
-from rusd.api.access import NEEDS
-from rusd.api.gate import Refused
-from rusd.api.http import Http, browsers_to, get_only, version
-from rusd.api.http_health import starting
-from rusd.api.variables import variables
+from rusd.api.http.access_control import Front
+from rusd.api.http.debug_vars import variables
+from rusd.api.http.health import starting
+from rusd.api.http.lazy_handler import LateHandler
+from rusd.api.http.router import Http, browsers_to, get_only, version
+from rusd.api.interceptors import Refused
+from rusd.api.method_permissions import NEEDS
 from rusd.auth.provider import Provider
 from rusd.config import Config, ConfigError
 from rusd.config.listening import Place, places
-from rusd.gateway.front import Front
-from rusd.gateway.late import LateHandler
 from rusd.membership.decision import Wait
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
@@ -287,7 +287,7 @@ def _front(
     """The part of the client port that answers plain HTTP requests."""
 
     def load() -> Callable[[], HttpHandler]:
-        from rusd.gateway.gateway import Gateway
+        from rusd.api.http.gateway import Gateway
 
         return lambda: Gateway(calls(), thread, config.max_request_bytes + GRPC_OVERHEAD).handle
 

@@ -4,18 +4,18 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rusd.api.auth import AuthService
-from rusd.api.backup import BackupService
+from rusd.api.authenticator import Identities
 from rusd.api.cluster import Cluster
 from rusd.api.election import Election
-from rusd.api.gate import Gate
 from rusd.api.grpc_health import Health
-from rusd.api.http_health import Checks
-from rusd.api.identities import Identities
+from rusd.api.http.health import Checks
+from rusd.api.interceptors import Gate
 from rusd.api.kv import KV
 from rusd.api.lease import LeaseService
 from rusd.api.lock import Lock
 from rusd.api.maintenance import Maintenance
-from rusd.api.slow import SlowReads
+from rusd.api.slow_log import SlowReads
+from rusd.api.snapshot import BackupService
 from rusd.api.watch import Watch
 from rusd.archive.query_client import QueryClient
 from rusd.auth.passwords import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords

@@ -37,8 +37,8 @@ def main(client: int) -> None:
     if os.getppid() != client:
         return
     # These imports take long; forked members do not repeat them.
+    import rusd.api.http.gateway
     import rusd.cli
-    import rusd.gateway.gateway
     import rusd.server.run  # noqa: F401
 
     gc.collect()

@@ -177,7 +177,7 @@ SILENT = {"/v3/watch", "/v3/lease/keepalive"}
 
 
 def test_every_path_of_the_gateway_is_asked() -> None:
-    from rusd.gateway.paths import ROUTES
+    from rusd.api.http.routes import ROUTES
 
     assert BODIES.keys() | RUSDS.keys() | ARCHIVED | {DOWNGRADE} == ROUTES.keys()
 

@@ -20,9 +20,9 @@ from google.protobuf.message import Message
 from hpack import Encoder
 
 from rusd.api.errors import status_of
+from rusd.api.http.routes import ROUTES
 from rusd.auth.provider import provider
 from rusd.config import load
-from rusd.gateway.paths import ROUTES
 from rusd.mvcc.records import varint
 from rusd.peers.protocol import (
     PING,

@@ -461,7 +461,7 @@ MUTATIONS: Final = {
         ),
     ),
     "diverged-streams": Mutation(
-        "api/gate.py",
+        "api/interceptors.py",
         "if self._replica.divergence is not None and method.path not in _OF_DIVERGED:",
         "if False:",
         (
@@ -797,10 +797,10 @@ MUTATIONS: Final = {
     ),
     # Requests.
     "held-unbounded": Mutation(
-        "api/gate.py",
+        "api/interceptors.py",
         "self._room -= 5 + len(data)",
         "self._room -= 0",
-        ("tests/unit/api/test_gate.py",),
+        ("tests/unit/api/test_interceptors.py",),
     ),
     "stale-read": Mutation(
         "node/reads.py",

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
+from rusd.api.http.routes import ROUTES
 from rusd.config.flags import FLAGS
-from rusd.gateway.paths import ROUTES
 
 _ROOT = Path(__file__).parents[2]
 

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from rusd.api.backup import BackupService
+from rusd.api.snapshot import BackupService
 from rusd.node.fault_reports import Damage
 from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier

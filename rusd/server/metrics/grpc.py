@@ -5,7 +5,7 @@ from typing import Final
 
 from google.protobuf.descriptor import MethodDescriptor
 
-from rusd.api.http_health import Checks
+from rusd.api.http.health import Checks
 from rusd.pb.pool import POOL
 from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.wire.grpc import Code

@@ -3,8 +3,8 @@
 import logging
 from typing import Any, Final, cast
 
-from rusd.api.gate import Gate
-from rusd.api.identities import Identities, identity_of
+from rusd.api.authenticator import Identities, identity_of
+from rusd.api.interceptors import Gate
 from rusd.wire.dispatcher import Turn
 from rusd.wire.service import (
     Call,

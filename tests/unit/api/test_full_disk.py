@@ -19,8 +19,8 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.server.metrics.member import member_families
 from rusd.wire.http import HttpRequest, HttpResponse
+from tests.unit.api.http.test_gateway import Exchange
 from tests.unit.api.test_maintenance import Service, serving
-from tests.unit.gateway.test_gateway import Exchange
 from tests.unit.node.test_log_writer import no_room
 from tests.unit.running import MEMBER_ID, Running, until
 

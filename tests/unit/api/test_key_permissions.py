@@ -17,8 +17,8 @@ from google.protobuf import json_format
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
-from rusd.api.access import NEEDS
-from rusd.gateway.paths import ROUTES
+from rusd.api.http.routes import ROUTES
+from rusd.api.method_permissions import NEEDS
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import overview_pb2 as overview
 from rusd.pb import rpc_pb2 as rpc

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message import Message
 
 from rusd.api import errors, lock
-from rusd.api.own_calls import CallError, InnerClient
+from rusd.api.local_client import CallError, InnerClient
 from rusd.pb.election_pb2 import LeaderRequest, LeaderResponse
 from rusd.pb.lock_pb2 import LockRequest
 from rusd.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest

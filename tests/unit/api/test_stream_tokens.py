@@ -8,8 +8,8 @@ from time import monotonic, time
 
 import pytest
 
-from rusd.api import errors, gate
-from rusd.api.access import Need, need
+from rusd.api import errors, interceptors
+from rusd.api.method_permissions import Need, need
 from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.tokens import Login, SimpleTokens, digest
 from rusd.node.errors import TimedOutReadError
@@ -98,7 +98,7 @@ async def test_stream_waits_until_its_token_is_applied(
 
 
 async def test_waiting_streams_are_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gate, "_MAX_CATCHING_UP_STREAMS", 3)
+    monkeypatch.setattr(interceptors, "_MAX_CATCHING_UP_STREAMS", 3)
     retry = [errors.TIMEOUT_WAIT_APPLIED_INDEX]
     async with _lagging(tmp_path) as (trio, token):
         gated, metadata = Gated(trio[3]), {b"token": token}

@@ -83,7 +83,7 @@ NOT_AT_START = {
     "rusd.backup.export",
     "rusd.bbolt",
     "rusd.cli.ctl",
-    "rusd.gateway.gateway",
+    "rusd.api.http.gateway",
     "rusd.testing",
     "rusd.tls.settings",
     "rusd.server.tracing",

@@ -7,7 +7,7 @@ import pytest
 
 from rusd.console.pages import Console
 from rusd.wire.http import HttpRequest, HttpResponse
-from tests.unit.gateway.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import Exchange
 
 
 @pytest.fixture(scope="module")

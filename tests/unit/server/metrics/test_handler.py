@@ -9,7 +9,7 @@ from rusd.server.metrics.handler import CONTENT_TYPE, Exposition, render
 from rusd.server.metrics.process import process_families
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.compat.scrape import parse
-from tests.unit.gateway.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import Exchange
 
 
 def rendered(*families: Family) -> str:

@@ -10,7 +10,7 @@ from rusd.server.metrics import history
 from rusd.server.metrics.family import Kind, counter, gauge, histogram
 from rusd.server.metrics.history import Recent, within
 from rusd.wire.http import HttpRequest
-from tests.unit.gateway.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import Exchange
 from tests.unit.running import until
 
 

@@ -8,7 +8,7 @@ from typing import Final
 from urllib.parse import parse_qs
 
 from rusd.api import errors
-from rusd.api.http import get_only
+from rusd.api.http.router import get_only
 from rusd.node.fault_reports import Damage
 from rusd.node.reads import Reads
 from rusd.node.replica import Replica

@@ -7,7 +7,7 @@ import asyncio
 from contextlib import suppress
 from typing import Final, NamedTuple
 
-from rusd.api.own_calls import CallError, InnerClient, first_event
+from rusd.api.local_client import CallError, InnerClient, first_event
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event, KeyValue
 

@@ -10,8 +10,8 @@ from google.protobuf import json_format
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.gateway.decode import BadJsonError, first_message, messages
-from rusd.gateway.encode import to_json
+from rusd.api.http.decode import BadJsonError, first_message, messages
+from rusd.api.http.encode import to_json
 from rusd.pb.rpc_pb2 import DESCRIPTOR, RangeRequest, TxnResponse, WatchRequest
 
 MESSAGES = DESCRIPTOR.message_types_by_name

@@ -13,10 +13,10 @@ from typing import Final, TypeVar
 
 from google.protobuf.descriptor import Descriptor
 
-from rusd.gateway.decode import BadJsonError, first_message, messages
-from rusd.gateway.encode import dumps, error_json, to_json
-from rusd.gateway.paths import ROUTES, Route
-from rusd.gateway.status import HTTP_STATUS
+from rusd.api.http.decode import BadJsonError, first_message, messages
+from rusd.api.http.encode import dumps, error_json, to_json
+from rusd.api.http.routes import ROUTES, Route
+from rusd.api.http.status import HTTP_STATUS
 from rusd.wire.grpc import Code, Status, parse_timeout
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.inprocess import Handle, Loopback, LoopbackStream, Origin

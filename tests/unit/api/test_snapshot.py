@@ -9,9 +9,9 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.api import backup as backups
 from rusd.api import errors
-from rusd.api.backup import BackupService
+from rusd.api import snapshot as backups
+from rusd.api.snapshot import BackupService
 from rusd.backup.source import Backups
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.log import Logger

@@ -12,7 +12,7 @@ from weakref import WeakSet
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.identities import Identities
+from rusd.api.authenticator import Identities
 from rusd.node.reads import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest

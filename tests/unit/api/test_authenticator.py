@@ -1,4 +1,4 @@
-"""rusd/api/identities.py and access.py: callers and their rights, at a member's gate."""
+"""rusd/api/authenticator.py and access.py: callers and their rights, at a member's gate."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from rusd.api import errors, identities
-from rusd.api.access import NEEDS, Need
+from rusd.api import authenticator, errors
+from rusd.api.method_permissions import NEEDS, Need
 from rusd.auth.store import Identity
 from rusd.auth.tokens import Login, SimpleTokens, digest
 from rusd.pb.rpc_pb2 import PutRequest
@@ -118,7 +118,7 @@ async def test_a_token_counts_until_it_has_expired(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     now = 0.0
-    monkeypatch.setattr(identities, "monotonic", lambda: now)
+    monkeypatch.setattr(authenticator, "monotonic", lambda: now)
 
     async with gated(tmp_path) as scene:
         metadata = {b"token": scene.log_in("both")}
@@ -175,8 +175,8 @@ async def test_a_call_waits_for_a_token_that_another_member_has_just_given(tmp_p
 async def test_a_call_waits_for_no_token_for_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(identities, "_PATIENCE", 0.05)
-    monkeypatch.setattr(identities, "_MOST_PARKED", 2)
+    monkeypatch.setattr(authenticator, "_PATIENCE", 0.05)
+    monkeypatch.setattr(authenticator, "_MOST_PARKED", 2)
 
     async with gated(tmp_path) as scene:
         ahead = scene.member.replica.applied_index + 1000

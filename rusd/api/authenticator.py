@@ -5,8 +5,8 @@ from collections.abc import Callable, Mapping
 from time import monotonic
 from typing import Final
 
-from rusd.api import access, errors
-from rusd.api.access import Need
+from rusd.api import errors, method_permissions
+from rusd.api.method_permissions import Need
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
 from rusd.auth.store import Identity
 from rusd.auth.tokens import TokenAheadError
@@ -106,7 +106,7 @@ class Identities:
         """Returns the calls that may pass, each with a `Caller` as its connection. The others are
         answered with an error, or wait while this member cannot know their token yet.
         """
-        need = access.need(path)
+        need = method_permissions.need(path)
         if need in (Need.NOTHING, Need.READ):
             return calls
         found: list[Call] = []
@@ -123,7 +123,7 @@ class Identities:
             try:
                 identity = self.of(connection, head)
                 if need is not Need.OWN:
-                    access.check(self.rights, need, identity)
+                    method_permissions.check(self.rights, need, identity)
             except TokenAheadError as ahead:
                 self._park(path, call, ahead.index)
             except AuthError as error:
@@ -138,7 +138,7 @@ class Identities:
         """Returns whether the stream's token refers to entries that are not applied here yet. One
         of these entries may enable auth, so this is also checked while auth is off.
         """
-        if access.need(path) is Need.NOTHING:
+        if method_permissions.need(path) is Need.NOTHING:
             return False
         try:
             identity = self.of(stream.connection, stream.head)
@@ -155,14 +155,14 @@ class Identities:
         `caught_up` says that this member has applied all entries that were committed when the
         stream arrived. A simple token that is still ahead is then invalid.
         """
-        need = access.need(path)
+        need = method_permissions.need(path)
         if not self.store.enabled or need is Need.NOTHING:
             return None
         try:
             identity = (
                 self.of_stream(stream) if caught_up else self.of(stream.connection, stream.head)
             )
-            access.check(self.rights, need, identity)
+            method_permissions.check(self.rights, need, identity)
         except TokenAheadError:
             if need is Need.INNER:
                 return None  # the calls that the service makes wait for the token

@@ -1,12 +1,12 @@
-"""rusd/gateway/front.py: hosts and origins that may ask, and where requests go."""
+"""rusd/api/http/access_control.py: hosts and origins that may ask, and where requests go."""
 
 from collections.abc import Sequence
 
 import pytest
 
-from rusd.gateway.front import Front
+from rusd.api.http.access_control import Front
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
-from tests.unit.gateway.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import Exchange
 
 
 def gateway(_request: HttpRequest, exchange: HttpExchange) -> None:

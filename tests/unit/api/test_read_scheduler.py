@@ -1,11 +1,11 @@
-"""rusd/api/slices.py: long reads leave the event loop time for all else, however many they are."""
+"""rusd/api/read_scheduler.py: long reads leave the event loop time for all else, however many they are."""
 
 import asyncio
 from collections.abc import Generator
 from time import sleep
 
-from rusd.api import errors, slices
-from rusd.api.slices import run_sliced
+from rusd.api import errors, read_scheduler
+from rusd.api.read_scheduler import run_sliced
 from tests.unit.running import Recorder
 
 SLICE = 0.001
@@ -37,7 +37,7 @@ async def test_many_long_reads_hold_the_loop_no_longer_than_one() -> None:
         await asyncio.sleep(0)
     assert sum(counts) == 400
     # One new and one continued read always get a slice.
-    assert max(counts) <= slices._TURN / SLICE + 2
+    assert max(counts) <= read_scheduler._TURN / SLICE + 2
 
 
 async def test_a_short_read_passes_long_ones_that_have_begun() -> None:

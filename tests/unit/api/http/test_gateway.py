@@ -1,4 +1,4 @@
-"""rusd/gateway/gateway.py: requests become calls of the service table, answers become JSON."""
+"""rusd/api/http/gateway.py: requests become calls of the service table, answers become JSON."""
 
 import asyncio
 import json
@@ -6,7 +6,7 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from rusd.gateway.gateway import Gateway
+from rusd.api.http.gateway import Gateway
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import PutRequest, PutResponse, RangeResponse, WatchResponse
 from rusd.wire.dispatcher import Turn

@@ -1,4 +1,4 @@
-"""rusd/api/gate.py: calls that are refused without a leader, and calls that a learner refuses."""
+"""rusd/api/interceptors.py: calls that are refused without a leader, and calls that a learner refuses."""
 
 import asyncio
 

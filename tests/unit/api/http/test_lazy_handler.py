@@ -1,13 +1,13 @@
-"""rusd/gateway/late.py: only requests to the gateway wait until it is loaded."""
+"""rusd/api/http/lazy_handler.py: only requests to the gateway wait until it is loaded."""
 
 import asyncio
 import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from rusd.gateway.late import LateHandler
+from rusd.api.http.lazy_handler import LateHandler
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
-from tests.unit.gateway.test_gateway import Exchange
+from tests.unit.api.http.test_gateway import Exchange
 
 SECONDS = 20.0
 

@@ -8,7 +8,7 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from rusd.api import errors
-from rusd.api.own_calls import CallError, InnerClient
+from rusd.api.local_client import CallError, InnerClient
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import Loopback
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod

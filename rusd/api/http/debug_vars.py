@@ -6,7 +6,7 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
-from rusd.api.http import get_only
+from rusd.api.http.router import get_only
 from rusd.raft.message import Role
 from rusd.raft.progress import ProgressState
 from rusd.raft.raw_node import RawNode
