@@ -10,8 +10,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
+from rusd.backup.producer import BackupError, Backups, OpenBackup, TooManyBackupsError
 from rusd.backup.schema import SCHEMA_VERSION
-from rusd.backup.source import BackupError, Backups, OpenBackup, TooManyBackupsError
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.log import Logger

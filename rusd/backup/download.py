@@ -8,7 +8,7 @@ from hashlib import sha256
 from pathlib import Path
 from typing import IO, BinaryIO, Final
 
-from rusd.backup.reading import Advance, DigestError
+from rusd.backup.reader import Advance, DigestError
 from rusd.pb.rpc_pb2 import SnapshotResponse
 from rusd.runtime import syscalls
 

@@ -12,9 +12,9 @@ from typing import NamedTuple
 
 from rusd.auth.store import ENABLED_ROW, REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
-from rusd.backup.loading import Loading
-from rusd.backup.reading import Advance, Backup
+from rusd.backup.reader import Advance, Backup
 from rusd.backup.schema import SchemaError
+from rusd.backup.sst_builder import Loading
 from rusd.lease.lessor import Lessor
 from rusd.mvcc.marks import LogExtent, Marks
 from rusd.mvcc.records import U64

@@ -22,10 +22,10 @@ from typing import Final
 from rocksdict import ColumnFamily
 
 from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
-from rusd.backup.content import export
 from rusd.backup.download import whole_file
-from rusd.backup.reading import Advance
+from rusd.backup.reader import Advance
 from rusd.backup.wal_replay import quoted, replay_wal
+from rusd.backup.writer import export
 from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc import packs
 from rusd.mvcc.marks import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in

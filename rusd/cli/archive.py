@@ -26,9 +26,9 @@ from rusd.objectstore.connect import INSTALL_HINT, open_store
 from rusd.upkeep.archive_status import describe_recovery_point
 
 if TYPE_CHECKING:
-    from rusd.archive.catalog import Catalog
-    from rusd.archive.inspection import TimelineReport
-    from rusd.archive.restore import Target
+    from rusd.backup.archive.catalog import Catalog
+    from rusd.backup.archive.inspection import TimelineReport
+    from rusd.backup.archive.restore import Target
     from rusd.backup.restore import Bump
     from rusd.pb.archive_pb2 import Header
 
@@ -89,7 +89,7 @@ archive.add_command(as_click(status))
 def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[str, object]]:
     """Returns the text and the JSON form of an archive's status."""
     with _catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
-        from rusd.archive.inspection import inspect_timeline
+        from rusd.backup.archive.inspection import inspect_timeline
 
         timelines = [catalog.choose(name)] if name else list(catalog.timelines.values())
         reports = [inspect_timeline(catalog, each, time.time()) for each in timelines]
@@ -113,7 +113,7 @@ def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[s
 
 
 def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[str]:
-    from rusd.archive.catalog import describe_end
+    from rusd.backup.archive.catalog import describe_end
 
     timeline, header = report.timeline, report.timeline.header
     yield f"timeline {timeline.name}{'' if report.is_candidate else ' (superseded)'}"
@@ -203,7 +203,7 @@ def restore(
         elif output.exists():
             raise RestoreError(f"{output} already exists")
         with _catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
-            from rusd.archive.restore import prepare_recovery
+            from rusd.backup.archive.restore import prepare_recovery
 
             chosen, target = catalog.choose(timeline), _target(at, at_index)
             with _scratch((output or data).parent) as scratch:
@@ -235,7 +235,7 @@ def restore(
 
 
 def _target(at: str | None, at_index: int | None) -> "Target":
-    from rusd.archive.restore import Target
+    from rusd.backup.archive.restore import Target
 
     if at is None:
         return Target(index=at_index)
@@ -271,7 +271,7 @@ def verify(url: str, key_file: str, timeline: str) -> None:
         _catalog(url, key_file, _RESTORE_RETRY_S) as catalog,
         tempfile.TemporaryDirectory(prefix="rusd-archive-") as scratch,
     ):
-        from rusd.archive.verify import verify as verify_timeline
+        from rusd.backup.archive.verify import verify as verify_timeline
 
         click.echo(str(verify_timeline(catalog, timeline, Path(scratch), progress)))
 
@@ -285,8 +285,8 @@ def verify(url: str, key_file: str, timeline: str) -> None:
 def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> None:
     """Delete a timeline that is no longer needed. Retention never does that."""
     with _catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
-        from rusd.archive.errors import ArchiveError
-        from rusd.archive.inspection import check_deletable, delete_timeline
+        from rusd.backup.archive.errors import ArchiveError
+        from rusd.backup.archive.inspection import check_deletable, delete_timeline
 
         chosen = catalog.choose(timeline)
         try:
@@ -308,9 +308,9 @@ def _catalog(
 ) -> Iterator["Catalog"]:
     """Lists an archive. Any error in reading it, also within the block, ends the command."""
     try:
-        from rusd.archive.catalog import Catalog
-        from rusd.archive.codec import Keyring
-        from rusd.archive.restore import READ_ERRORS
+        from rusd.backup.archive.catalog import Catalog
+        from rusd.backup.archive.codec import Keyring
+        from rusd.backup.archive.restore import READ_ERRORS
     except ImportError:
         raise Exit(f"the archive needs optional packages: {INSTALL_HINT}") from None
     try:
@@ -334,7 +334,7 @@ def _scratch(parent: Path) -> Iterator[Path]:
 
 def _export(data: Path, output: Path) -> None:
     """Writes a data directory as a backup file with a checksum."""
-    from rusd.backup.content import export
+    from rusd.backup.writer import export
     from rusd.runtime.syscalls import private_files
     from rusd.storage.folders import current
 

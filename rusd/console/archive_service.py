@@ -5,9 +5,9 @@ from typing import Final
 from rusd.api import errors
 from rusd.api.authenticator import Identities, identity_of
 from rusd.api.decode import parsed
-from rusd.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
+from rusd.backup.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.headers import Headers
 from rusd.pb import insight_pb2 as pb

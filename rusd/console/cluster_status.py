@@ -10,7 +10,7 @@ import rusd
 from rusd.api.decode import parsed
 from rusd.api.maintenance import Maintenance
 from rusd.api.snapshot import BackupService
-from rusd.archive.archiver import Archiver
+from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest, steps
 from rusd.node.headers import Headers
 from rusd.pb import overview_pb2 as pb

@@ -10,9 +10,9 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
-from rusd.archive.archiver import Archiver, load_keyring
-from rusd.archive.clock import CommitTimes
-from rusd.archive.context import Context, Counters
+from rusd.backup.archive.archiver import Archiver, load_keyring
+from rusd.backup.archive.clock import CommitTimes
+from rusd.backup.archive.context import Context, Counters
 from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
 from rusd.environment import REAL, Environment
@@ -75,7 +75,7 @@ from rusd.upkeep.truncation import Truncation
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
-    from rusd.archive.codec import Keyring
+    from rusd.backup.archive.codec import Keyring
     from rusd.tls.dialing import Dialing
 
 

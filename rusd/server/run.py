@@ -54,7 +54,7 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         with private_files():  # but for the log, which monitoring may read as another user
             data = Path(config.data_dir)
             if is_etcds(data):
-                from rusd.backup.conversion import convert  # here, because few starts need it
+                from rusd.backup.etcd_import import convert  # here, because few starts need it
 
                 convert(data, config.wal_dir, log)
             outcome: int | Restart = Restart()

@@ -17,9 +17,9 @@ from rusd.api.maintenance import Maintenance
 from rusd.api.slow_log import SlowReads
 from rusd.api.snapshot import BackupService
 from rusd.api.watch import Watch
-from rusd.archive.query_client import QueryClient
 from rusd.auth.passwords import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
-from rusd.backup.source import Backups
+from rusd.backup.archive.query_client import QueryClient
+from rusd.backup.producer import Backups
 from rusd.config import Config
 from rusd.console.archive_service import PastService
 from rusd.console.cluster_status import Overview

@@ -39,7 +39,7 @@ def claim(data: Path, level: int = LEVEL) -> int | None:
     lower number that `data` had then; else None.
 
     Raises OSError, and leaves everything as it is, for the data of a newer program, or of etcd,
-    which `rusd.backup.conversion` converts before.
+    which `rusd.backup.etcd_import` converts before.
     """
     found = _found(data)
     if found is None:

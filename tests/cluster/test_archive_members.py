@@ -11,7 +11,7 @@ from tests.cluster.calls import ask_until, status
 from tests.cluster.object_stores import archive_status
 from tests.members import Cluster, Member, rusd_command, wait_for
 from tests.sim.states import state_in
-from tests.unit.archive.harness import new_key
+from tests.unit.backup.archive.harness import new_key
 
 _TIMEOUT_S = 60.0
 

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.backup.reading import Backup
+from rusd.backup.reader import Backup
 from tests.compat.backup_versions import back, backup_of, check, restore, said_of, start, versions
 from tests.members import Member, rusd_command
 

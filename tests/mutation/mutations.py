@@ -32,11 +32,11 @@ _STARTUP_SLOW: Final = "tests/cluster/test_startup_guards.py"
 _DECISION: Final = "tests/unit/membership/test_decision.py"
 _CONFLICTS: Final = "tests/unit/membership/test_conflicts.py"
 _HISTORY: Final = "tests/unit/raft/test_history.py"
-_RETENTION: Final = "tests/unit/archive/test_retention.py"
-_TAKEOVER: Final = "tests/unit/archive/test_takeover.py"
-_CATALOG: Final = "tests/unit/archive/test_catalog.py"
-_LEADER: Final = "tests/unit/archive/test_leader.py"
-_RESTORE: Final = "tests/unit/archive/test_restore.py"
+_RETENTION: Final = "tests/unit/backup/archive/test_retention.py"
+_TAKEOVER: Final = "tests/unit/backup/archive/test_takeover.py"
+_CATALOG: Final = "tests/unit/backup/archive/test_catalog.py"
+_LEADER: Final = "tests/unit/backup/archive/test_leader.py"
+_RESTORE: Final = "tests/unit/backup/archive/test_restore.py"
 _FINALIZATION: Final = "tests/unit/upkeep/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/upkeep/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
@@ -470,145 +470,145 @@ MUTATIONS: Final = {
     ),
     # The archive.
     "retention": Mutation(
-        "archive/retention.py",
+        "backup/archive/retention.py",
         "each.last < kept.first",
         "each.last <= kept.last",
         (f"{_RETENTION}::test_retention_keeps_everything_that_the_recovery_window_needs",),
     ),
     "retention-ignores-window": Mutation(
-        "archive/retention.py",
+        "backup/archive/retention.py",
         "modified) <= cutoff",
         "modified)",
         (f"{_RETENTION}::test_retention_deletes_no_history",),
     ),
     "retention-when-disabled": Mutation(
-        "archive/leader.py",
+        "backup/archive/leader.py",
         "if keep and time is not None",
         "if time is not None",
         (f"{_RETENTION}::test_retention_deletes_no_history",),
     ),
     "retention-trusts-one-clock": Mutation(
-        "archive/clock.py",
+        "backup/archive/clock.py",
         "return now + offsets.earliest if",
         "return now + offsets.latest if",
         (f"{_RETENTION}::test_clock_that_is_ahead_does_not_delete_early",),
     ),
     "retention-trusts-stepped-clock": Mutation(
-        "archive/clock.py",
+        "backup/archive/clock.py",
         "if now - self._stepped_at >= seconds",
         "if True",
         (f"{_RETENTION}::test_clock_that_is_ahead_does_not_delete_early",),
     ),
     "retention-trusts-label": Mutation(
-        "archive/retention.py",
+        "backup/archive/retention.py",
         "/ 1000, base.listed.info.modified)",
         "/ 1000, 0)",
         (f"{_RETENTION}::test_base_backup_with_an_old_label_is_not_old_by_the_stores_clock",),
     ),
     "retention-during-gap": Mutation(
-        "archive/leader.py",
+        "backup/archive/leader.py",
         "        while not self._is_intact:\n",
         "        while False:\n",
         (f"{_RETENTION}::test_retention_waits_while_the_newest_point_is_not_restorable",),
     ),
     "retention-of-other-timeline": Mutation(
-        "archive/leader.py",
+        "backup/archive/leader.py",
         "catalog.timelines.get(name)",
         "min(catalog.timelines.values(), key=lambda each: each.name == name)",
         (f"{_RETENTION}::test_retention_never_deletes_another_timeline",),
     ),
     "retention-trusts-corrupt-base": Mutation(
-        "archive/retention.py",
+        "backup/archive/retention.py",
         "if not expired or is_intact(base):",
         "if True:",
         (f"{_RETENTION}::test_corrupt_base_backup_does_not_replace_an_older_one",),
     ),
     "merge-deletes-unmerged": Mutation(
-        "archive/retention.py",
+        "backup/archive/retention.py",
         "timeline, merged).error:",
         "timeline, merged) is None:",
         (f"{_RETENTION}::test_merge_deletes_nothing_without_a_valid_replacement",),
     ),
     "compaction-gap-ignored": Mutation(
-        "archive/writer.py",
+        "backup/archive/writer.py",
         "if keyspace.compacted > start.revision:",
         "if False:",
         (f"{_LEADER}::test_gap_is_followed_by_a_base_backup_and_is_never_restored",),
     ),
     "journal-gap-ignored": Mutation(
-        "archive/writer.py",
+        "backup/archive/writer.py",
         "self._covered) is None:",
         "self._covered) == 0:",
         (f"{_LEADER}::test_gap_is_followed_by_a_base_backup_and_is_never_restored",),
     ),
     "lost-tail-unnoticed": Mutation(
-        "archive/leader.py",
+        "backup/archive/leader.py",
         "if result.last_sequence < own and not result.failure:",
         "if False:",
         (f"{_LEADER}::test_lost_or_corrupt_object_is_reported_and_closed_by_a_base_backup",),
     ),
     "no-flush-at-stop": Mutation(
-        "archive/archiver.py",
+        "backup/archive/archiver.py",
         "await self._flush(errors)",
         "pass",
         (f"{_LEADER}::test_stop_archives_the_last_writes",),
     ),
     "old-disk-continues-timeline": Mutation(
-        "archive/takeover.py",
+        "backup/archive/takeover.py",
         "is not None and not is_own:",
         "is not None and False:",
         (f"{_TAKEOVER}::test_rolled_back_member_starts_a_new_timeline",),
     ),
     "forced-copy-supersedes": Mutation(
-        "archive/takeover.py",
+        "backup/archive/takeover.py",
         "if old.incarnation == incarnation:",
         "if True:",
         (f"{_TAKEOVER}::test_forced_copy_does_not_replace_production",),
     ),
     "grown-parent-stays-superseded": Mutation(
-        "archive/catalog.py",
+        "backup/archive/catalog.py",
         "return parent if is_whole else None",
         "return parent",
         (f"{_TAKEOVER}::test_superseded_timeline_that_grows_is_a_candidate_again",),
     ),
     "plaintext-beside-encrypted": Mutation(
-        "archive/takeover.py",
+        "backup/archive/takeover.py",
         "and not settings.key_id:",
         "and False:",
         (f"{_TAKEOVER}::test_member_without_the_key_writes_nothing",),
     ),
     "forged-header-accepted": Mutation(
-        "archive/envelope.py",
+        "backup/archive/envelope.py",
         "if not hmac.compare_digest(",
         "if False and max(",
         (f"{_CATALOG}::test_forged_segment_is_rejected",),
     ),
     "chain-hash-ignored": Mutation(
-        "archive/envelope.py",
+        "backup/archive/envelope.py",
         "self.first.previous == previous.hash and ",
         "",
         (f"{_CATALOG}::test_authentic_segment_of_another_writer_is_not_spliced",),
     ),
     "restore-ignores-gap": Mutation(
-        "archive/restore.py",
+        "backup/archive/restore.py",
         "return None if self.gap else end_of",
         "return end_of",
         (f"{_CATALOG}::test_gap_needs_a_flag_that_accepts_the_loss",),
     ),
     "restore-later-rows": Mutation(
-        "archive/restore.py",
+        "backup/archive/restore.py",
         "or row.next_revision <= self.revision",
         "or True",
         (f"{_RESTORE}::test_rows_after_the_revision_in_the_same_entry_are_left_out",),
     ),
     "restore-guesses-time": Mutation(
-        "archive/restore.py",
+        "backup/archive/restore.py",
         "if time_ms - current_until > RESOLUTION_MS or",
         "if",
         (f"{_RESTORE}::test_restore_refuses_a_time_at_which_changes_were_not_dated",),
     ),
     "base-before-floor": Mutation(
-        "archive/writer.py",
+        "backup/archive/writer.py",
         "max(offsets.upper_ms(now), floor + 1), digest",
         "offsets.upper_ms(now), digest",
         (f"{_RESTORE}::test_wrong_clock_changes_neither_the_order_nor_other_times",),

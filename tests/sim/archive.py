@@ -8,12 +8,12 @@ from contextlib import AbstractContextManager, closing, contextmanager, nullcont
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, Final
 
-from rusd.archive import archiver, leader, retention, spool, status
-from rusd.archive.catalog import Catalog
-from rusd.archive.codec import Keyring
-from rusd.archive.errors import GapError, TargetError
-from rusd.archive.query_worker import ArchivedRange
-from rusd.archive.restore import Target
+from rusd.backup.archive import archiver, leader, retention, spool, status
+from rusd.backup.archive.catalog import Catalog
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.errors import GapError, TargetError
+from rusd.backup.archive.query_worker import ArchivedRange
+from rusd.backup.archive.restore import Target
 from rusd.objectstore.interface import (
     AlreadyExistsError,
     NotFoundError,

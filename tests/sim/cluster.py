@@ -22,7 +22,7 @@ from unittest.mock import patch
 
 from rocksdict import Env
 
-from rusd.backup.source import OpenBackup
+from rusd.backup.producer import OpenBackup
 from rusd.mvcc import deletion, long_txn
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.tables import rows

@@ -27,14 +27,14 @@ from unittest.mock import Mock, patch
 import pyrage
 from click.testing import CliRunner
 
-from rusd.archive import archiver, envelope, takeover, writer
-from rusd.archive.catalog import Catalog
-from rusd.archive.check import ChainChecker
-from rusd.archive.clock import WallClocks
-from rusd.archive.codec import PLAINTEXT, Keyring
-from rusd.archive.envelope import seal
-from rusd.archive.restore import RESOLUTION_MS, Chain, Point
-from rusd.backup.source import OpenBackup
+from rusd.backup.archive import archiver, envelope, takeover, writer
+from rusd.backup.archive.catalog import Catalog
+from rusd.backup.archive.check import ChainChecker
+from rusd.backup.archive.clock import WallClocks
+from rusd.backup.archive.codec import PLAINTEXT, Keyring
+from rusd.backup.archive.envelope import seal
+from rusd.backup.archive.restore import RESOLUTION_MS, Chain, Point
+from rusd.backup.producer import OpenBackup
 from rusd.cli import archive as command_line
 from rusd.mvcc import journal, long_txn
 from rusd.pb import rpc_pb2 as rpc

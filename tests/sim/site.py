@@ -19,10 +19,10 @@ from unittest.mock import patch
 
 from rocksdict import Env
 
-from rusd.backup.content import export
-from rusd.backup.forks import Forks
-from rusd.backup.reading import Backup
+from rusd.backup.process_pool import Forks
+from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, restore
+from rusd.backup.writer import export
 from rusd.config import load
 from rusd.membership import control
 from rusd.node.identity import founder

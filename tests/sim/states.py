@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from rusd.backup import schema
-from rusd.backup.reading import Backup
+from rusd.backup.reader import Backup
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.kv_pb2 import Event, KeyValue

@@ -8,7 +8,7 @@ import pytest
 
 from tests.compat.backup_versions import check, start
 from tests.members import Member, rusd_command
-from tests.unit.archive.harness import Archive
+from tests.unit.backup.archive.harness import Archive
 from tests.upgrade.keep import ARCHIVES
 
 

@@ -22,7 +22,7 @@ from rusd.pb.rpc_pb2 import SnapshotRequest
 
 # The packages that do the work are imported inside the commands: `--help` does not need them.
 if TYPE_CHECKING:
-    from rusd.backup.reading import Advance, Backup, Status
+    from rusd.backup.reader import Advance, Backup, Status
     from rusd.node.identity import Identity
 
 _COMPRESSED: Final = {
@@ -49,7 +49,7 @@ _SKIP: Final = switch("skip-hash-check", "For a copy of a data directory's file.
 def save(session: Session, words: tuple[str, ...]) -> None:
     """Save a backup of a running member, which takes as long as it takes; - is stdout."""
     from rusd.backup.download import download, is_stream
-    from rusd.backup.reading import DigestError
+    from rusd.backup.reader import DigestError
 
     if len(words) != 1:
         raise bad_arguments("snapshot save expects one argument")
@@ -195,9 +195,9 @@ def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]
 @contextmanager
 def _opened(words: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
     """Open the backup that the line names; an error in it ends the command."""
-    from rusd.backup.reading import Backup, DigestError
+    from rusd.backup.bbolt import BboltError
+    from rusd.backup.reader import Backup, DigestError
     from rusd.backup.schema import SchemaError
-    from rusd.bbolt import BboltError
 
     if len(words) != 1:
         raise bad_arguments(f"snapshot {subcommand} requires exactly one argument")

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 
-from rusd.archive.archiver import Archiver
+from rusd.backup.archive.archiver import Archiver
 from rusd.pb.overview_pb2 import Archive
 from rusd.server.metrics.family import Family, counter, gauge
 from rusd.upkeep.archive_status import recovery_point_age

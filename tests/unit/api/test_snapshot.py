@@ -12,7 +12,7 @@ import pytest
 from rusd.api import errors
 from rusd.api import snapshot as backups
 from rusd.api.snapshot import BackupService
-from rusd.backup.source import Backups
+from rusd.backup.producer import Backups
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.log import Logger
 from rusd.wire.service import StreamHandler

@@ -6,9 +6,9 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from rusd.backup import schema
-from rusd.backup.content import export
-from rusd.backup.reading import Backup
+from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, restore
+from rusd.backup.writer import export
 from rusd.lease.lessor import Lessor
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.hashing import hash_history
@@ -36,7 +36,7 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from tests.unit.bbolt.files import written
+from tests.unit.backup.bbolt.files import written
 from tests.unit.mvcc.opened import finished
 from tests.unit.snapshots.transferring import Site
 

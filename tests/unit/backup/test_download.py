@@ -12,7 +12,7 @@ import grpc
 import pytest
 
 from rusd.backup.download import download
-from rusd.backup.reading import DigestError
+from rusd.backup.reader import DigestError
 from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.errors import Failure
 from rusd.cli.ctl.settings import Settings

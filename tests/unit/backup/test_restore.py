@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from rusd.auth.store import AuthStore
-from rusd.backup import loading, reading, schema
-from rusd.backup.reading import Backup, DigestError
+from rusd.backup import reader, schema, sst_builder
+from rusd.backup.reader import Backup, DigestError
 from rusd.backup.restore import Bump, RestoreError
 from rusd.backup.schema import SchemaError
 from rusd.mvcc.records import field
@@ -36,8 +36,8 @@ async def test_a_restored_member_has_what_the_one_before_had(
     run of records, and in many.
     """
     if round_ % 2:
-        monkeypatch.setattr(reading, "_PAGES_A_STEP", 1)
-        monkeypatch.setattr(loading, "_RUN_BYTES", 5000)
+        monkeypatch.setattr(reader, "_PAGES_A_STEP", 1)
+        monkeypatch.setattr(sst_builder, "_RUN_BYTES", 5000)
     seed = random.SystemRandom().randrange(1 << 32)
     print(f"seed {seed}, round {round_}")
     async with site(tmp_path / "before", SENDER) as before:

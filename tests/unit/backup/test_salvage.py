@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from rusd.auth.store import ENABLED_ROW, USER_PREFIX
 from rusd.backup import schema
-from rusd.backup.reading import Backup
+from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, restore
 from rusd.backup.salvage import Report, salvage
 from rusd.backup.wal_replay import quoted

@@ -7,7 +7,7 @@ import pytest
 from click.testing import CliRunner
 
 from rusd.cli.archive import archive as archive_command
-from tests.unit.archive.harness import Archive, speed_up
+from tests.unit.backup.archive.harness import Archive, speed_up
 from tests.upgrade.keep import ARCHIVES
 
 

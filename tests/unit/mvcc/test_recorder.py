@@ -8,7 +8,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rusd.archive.payload import decode_events, events_prefix
+from rusd.backup.archive.payload import decode_events, events_prefix
 from rusd.mvcc import deletion, long_txn, packs
 from rusd.mvcc import recorder as recorder_module
 from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of

@@ -8,7 +8,7 @@ from random import Random
 
 import pytest
 
-from rusd.backup.content import export
+from rusd.backup.writer import export
 from rusd.mvcc.tables import DamagedTableError, new_batch
 from rusd.statemachine.membership import CLUSTER_ROW
 from rusd.storage.engine import Engine, state_table

@@ -1,0 +1,555 @@
+"""Every member's part in the archive, which is a property of the cluster.
+
+Members agree on the settings and note commit times. The leader writes the archive (`leader.py`),
+and followers copy its status and test whether they could take over. A cluster without an archive
+runs no task here, and loads none of the optional packages.
+"""
+
+import asyncio
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from importlib import import_module
+from math import inf
+from typing import TYPE_CHECKING, Final
+
+from rusd.backup.archive.clock import WallClocks
+from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.errors import ArchiveError, ConflictError
+from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
+from rusd.backup.archive.status import Status
+from rusd.config import Config, ConfigError
+from rusd.mvcc.tables import DamagedTableError
+from rusd.node.errors import TransferError
+from rusd.node.reads import UNCONFIRMED
+from rusd.node.transfer import Transfer
+from rusd.objectstore.connect import INSTALL_HINT, check_settings
+from rusd.objectstore.interface import StoreError
+from rusd.pb import archive_pb2 as pb
+from rusd.pb.overview_pb2 import Archive
+from rusd.peers.errors import PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import Method
+from rusd.peers.transport import Peers
+from rusd.runtime.tasks import Tasks
+from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
+from rusd.upkeep.diagnostics import Check, Finding, Severity
+
+if TYPE_CHECKING:
+    from rusd.backup.archive.codec import Keyring
+    from rusd.backup.archive.leader import Session
+
+_TICK_S: Final = 1.0
+_CALL_TIMEOUT_S: Final = 2.0
+_MAX_BACKOFF_S: Final = 8.0
+_AGREEMENT_INTERVAL_S: Final = 5.0
+_FIRST_AGREEMENT_TIMEOUT_S: Final = 10.0
+"""How long a new archive waits for the flags of all voters, one of which may have a key."""
+_PROBE_INTERVAL_S: Final = 60.0
+_MAX_STATUS_AGE_S: Final = 30.0
+_YIELD_AFTER_S: Final = 15.0
+"""A leader whose store fails yields to a follower that has reached the store for this long. That
+exceeds the leader's backoff, so the end of an outage does not cause a leader transfer."""
+_WRITE_FAILURE_MEMORY_S: Final = 3600.0
+"""For this long after it has yielded, a member does not offer to take over."""
+_NEW_TIMELINE_INTERVAL_S: Final = 240.0
+_FLUSH_TIMEOUT_S: Final = 5.0
+"""Docker kills a container 10 s after SIGTERM."""
+_CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
+_WRITE_ERRORS: Final = (ArchiveError, DamagedTableError, OSError, StoreError, *UNCONFIRMED)
+_MISSING_PACKAGES: Final = f"the archive needs optional packages: {INSTALL_HINT}"
+
+
+def load_keyring(config: Config) -> "Keyring | None":
+    """Validates a member's archive flags. Returns None if it has none. Raises ConfigError."""
+    has_url = config.archive_url not in ("", DISABLED_URL)
+    if not has_url and not config.archive_key_file:
+        return None
+    if config.archive_base_interval <= 0 or config.archive_keep < 0:
+        raise ConfigError("--archive-base-interval must be positive, and --archive-keep at least 0")
+    try:
+        from rusd.backup.archive.codec import Keyring
+
+        if has_url:
+            check_settings(config.archive_url)
+        return Keyring.load(config.archive_key_file)
+    except ImportError:
+        raise ConfigError(_MISSING_PACKAGES) from None
+    except (ArchiveError, StoreError) as error:
+        raise ConfigError(str(error)) from None
+
+
+class Archiver:
+    """Runs the archive's tasks on one member, from `start` to `stop`."""
+
+    def __init__(
+        self,
+        config: Config,
+        keyring: "Keyring | None",
+        context: Context,
+        peers: Peers,
+        transfer: Transfer,
+    ) -> None:
+        """`keyring` comes from `load_keyring`."""
+        self._context, self._peers, self._transfer = context, peers, transfer
+        self._replica, self._log = context.replica, context.log
+        self._now, self._time = context.environment.now, context.environment.time
+        self._keyring = keyring
+        self._flags = flags_of(config, self._keyring.keys[0].id if self._keyring else b"")
+        self.counters = context.counters
+        self._status = Status()
+        self._status_at = self._now()
+        """When a leader last updated the status."""
+        self._logged_failure = self._status.failure
+        self._clocks = WallClocks(self._now, self._time)
+        self._client: StoreClient | None = None
+        self._session: Session | None = None
+        self._unable = ""
+        """Why this member could not write the archive, as found before it tried."""
+        self._timelines_started: deque[float] = deque(maxlen=3)
+        self._yielded_at = -inf
+        self._able_followers: dict[int, tuple[float, float]] = {}
+        """When each follower first and last offered to take over, since writing began to fail."""
+        self._has_proposed = asyncio.Event()
+        """Set once this member has tried to bring its own flags into effect."""
+        self._tasks = Tasks()
+        self._is_started = False
+        self._changed = asyncio.Event()
+        """Set when the leader or the replicated state has changed."""
+        peers.serve(Method.ARCHIVE_FLAGS, self._serve_flags)
+        peers.serve(Method.ARCHIVE_STATUS, self._serve_status)
+        context.applier.archive.on_change.append(self._on_change)
+        self._replica.on_leader_change.append(self._changed.set)
+        self._replica.on_lead.append(self._on_lead)
+
+    @property
+    def settings(self) -> pb.Settings:
+        """The cluster's settings; empty if it has no archive."""
+        return pb.Settings.FromString(self._context.applier.archive.values[SETTINGS_ROW])
+
+    @property
+    def timeline(self) -> str:
+        """The name of the cluster's timeline; empty if it has none."""
+        return self._timeline.name
+
+    @property
+    def _timeline(self) -> pb.Timeline:
+        return pb.Timeline.FromString(self._context.applier.archive.values[TIMELINE_ROW])
+
+    def start(self) -> None:
+        """Starts the tasks, now or when the cluster gets an archive."""
+        self._is_started = True
+        self._on_change()
+
+    def _on_change(self) -> None:
+        self._changed.set()
+        is_needed = self.settings.url or differing_flags(self.settings, self._flags)
+        if self._is_started and is_needed and not self._tasks:
+            for job in (self._agree_on_settings, self._note_times, self._work, self._supervise):
+                self._tasks.start(self._keep_running(job))
+
+    def _on_lead(self) -> None:
+        self._changed.set()
+        raw, applied = self._replica.raw, self._context.applier.keyspace.log_extent.position
+        if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
+            self._context.times.confirm(self._now())
+
+    async def _keep_running(self, job: Callable[[], Awaitable[None]]) -> None:
+        while True:
+            try:
+                await job()
+            except Exception as error:
+                self._status.failure = f"internal error: {error!r}"
+                self._log.error("an archive task failed; restarting it", error=error)
+                await asyncio.sleep(_MAX_BACKOFF_S)
+
+    async def _wait(self, seconds: float) -> None:
+        """Waits for `seconds`, or until the leader or the replicated state changes."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                await self._changed.wait()
+        self._changed.clear()
+
+    # Reports.
+
+    def report(self) -> Archive | None:
+        """Returns this member's view of the archive; None if the cluster has none."""
+        settings, flags = self.settings, self._flags
+        if not settings.url:
+            if flags.url in ("", DISABLED_URL):
+                return None
+            failure = "the members have not agreed on its settings yet"
+            if not self._context.applier.level.has("entry ARCHIVE"):
+                failure = "archiving starts when the upgrade is finalized"
+            return Archive(url=flags.url, failure=failure)
+        if self._session is not None:
+            self._session.update_status()
+        report = self._status.encode(self._now(), self._time(), self.counters.written_bytes)
+        if not report.failure and self._now() - self._status_at > _MAX_STATUS_AGE_S:
+            report.failure = "this member has no contact with a leader that writes the archive"
+        report.url, report.encrypted = settings.url, bool(settings.key_id)
+        report.member_failure = self._unable
+        return report
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields this member's problems with the archive. Those of the cluster are in `report`."""
+        if self._unable:
+            yield Finding(
+                Check.BACKUP,
+                Severity.CRITICAL,
+                f"it cannot write the cluster's archive: {self._unable}",
+                "Give it the same packages, credentials and --archive-key-file as the other "
+                "members. Until then, it yields leadership when it can",
+            )
+        if self.settings.url and (names := differing_flags(self.settings, self._flags)):
+            yield Finding(
+                Check.BACKUP,
+                Severity.WARNING,
+                f"its {' and '.join(names)} differs from the cluster's setting, and is ignored",
+                "Restart all members with the same archive flags",
+            )
+        if self._session is not None:
+            yield from self._session.findings()
+
+    # Settings.
+
+    async def _agree_on_settings(self) -> None:
+        """Proposes new settings while this member's flags are not in effect."""
+        waiting_since = inf
+        if not self._context.applier.level.has("entry ARCHIVE"):
+            self._log.info("archiving starts when the upgrade is finalized")
+        while True:
+            has_entry = self._context.applier.level.has("entry ARCHIVE")
+            if has_entry and self._replica.leader and differing_flags(self.settings, self._flags):
+                waiting_since = min(waiting_since, self._now())
+                with suppress(ArchiveError, *UNCONFIRMED):
+                    await self._propose_settings(self._now() - waiting_since)
+                    self._has_proposed.set()
+            is_urgent = not self.settings.url and has_entry and self._flags.url != DISABLED_URL
+            await asyncio.sleep(_TICK_S / 10 if is_urgent else _TICK_S)
+            if self.settings.url and waiting_since < inf:
+                await asyncio.sleep(_AGREEMENT_INTERVAL_S)
+
+    async def _propose_settings(self, waited_s: float) -> None:
+        await self._context.reads.confirm()
+        membership = self._context.applier.membership
+        expected, current = self._context.applier.archive.values[SETTINGS_ROW], self.settings
+        members = sorted(membership.members)
+        learners = {each.ID for each in membership.members.values() if each.isLearner}
+        responses = await asyncio.gather(*map(self._request_flags, members))
+        flags = dict(zip(members, responses, strict=True))
+        is_complete = all(flags.get(voter.ID) is not None for voter in membership.voters)
+        if not current.url and not is_complete and waited_s < _FIRST_AGREEMENT_TIMEOUT_S:
+            return
+        # A learner's key counts, but it cannot change the settings of the cluster that it joins.
+        known = [
+            pb.Settings(key_id=each.key_id) if member in learners else each
+            for member, each in flags.items()
+            if each is not None
+        ]
+        agreed = agreed_settings(current, known, is_complete)
+        if agreed != current:
+            await self._context.update_row(
+                Update(SETTINGS_ROW, expected, agreed.SerializeToString())
+            )
+            self._log.info(
+                "changed the cluster's archive settings",
+                url=agreed.url or DISABLED_URL,
+                encrypted=bool(agreed.key_id),
+            )
+
+    async def _request_flags(self, member: int) -> pb.Settings | None:
+        if member == self._replica.id:
+            return self._flags
+        try:
+            body = await self._peers.call(member, Method.ARCHIVE_FLAGS, b"", _CALL_TIMEOUT_S)
+        except _CALL_ERRORS:
+            return None
+        return pb.Settings.FromString(body)
+
+    async def _serve_flags(self, _member: int, _body: bytes) -> bytes:
+        return self._flags.SerializeToString()
+
+    async def _note_times(self) -> None:
+        """Confirms once a second that this member's state is current."""
+        while True:
+            began = self._now()
+            if self.settings.url:
+                with suppress(*UNCONFIRMED):
+                    await self._context.reads.confirm()
+                    self._context.times.confirm(began)
+            await asyncio.sleep(max(0.0, began + _TICK_S - self._now()))
+
+    # Writing, or following the member that does.
+
+    async def _work(self) -> None:
+        """Leads or follows, and starts over when the leader or the settings change."""
+        while True:
+            settings, is_leading, _ = role = self._role()
+            if not settings.url:
+                self._status, self._unable = Status(), ""
+                await self._wait(_TICK_S)
+                continue
+            task = asyncio.ensure_future((self._lead if is_leading else self._follow)(settings))
+            try:
+                while self._role() == role and not task.done():
+                    await self._wait(_TICK_S)
+            finally:
+                task.cancel()
+                await asyncio.wait([task])
+            if not task.cancelled():
+                task.result()
+            if (self.settings.url, self.settings.key_id) != (settings.url, settings.key_id):
+                self._status, self._unable = Status(), ""
+
+    def _role(self) -> tuple[pb.Settings, bool, int]:
+        is_leading = self._replica.in_charge
+        return self.settings, is_leading, self._replica.raw.term if is_leading else 0
+
+    async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
+        """Raises ArchiveError if this member lacks a package or the cluster's key."""
+        try:
+            await self._context.run(partial(import_module, "rusd.backup.archive.leader"))
+        except ImportError:
+            raise ArchiveError(_MISSING_PACKAGES) from None
+        from rusd.backup.archive.codec import Keyring
+
+        keyring = self._keyring or Keyring()
+        if settings.key_id and keyring.find(settings.key_id) is None:
+            raise ArchiveError("the archive is encrypted, and its --archive-key-file lacks the key")
+        if not settings.key_id and self._flags.key_id:
+            raise ArchiveError("it has a key, and the cluster has not started to encrypt yet")
+        if self._client is None or self._client.url != settings.url:
+            if self._client is not None:
+                self._client.close()
+            # Once the cluster has used a directory, its absence means that it is not mounted.
+            may_create = self._flags.url == settings.url != self._timeline.url
+            self._client = StoreClient(self._context, settings.url, may_create)
+        return self._client, keyring
+
+    async def _lead(self, settings: pb.Settings) -> None:
+        self._able_followers.clear()
+        if differing_flags(settings, self._flags):
+            await self._has_proposed.wait()  # a copied disk must not write to the original's URL
+        if self._unable and not self._replica.is_only_voter:
+            await asyncio.sleep(3 * _TICK_S)  # its store may be another one: try to yield first
+        backoff = _TICK_S / 4
+        while True:
+            began = self._now()
+            try:
+                await self._write(settings)
+            except ConflictError as error:
+                # After a failover, the previous leader's last upload may still arrive.
+                self._log.warn("the archive has another writer; reading it again", error=str(error))
+                await self._limit_new_timelines(str(error))
+            except _WRITE_ERRORS as error:
+                self._status.failure = str(error) or type(error).__name__
+            if self._now() - began > 2 * _MAX_BACKOFF_S:
+                backoff = _TICK_S / 4
+            await asyncio.sleep(backoff * self._context.environment.random.uniform(0.5, 1))
+            backoff = min(2 * backoff, _MAX_BACKOFF_S)
+
+    async def _limit_new_timelines(self, reason: str) -> None:
+        """Waits if this member keeps starting timelines. Each forged object can force a new one,
+        and with it a base backup.
+        """
+        started, now = self._timelines_started, self._now()
+        if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
+            self._status.failure = reason
+            await asyncio.sleep(started[-1] + _NEW_TIMELINE_INTERVAL_S - now)
+
+    async def _write(self, settings: pb.Settings) -> None:
+        try:
+            client, keyring = await self._connect(settings)
+        except ArchiveError as error:
+            self._unable = str(error)
+            raise ArchiveError(f"the leader cannot write the archive: {error}") from None
+        from rusd.backup.archive.leader import Session
+        from rusd.backup.archive.takeover import take_over
+
+        self._unable, context, status = "", self._context, self._status
+        previous = self.timeline
+        timeline, end = await take_over(context, client, settings, keyring)
+        if timeline.name != previous:
+            self._timelines_started.append(self._now())
+        if timeline.name != status.timeline:
+            status = self._status = Status()
+        self._session = Session(
+            context, client, settings, keyring, self._clocks, status, timeline, end
+        )
+        try:
+            await self._session.run()
+        finally:
+            self._session = None
+
+    async def _follow(self, settings: pb.Settings) -> None:
+        """Tests whether this member could take over. Followers never write to the store."""
+        next_probe = -inf
+        while True:
+            if self._now() >= next_probe or self._status.failure or self._unable:
+                next_probe = self._now() + _PROBE_INTERVAL_S
+                self._set_unable(await self._probe(settings))
+            await asyncio.sleep(2 * _TICK_S)
+
+    async def _probe(self, settings: pb.Settings) -> str:
+        try:
+            client, _ = await self._connect(settings)
+            from rusd.backup.archive.leader import sees_base_backup
+
+            if timeline := self.timeline:
+                has_base = self._status.timeline == timeline and not self._status.failure
+                if not await client.run(partial(sees_base_backup, timeline)) and has_base:
+                    return f"it does not see the cluster's base backups at {settings.url}"
+        except (ArchiveError, StoreError) as error:
+            return str(error)
+        return ""
+
+    def _set_unable(self, reason: str) -> None:
+        if reason and reason != self._unable:
+            self._log.error("this member cannot write the cluster's archive", reason=reason)
+        self._unable = reason
+
+    # Status, and leader transfers.
+
+    async def _supervise(self) -> None:
+        while True:
+            self._context.times.note()
+            if self.settings.url:
+                await (self._yield_if_failing() if self._replica.in_charge else self._poll_leader())
+                self._log_status()
+            await asyncio.sleep(_TICK_S)
+
+    def _log_status(self) -> None:
+        report = self.report()
+        failure = "" if report is None else report.failure
+        is_starting = self._status.recovery_point_at == -inf and not self.counters.failures
+        if self._replica.in_charge and failure != self._logged_failure:
+            if failure and not (is_starting and self._session is not None):
+                self._log.warn("archiving is failing", reason=failure)
+            elif not failure:
+                self._log.info("the archive is up to date", timeline=self._status.timeline)
+            self._logged_failure = failure
+
+    async def _poll_leader(self, stopping_at_index: int = 0) -> bool:
+        """Copies the leader's status. Returns whether the leader has responded."""
+        leader, sent = self._replica.leader, self._now()
+        if leader in (0, self._replica.id):
+            return False
+        has_yielded = sent - self._yielded_at < _WRITE_FAILURE_MEMORY_S
+        can_archive = self._client is not None and not self._unable and not has_yielded
+        request = pb.StatusRequest(can_archive=can_archive, stopping_at_index=stopping_at_index)
+        try:
+            body = await self._peers.call(
+                leader, Method.ARCHIVE_STATUS, request.SerializeToString(), _CALL_TIMEOUT_S
+            )
+        except _CALL_ERRORS:
+            return False
+        if not self._replica.in_charge:
+            written = self.counters.written_bytes
+            self._status.copy_from(Archive.FromString(body), sent, written)
+            self._status_at = sent
+        return True
+
+    async def _serve_status(self, member: int, body: bytes) -> bytes:
+        request, now = pb.StatusRequest.FromString(body), self._now()
+        first, _ = self._able_followers.pop(member, (now, now))
+        if request.stopping_at_index:
+            # This member will archive what it has applied, at the latest when it stops itself.
+            applied = self._context.applier.keyspace.log_extent.position
+            if not self._is_started or self._unable or applied < request.stopping_at_index:
+                raise PeerCallError("this member may not archive these changes")
+        elif request.can_archive:
+            self._able_followers[member] = first, now
+        report = self.report()
+        if report is None or not self._replica.in_charge:
+            raise PeerCallError("this member does not write the archive")
+        return report.SerializeToString()
+
+    async def _yield_if_failing(self) -> None:
+        """Transfers the leadership to a voter that can write the archive, if this member cannot."""
+        now = self._status_at = self._now()
+        error = self._status.failure if self._session is None else self._session.store_error
+        if not error and not self._unable:
+            self._able_followers.clear()
+            return
+        needed_s = 0.0 if self._unable else _YIELD_AFTER_S
+        voters = self._replica.raw.conf_state.voters
+        for member, (first, last) in self._able_followers.items():
+            if member in voters and last - first >= needed_s and now - last < 2 * _TICK_S:
+                self._context.events.note(
+                    "archive-yield",
+                    "transferring leadership, because this member cannot write the archive",
+                    to=f"{member:x}",
+                    reason=self._unable or error,
+                )
+                self._yielded_at = -inf if self._unable else now
+                with suppress(TransferError):
+                    await self._transfer.to(member)
+                return
+
+    # Shutdown.
+
+    async def stop(self) -> None:
+        """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops."""
+        is_settled = self._has_proposed.is_set() or not differing_flags(self.settings, self._flags)
+        if self._tasks and self.settings.url and is_settled:
+            errors: list[str] = []
+            try:
+                async with asyncio.timeout(_FLUSH_TIMEOUT_S):
+                    await self._flush(errors)
+            except TimeoutError:
+                errors.append(self._status.failure or "the object store is too slow")
+            if errors:
+                self._report_unflushed(errors[0])
+        await self.cancel()
+
+    async def cancel(self) -> None:
+        """Stops without archiving anything more."""
+        self._is_started = False
+        tasks = list(self._tasks)
+        for task in tasks:
+            task.cancel()
+        if self._client is not None:
+            self._client.close()  # threads that wait for the store hold up the tasks
+            self._client = None
+        await asyncio.gather(*tasks, return_exceptions=True)
+
+    async def _flush(self, errors: list[str]) -> None:
+        """Appends to `errors` why changes remain unarchived, if they do."""
+        settings, context = self.settings, self._context
+        if (session := self._session) is not None:
+            flushing = asyncio.ensure_future(session.flush())
+            try:
+                while self._session is session and not flushing.done():
+                    await asyncio.wait([flushing], timeout=_TICK_S / 10)
+                if flushing.done() and flushing.exception() is None:
+                    return None
+            finally:
+                flushing.cancel()
+        elif await self._poll_leader(context.applier.keyspace.log_extent.position):
+            return None
+        await self.cancel()
+        while True:
+            try:
+                client, keyring = await self._connect(settings)
+                from rusd.backup.archive.leader import flush_without_leader
+
+                arguments = settings, keyring, self._clocks, self._status
+                return await flush_without_leader(context, client, *arguments)
+            except ConflictError:  # other members are stopping too
+                await asyncio.sleep(context.environment.random.uniform(0, _TICK_S / 4))
+            except _WRITE_ERRORS as error:
+                return errors.append(str(error))
+
+    def _report_unflushed(self, reason: str) -> None:
+        keyspace = self._context.applier.keyspace
+        if self._status.index == keyspace.log_extent.position:
+            return
+        self._log.warn(
+            "stopping before the archive has all changes; keep this member's data directory",
+            reason=reason,
+            archived_revision=self._status.revision,
+            revision=keyspace.revision,
+            archived_index=self._status.index,
+            index=keyspace.log_extent.position,
+        )

@@ -1,0 +1,105 @@
+"""Takes a base backup of the running member, and uploads it."""
+
+from contextlib import suppress
+from functools import partial
+from hashlib import sha256
+
+from rusd.backup.archive.catalog import verify_data
+from rusd.backup.archive.codec import Key, encode_stream
+from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.envelope import seal
+from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
+from rusd.backup.archive.layout import base_data_name, manifest_name
+from rusd.backup.archive.spool import Spool
+from rusd.backup.archive.writer import SegmentWriter
+from rusd.backup.producer import Backups, OpenBackup
+from rusd.objectstore.interface import AlreadyExistsError, Store, Writer
+from rusd.pb import archive_pb2 as pb
+
+
+async def take_base_backup(
+    context: Context,
+    client: StoreClient,
+    writer: SegmentWriter,
+    spool: Spool,
+    key: Key,
+    follows_gap: bool,
+) -> pb.Header:
+    """Returns the manifest once the store has it.
+
+    The snapshot is taken on a thread while the log advances, so its position is only known to be
+    between two segment ends. It becomes restorable at the later one. Raises StoreError,
+    BackupError, ArchiveError, and what `SegmentWriter.cut` raises.
+    """
+    first = writer.boundary + 1
+    async with Backups(context.engine, context.threads).open() as backup:
+        cut = await writer.cut(is_forced=True, with_digest=True)
+        assert cut.digest is not None
+        if writer.gap_sequence >= first:
+            cut.digest.cancel()
+            raise ArchiveError("history was compacted while the base backup was being taken")
+        segment = cut.upload.segment
+        manifest = pb.Header.FromString(segment.header.SerializeToString())
+        manifest.digest.CopyFrom(await cut.digest)
+        manifest.base.CopyFrom(
+            pb.Base(
+                first_sequence=first,
+                segment_hash=segment.hash,
+                latest_time=cut.latest_time_ms,
+                follows_gap=follows_gap,
+            )
+        )
+        # Only the writer that has won this sequence number may use it in a name.
+        await spool.wait_uploaded(manifest.sequence)
+        await client.run(partial(_upload, backup, manifest, key))
+    return manifest
+
+
+def _upload(backup: OpenBackup, manifest: pb.Header, key: Key, store: Store) -> None:
+    """Uploads the data and reads it back, then completes `manifest` and uploads it."""
+    place = manifest.timeline, manifest.base.first_sequence, manifest.sequence
+    name, source = base_data_name(*place, bool(key.id)), _WithChecksum(backup)
+    with store.writer(name) as target:
+        hashed = _HashingWriter(target)
+        encode_stream(source, hashed, key)
+    manifest.content.CopyFrom(
+        pb.Content(size=hashed.size, sha256=hashed.digest.digest(), raw_size=source.size)
+    )
+    # Later checks trust the data while it has this version.
+    manifest.base.version = store.stat(name).version
+    try:
+        verify_data(store, name, manifest.content)
+    except InvalidObjectError:
+        store.delete([name])
+        raise
+    with suppress(AlreadyExistsError):  # a retry, or a forgery that the next check finds
+        store.create(manifest_name(*place), seal(manifest, key)[1])
+
+
+class _WithChecksum:
+    """A snapshot followed by the SHA-256 that etcdutl expects."""
+
+    def __init__(self, backup: OpenBackup) -> None:
+        self._backup, self._remaining, self._digest = backup, backup.size, sha256()
+        self._trailer: bytes | None = None
+        self.size = backup.size + self._digest.digest_size
+
+    def read(self, size: int, /) -> bytes:
+        chunk = self._backup.read(min(size, self._remaining))
+        self._remaining -= len(chunk)
+        self._digest.update(chunk)
+        if self._remaining:
+            return chunk
+        trailer = self._digest.digest() if self._trailer is None else self._trailer
+        self._trailer = trailer[size - len(chunk) :]
+        return chunk + trailer[: size - len(chunk)]
+
+
+class _HashingWriter:
+    def __init__(self, target: Writer) -> None:
+        self._target, self.size, self.digest = target, 0, sha256()
+
+    def write(self, data: bytes, /) -> int:
+        self.size += len(data)
+        self.digest.update(data)
+        return self._target.write(data)

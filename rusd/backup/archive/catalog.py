@@ -1,0 +1,270 @@
+"""Finds the timeline to read, and follows its chain of segments. Everything here blocks."""
+
+from collections import deque
+from collections.abc import Callable, Generator, Iterator, Sequence
+from concurrent.futures import Executor, Future
+from dataclasses import dataclass, field, replace
+from datetime import datetime
+from itertools import islice
+from typing import Final
+
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.envelope import Segment, copy_content, read_manifest, read_segments
+from rusd.backup.archive.errors import ArchiveKeyError, GapError, InvalidObjectError, TargetError
+from rusd.backup.archive.layout import Listed, Listing, list_archive, list_segments
+from rusd.objectstore.interface import NotFoundError, Store
+from rusd.pb.archive_pb2 import Content, Header
+
+DOWNLOAD_CONCURRENCY: Final = 8
+"""Parallel downloads, to hide the store's latency."""
+UNUSABLE: Final = (InvalidObjectError, ArchiveKeyError, NotFoundError)
+"""Errors that concern one object. Any other StoreError says nothing about the archive."""
+_MAX_TAIL_OBJECTS: Final = 16
+"""How many invalid objects at the end of a timeline are skipped to find a valid one."""
+
+
+def format_time(time_ms: int) -> str:
+    """Returns a Unix time in milliseconds as a local time, for messages."""
+    return f"{datetime.fromtimestamp(time_ms // 1000):%Y-%m-%d %H:%M:%S}"
+
+
+def describe_end(header: Header) -> str:
+    """Returns the position at the end of a segment, for messages."""
+    when = f" ({format_time(header.time)})" if header.time else ""
+    return f"log index {header.end.index}, revision {header.end.revision}{when}"
+
+
+def describe_error(listed: Listed, error: Exception) -> str:
+    """Returns why an object is unusable, for messages."""
+    is_missing = isinstance(error, NotFoundError)
+    return f"{listed.info.name} {'is missing' if is_missing else f'is rejected: {error}'}"
+
+
+@dataclass(frozen=True, slots=True)
+class Fetched:
+    """The valid segments at the start of an object."""
+
+    segments: Sequence[Segment]
+    error: str = ""
+    """Why the rest is unusable."""
+
+
+def fetch_segments(
+    store: Store, keyring: Keyring, timeline: str, listed: Listed, keeps_content: bool = False
+) -> Fetched:
+    """Downloads and verifies an object with segments. Raises StoreError."""
+    segments: list[Segment] = []
+    try:
+        with store.reader(listed.info.name) as source:
+            for segment in read_segments(source, timeline, listed, keyring, keeps_content):
+                segments.append(segment)
+    except UNUSABLE as error:
+        return Fetched(segments, describe_error(listed, error))
+    return Fetched(segments)
+
+
+def find_tail(store: Store, keyring: Keyring, listing: Listing) -> Segment | None:
+    """Returns a timeline's last valid segment; None if there is none. Raises StoreError."""
+    newest = sorted(listing.segments, key=lambda each: (-each.last, each.first))
+    for listed in newest[:_MAX_TAIL_OBJECTS]:
+        if segments := fetch_segments(store, keyring, listing.timeline, listed).segments:
+            return segments[-1]
+    return None
+
+
+def follow_chain(
+    store: Store,
+    listing: Listing,
+    base: Header,
+    fetch: Callable[[Listed], Fetched],
+    threads: Executor | None = None,
+) -> Generator[Segment, None, None]:
+    """Yields the segments that a base backup needs and all later ones, up to the timeline's last.
+
+    Each continues the one before. With `threads`, `fetch` runs ahead on them. Raises StoreError,
+    and GapError where the chain breaks.
+    """
+    wanted, last = base.base.first_sequence, listing.last_sequence
+    objects, previous, relisted_at = listing.segments, None, 0
+    while True:
+        reason = ""
+        needed = [each for each in objects if each.last >= wanted and each.first <= last]
+        for listed, fetched in _prefetched(needed, fetch, threads):
+            if listed.first > wanted:
+                break
+            for segment in fetched.segments:
+                if segment.first.sequence != wanted:
+                    continue
+                if problem := _link_problem(base, previous, segment):
+                    reason = f"{listed.info.name} {problem}"
+                    break
+                yield (previous := segment)
+                wanted, reason = segment.header.sequence + 1, ""
+                if wanted > last:
+                    return
+            if listed.last >= wanted:
+                reason = reason or fetched.error
+        if relisted_at == wanted:
+            raise GapError(reason or f"segment {wanted} of timeline {listing.timeline} is missing")
+        # The writer may have merged objects since they were listed.
+        objects, relisted_at = list_segments(store, listing.timeline, wanted), wanted
+
+
+def _link_problem(base: Header, previous: Segment | None, segment: Segment) -> str:
+    is_other_base = segment.header.sequence == base.sequence and (
+        segment.hash != base.base.segment_hash
+    )
+    if is_other_base or (previous is not None and not segment.is_linked_to(previous)):
+        return "belongs to another history: two processes have written to this timeline"
+    if previous is not None and not segment.continues(previous):
+        first, last = previous.header.end.index + 1, segment.first.start.index
+        return f"follows a gap: the log entries {first} to {last} were not archived"
+    return ""
+
+
+def _prefetched(
+    objects: Sequence[Listed], fetch: Callable[[Listed], Fetched], threads: Executor | None
+) -> Iterator[tuple[Listed, Fetched]]:
+    if threads is None:
+        yield from ((listed, fetch(listed)) for listed in objects)
+        return
+    started = ((listed, threads.submit(fetch, listed)) for listed in objects)
+    window: deque[tuple[Listed, Future[Fetched]]] = deque(islice(started, DOWNLOAD_CONCURRENCY))
+    while window:
+        listed, future = window.popleft()
+        yield listed, future.result()
+        window.extend(islice(started, 1))
+
+
+@dataclass(frozen=True, slots=True)
+class BaseBackup:
+    """A base backup with a valid manifest."""
+
+    manifest: Header
+    listed: Listed
+    """The manifest's object."""
+    data: Listed
+
+
+@dataclass(slots=True)
+class Bases:
+    """A timeline's base backups."""
+
+    valid: list[BaseBackup] = field(default_factory=list)
+    """The oldest first."""
+    errors: dict[Listed, str] = field(default_factory=dict)
+    """Why the others are unusable, by manifest, the oldest first."""
+
+
+def read_base(store: Store, keyring: Keyring, listing: Listing, listed: Listed) -> BaseBackup:
+    """Reads the manifest `listed`, but not the data. Raises StoreError and `UNUSABLE`."""
+    manifest = read_manifest(store, listing.timeline, listed, keyring)
+    data = listing.data_of(listed, bool(manifest.key_id))
+    if data is None or data.info.size != manifest.content.size:
+        raise InvalidObjectError("its data object is missing or has the wrong size")
+    return BaseBackup(manifest, listed, data)
+
+
+def verify_data(store: Store, name: str, content: Content) -> None:
+    """Reads a base backup's data object. Raises StoreError and `UNUSABLE`."""
+    with store.reader(name) as source:
+        copy_content(source, content, None)
+
+
+def read_bases(store: Store, keyring: Keyring, listing: Listing) -> Bases:
+    """Reads all manifests of a timeline. Raises StoreError."""
+    bases = Bases()
+    for listed in listing.manifests:
+        try:
+            bases.valid.append(read_base(store, keyring, listing, listed))
+        except UNUSABLE as error:
+            bases.errors[listed] = describe_error(listed, error)
+    return bases
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """A timeline's objects, and its newest valid header."""
+
+    listing: Listing
+    header: Header | None
+    """None if no recent object can be read with the keys at hand."""
+
+    @property
+    def name(self) -> str:
+        """The timeline's name."""
+        return self.listing.timeline
+
+
+class Catalog:
+    """The timelines of an archive at one moment."""
+
+    def __init__(self, store: Store, keyring: Keyring) -> None:
+        """Lists the archive. Raises StoreError and ArchiveError."""
+        self.store, self.keyring = store, keyring
+        self.timelines = {name: self._describe(each) for name, each in list_archive(store).items()}
+
+    def _describe(self, listing: Listing) -> Timeline:
+        tail = find_tail(self.store, self.keyring, listing)
+        if tail is not None:
+            return Timeline(listing, tail.header)
+        recent = replace(listing, manifests=listing.manifests[-_MAX_TAIL_OBJECTS:])
+        bases = read_bases(self.store, self.keyring, recent).valid
+        return Timeline(listing, bases[-1].manifest if bases else None)
+
+    def parent_of(self, timeline: Timeline) -> Timeline | None:
+        """Returns the timeline from which `timeline` was started, if the archive has it."""
+        return None if timeline.header is None else self.timelines.get(timeline.header.parent.name)
+
+    def superseded_parent(self, timeline: Timeline) -> Timeline | None:
+        """Returns the parent, if `timeline` provably continues all of it."""
+        parent = self.parent_of(timeline)
+        if parent is None or timeline.header is None or parent.listing.obstacle:
+            return None
+        # Later objects must provably be invalid. Their names alone prove nothing either way.
+        last = timeline.header.parent.superseded_at
+        later = sum(each.last > last for each in parent.listing.objects)
+        is_whole = bool(last) and (
+            not later
+            or (later < _MAX_TAIL_OBJECTS and parent.header and parent.header.sequence <= last)
+        )
+        return parent if is_whole else None
+
+    def candidates(self) -> list[Timeline]:
+        """Returns the timelines that could be the current one."""
+        parents = map(self.superseded_parent, self.timelines.values())
+        superseded = {parent.name for parent in parents if parent is not None}
+        return [each for name, each in self.timelines.items() if name not in superseded]
+
+    def choose(self, name: str = "") -> Timeline:
+        """Returns the timeline `name`, or else the only candidate. Raises TargetError."""
+        if not self.timelines:
+            raise TargetError("there is no archive at this URL")
+        if name and name not in self.timelines:
+            raise TargetError(f"there is no timeline {name}. `rusd archive status URL` lists them")
+        candidates = [self.timelines[name]] if name else self.candidates()
+        if len(candidates) != 1:
+            lines = "".join(f"\n  {each.name}: {self.explain(each)}" for each in candidates)
+            raise TargetError(
+                f"the archive has {len(candidates)} candidate timelines, and rusd cannot tell "
+                f"which one you need:{lines}\nChoose one with --timeline NAME"
+            )
+        (timeline,) = candidates
+        if obstacle := timeline.listing.obstacle:
+            raise TargetError(f"timeline {timeline.name} cannot be read: {obstacle}")
+        return timeline
+
+    def explain(self, timeline: Timeline) -> str:
+        """Returns where a timeline comes from and where it ends, for messages."""
+        header = timeline.header
+        if header is None:
+            return (
+                timeline.listing.obstacle or "it is corrupt, or cannot be read with the given key"
+            )
+        end, parent = f"ends at {describe_end(header)}", header.parent
+        if not parent.name:
+            return f"{end}; started by a cluster without an earlier timeline"
+        if parent.superseded_at:
+            return f"{end}; continues {parent.name}"
+        at = f" at revision {parent.shared_revision}" if parent.shared_revision else ""
+        return f"{end}; forked from {parent.name}{at} by a restore, a rollback or a clone"

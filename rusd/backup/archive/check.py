@@ -1,0 +1,153 @@
+"""Determines a timeline's newest restorable point from the objects in the store."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, replace
+from functools import partial
+from typing import Final, Generic, TypeVar
+
+from rusd.backup.archive.catalog import (
+    UNUSABLE,
+    BaseBackup,
+    Fetched,
+    describe_error,
+    fetch_segments,
+    follow_chain,
+    read_base,
+    verify_data,
+)
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.envelope import Segment
+from rusd.backup.archive.errors import GapError
+from rusd.backup.archive.layout import Listed, Listing, list_recent
+from rusd.objectstore.interface import Store
+from rusd.pb.archive_pb2 import Header
+
+T = TypeVar("T")
+
+_SCRUB_BYTES_PER_CHECK: Final = 1 << 20
+"""Corruption at rest does not change an object's version, so each check also reads this much
+again, starting with what was verified longest ago. With a check every 30 s, that is 3 GB a day."""
+_SCRUB_BYTES_PER_REQUEST: Final = 128 << 10
+"""What an object counts as at least, to limit the number of requests."""
+_SCRUB_MIN_AGE_CHECKS: Final = 4
+_MAX_SCRUBBED_BYTES: Final = 64 << 20
+"""A larger base backup is only read again if its version changes, or by `verify`."""
+
+
+@dataclass(frozen=True, slots=True)
+class CheckResult:
+    """The state of a timeline in the store."""
+
+    last_sequence: int
+    """The highest sequence number in any object's name."""
+    base: Header | None = None
+    """The manifest of the newest base backup, if that can be restored."""
+    newest: Segment | None = None
+    """The last segment that can be replayed on it."""
+    failure: str = ""
+    """Why the timeline's last segment cannot be restored from its newest base backup."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Verified(Generic[T]):
+    key: object
+    """The verification holds as long as this is equal."""
+    size: int
+    check: int
+    """The number of the check that made it."""
+    result: T
+
+
+class ChainChecker:
+    """Checks a timeline repeatedly, and reads only new and changed objects and a few old ones."""
+
+    def __init__(self, timeline: str, keyring: Keyring) -> None:
+        self._timeline, self._keyring = timeline, keyring
+        self._checks = 0
+        self._scrub_credit = 0
+        self._segments: dict[str, _Verified[Fetched]] = {}
+        self._base: _Verified[BaseBackup] | None = None
+        self._is_base_due = False
+
+    def check(self, store: Store) -> CheckResult:
+        """Blocks. Raises StoreError and ArchiveError if the store cannot be read."""
+        listing = list_recent(store, self._timeline)
+        last = listing.last_sequence
+        names = {each.info.name for each in listing.segments}
+        self._segments = {name: each for name, each in self._segments.items() if name in names}
+        self._checks += 1
+        self._schedule_scrub()
+        if not listing.manifests:
+            return CheckResult(last, failure="there is no base backup")
+        try:
+            base = self._verify_base(store, listing).manifest
+        except UNUSABLE as error:
+            return CheckResult(last, failure=describe_error(listing.manifests[-1], error))
+        newest, failure = None, ""
+        try:
+            for segment in follow_chain(store, listing, base, partial(self._fetch, store, base)):
+                if segment.header.sequence >= base.sequence:
+                    newest = segment
+        except GapError as error:
+            failure = str(error)
+        return CheckResult(last, None if newest is None else base, newest, failure)
+
+    def _schedule_scrub(self) -> None:
+        """Forgets the oldest verifications, so that this check repeats them."""
+        self._scrub_credit = min(self._scrub_credit, 0) + _SCRUB_BYTES_PER_CHECK
+        due: list[tuple[int, int, Callable[[], object]]] = [
+            (each.check, each.size, partial(self._segments.pop, name))
+            for name, each in self._segments.items()
+        ]
+        if self._base is not None and self._base.size <= _MAX_SCRUBBED_BYTES:
+            due.insert(0, (self._base.check, self._base.size, self._scrub_base))
+        for check, size, forget in sorted(due, key=lambda each: each[0]):
+            if self._scrub_credit <= 0 or self._checks - check < _SCRUB_MIN_AGE_CHECKS:
+                return
+            self._scrub_credit -= max(size, _SCRUB_BYTES_PER_REQUEST)
+            forget()
+
+    def _scrub_base(self) -> None:
+        self._is_base_due = True
+
+    def _verify_base(self, store: Store, listing: Listing) -> BaseBackup:
+        base = read_base(store, self._keyring, listing, listing.manifests[-1])
+        data, known = base.data.info, self._base
+        key = data, base.manifest.content.sha256
+        if known is not None and known.key == key and not self._is_base_due:
+            return base
+        if self._is_base_due or data.version != base.manifest.base.version:
+            verify_data(store, data.name, base.manifest.content)
+        self._base, self._is_base_due = _Verified(key, data.size, self._checks, base), False
+        return base
+
+    def _fetch(self, store: Store, base: Header, listed: Listed) -> Fetched:
+        # `follow_chain` must see where the base backup's first and last segments start and end.
+        starts = {base.base.first_sequence, base.sequence + 1}
+        starts = {each for each in starts if listed.first < each <= listed.last}
+        name, key = listed.info.name, (listed.info, starts)
+        known = self._segments.get(name)
+        if known is not None and known.key == key:
+            return known.result
+        fetched = fetch_segments(store, self._keyring, self._timeline, listed)
+        fetched = _summarize(fetched, base.base.first_sequence, starts)
+        if not fetched.error:
+            self._segments[name] = _Verified(key, listed.info.size, self._checks, fetched)
+        return fetched
+
+
+def _summarize(fetched: Fetched, first: int, starts: set[int]) -> Fetched:
+    """Joins the segments from `first` on, to save memory. Each of `starts` begins a new summary.
+
+    The first segment after a gap is the last one kept, because the chain ends there.
+    """
+    summaries: list[Segment] = []
+    for segment in (each for each in fetched.segments if each.header.sequence >= first):
+        continues = not summaries or segment.continues(summaries[-1])
+        if summaries and continues and segment.header.sequence not in starts:
+            summaries[-1] = replace(segment, first=summaries[-1].first)
+        else:
+            summaries.append(segment)
+        if not continues:
+            break
+    return Fetched(summaries, fetched.error)

@@ -1,0 +1,227 @@
+"""Keys, encryption and compression.
+
+Content is compressed with zstd and then encrypted with age, so `age -d -i KEY | zstd -d` reads a
+base backup. age does not authenticate the sender: anyone with the public key can encrypt. So
+headers also carry an HMAC whose key is derived from the secret key (`envelope.py`).
+"""
+
+import hmac
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import IO, Any, Final, Self, cast
+
+import pyrage
+import zstandard
+
+from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
+from rusd.objectstore.interface import Reader, Writer
+
+CHUNK_BYTES: Final = 1 << 20
+_BASE_LEVEL: Final = 3
+_SEGMENT_LEVEL: Final = 1
+"""Half the CPU time of level 3. Segments are compressed beside the write path."""
+_MAX_WINDOW_BYTES: Final = 8 << 20
+"""Limits a decompressor's memory. These levels use at most 2 MiB."""
+_KEY_ID_BYTES: Final = 8
+
+
+@dataclass(frozen=True, slots=True)
+class Key:
+    """Encrypts and authenticates one timeline. `PLAINTEXT` only detects accidental corruption."""
+
+    id: bytes
+    mac_key: bytes = field(repr=False)
+    identity: Any = field(repr=False)
+    """A `pyrage.x25519.Identity`, or None."""
+
+    def encrypt(self, data: bytes) -> bytes:
+        """Returns `data` as an age file."""
+        if self.identity is None:
+            return data
+        return bytes(pyrage.encrypt(data, [self.identity.to_public()]))
+
+    def decrypt(self, content: bytes) -> bytes:
+        """Reverses `encrypt`. Raises InvalidObjectError."""
+        if self.identity is None:
+            return content
+        try:
+            return bytes(pyrage.decrypt(content, [self.identity]))
+        except (pyrage.DecryptError, OSError) as error:
+            raise InvalidObjectError(f"decryption failed: {error}") from None
+
+
+PLAINTEXT: Final = Key(b"", b"", None)
+
+
+@dataclass(frozen=True, slots=True)
+class Keyring:
+    """The keys that a reader accepts. With any secret key, it does not accept plaintext."""
+
+    keys: Sequence[Key] = (PLAINTEXT,)
+    """A member's flags ask for the first one."""
+    skips_authentication: bool = False
+    """Whether to accept headers of unknown keys. Only for reports, never for a restore."""
+
+    @classmethod
+    def load(cls, path: str) -> Self:
+        """Reads a file made by `age-keygen`; an empty path means no key. Raises ArchiveKeyError."""
+        if not path:
+            return cls()
+        try:
+            words = Path(path).read_text(encoding="utf-8").split()
+            keys = [_derive_key(word) for word in words if word.startswith("AGE-SECRET-KEY-")]
+        except OSError as error:
+            raise ArchiveKeyError(f"cannot read the key file {path}: {error.strerror}") from None
+        except (ValueError, pyrage.IdentityError):
+            raise ArchiveKeyError(f"{path} is not a valid age key file") from None
+        if not keys:
+            raise ArchiveKeyError(
+                f"{path} contains no secret age key, and a public key cannot authenticate the "
+                "archive. Create a key with `age-keygen -o FILE`"
+            )
+        return cls(keys)
+
+    def find(self, key_id: bytes) -> Key | None:
+        """Returns the key with this ID, or None."""
+        return next((key for key in self.keys if key.id == key_id), None)
+
+    def require(self, key_id: bytes) -> Key:
+        """Returns the key with this ID. Raises ArchiveKeyError."""
+        key = self.find(key_id)
+        if key is not None:
+            return key
+        if not key_id:
+            raise ArchiveKeyError(
+                "it is not encrypted, so it cannot be authenticated. To trust a timeline that was "
+                "written without a key, omit --archive-key-file"
+            )
+        if self.find(b"") is not None:
+            raise ArchiveKeyError("it is encrypted. Pass its secret key with --archive-key-file")
+        raise ArchiveKeyError("it is encrypted with a key that --archive-key-file does not contain")
+
+
+def _derive_key(secret: str) -> Key:
+    identity = pyrage.x25519.Identity.from_str(secret)
+    key_id, mac_key = (
+        hmac.digest(str(identity).encode(), b"rusd archive v1 " + purpose, "sha256")
+        for purpose in (b"key id", b"authentication")
+    )
+    return Key(key_id[:_KEY_ID_BYTES], mac_key, identity)
+
+
+class Compressor:
+    """Compresses parts of segments into zstd frames, which may be concatenated. Thread-safe."""
+
+    def __init__(self) -> None:
+        self._idle: list[zstandard.ZstdCompressor] = []
+        """Creating one takes as long as compressing 100 KiB."""
+
+    def compress(self, data: bytes | memoryview) -> bytes:
+        """Returns one frame."""
+        try:
+            compressor = self._idle.pop()
+        except IndexError:
+            compressor = zstandard.ZstdCompressor(_SEGMENT_LEVEL, write_checksum=True)
+        frame = compressor.compress(data)
+        self._idle.append(compressor)
+        return frame
+
+
+def decompress(frames: bytes, size: int) -> bytes:
+    """Returns exactly `size` bytes, and allocates no more. Raises InvalidObjectError."""
+    decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
+    try:
+        data = decompressor.stream_reader(frames, read_across_frames=True).read(size + 1)
+    except zstandard.ZstdError as error:
+        raise InvalidObjectError(f"decompression failed: {error}") from None
+    if len(data) != size:
+        raise InvalidObjectError("the content does not have the size that its header states")
+    return data
+
+
+def encode_stream(source: Reader, target: Writer, key: Key) -> None:
+    """Compresses and encrypts a base backup. Raises what `source` and `target` raise."""
+    compressor = zstandard.ZstdCompressor(_BASE_LEVEL, write_checksum=True)
+    compressed = compressor.stream_reader(cast(IO[bytes], source))
+    if key.identity is None:
+        while chunk := compressed.read(CHUNK_BYTES):
+            target.write(chunk)
+        return
+    with _guarded(compressed) as reader, _guarded(target) as writer:
+        pyrage.encrypt_io(reader, writer, [key.identity.to_public()])
+
+
+def decode_stream(source: Reader, target: Writer, key: Key, size: int) -> None:
+    """Reverses `encode_stream`, and writes exactly `size` bytes.
+
+    Raises InvalidObjectError, and what `source` and `target` raise.
+    """
+    limited = _LimitedWriter(target, size)
+    decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
+    sink = decompressor.stream_writer(cast(IO[bytes], limited), write_size=CHUNK_BYTES)
+    try:
+        if key.identity is None:
+            while chunk := source.read(CHUNK_BYTES):
+                sink.write(chunk)
+        else:
+            with _guarded(source) as reader, _guarded(sink) as writer:
+                try:
+                    pyrage.decrypt_io(reader, writer, [key.identity])
+                except (pyrage.DecryptError, OSError) as error:
+                    raise InvalidObjectError(f"decryption failed: {error}") from None
+    except zstandard.ZstdError as error:
+        raise InvalidObjectError(f"decompression failed: {error}") from None
+    if limited.remaining:
+        raise InvalidObjectError("the content is shorter than its manifest states")
+
+
+@contextmanager
+def _guarded(stream: object) -> Iterator["_Guarded"]:
+    """Wraps a stream for pyrage, and raises the stream's exception at the end of the block.
+
+    pyrage turns such an exception into a text, and ignores one in its last write.
+    """
+    guarded = _Guarded(stream)
+    try:
+        yield guarded
+    finally:
+        if guarded.error is not None:
+            raise guarded.error from None
+
+
+class _Guarded:
+    def __init__(self, stream: Any) -> None:
+        self._stream = stream
+        self.error: Exception | None = None
+
+    def read(self, size: int) -> bytes:
+        return bytes(self._call(self._stream.read, size))
+
+    def write(self, data: bytes) -> int:
+        self._call(self._stream.write, data)
+        return len(data)
+
+    def flush(self) -> None:
+        pass
+
+    def _call(self, method: Any, argument: object) -> Any:
+        if self.error is not None:  # pyrage repeats a failed write when it drops its buffer
+            raise self.error
+        try:
+            return method(argument)
+        except Exception as error:
+            self.error = error
+            raise
+
+
+class _LimitedWriter:
+    def __init__(self, target: Writer, size: int) -> None:
+        self._target, self.remaining = target, size
+
+    def write(self, data: bytes) -> int:
+        self.remaining -= len(data)
+        if self.remaining < 0:
+            raise InvalidObjectError("the content is longer than its manifest states")
+        return self._target.write(data)

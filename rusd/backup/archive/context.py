@@ -1,0 +1,104 @@
+"""What the archive's components use of their member, and the member's access to the store."""
+
+import asyncio
+from collections.abc import Callable
+from concurrent.futures import Executor
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from typing import Final, TypeVar
+
+from rusd.backup.archive.clock import CommitTimes
+from rusd.backup.archive.errors import ArchiveError
+from rusd.environment import Environment
+from rusd.node.pipeline import Pipeline
+from rusd.node.proposal import Proposal
+from rusd.node.reads import Reads
+from rusd.node.replica import Replica
+from rusd.objectstore.interface import Store, StoreError
+from rusd.runtime.log import Logger
+from rusd.statemachine.apply import Applier
+from rusd.statemachine.archive import Update
+from rusd.statemachine.entry import Kind
+from rusd.storage.engine import Engine
+from rusd.upkeep.acts import Acts
+
+T = TypeVar("T")
+
+_RETRY_S: Final = 5.0
+"""For how long the store's client retries a request before the member reports a failure."""
+
+
+@dataclass(slots=True)
+class Counters:
+    """The archive's metrics, since the member started."""
+
+    spooled_bytes: int = 0
+    """Currently waiting for upload."""
+    written_bytes: int = 0
+    failures: int = 0
+
+
+@dataclass(frozen=True, slots=True)
+class Context:
+    """The parts of a member that the archive uses."""
+
+    applier: Applier
+    engine: Engine
+    pipeline: Pipeline
+    replica: Replica
+    reads: Reads
+    times: CommitTimes
+    environment: Environment
+    threads: Executor
+    """For the archive alone, because the store may block them."""
+    directory: Path
+    """For temporary files. It is emptied whenever this member starts to write."""
+    spool_limit: int
+    """In bytes."""
+    key_file: str
+    counters: Counters
+    events: Acts
+    log: Logger
+
+    def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+        """Runs blocking work on a thread."""
+        return asyncio.get_running_loop().run_in_executor(self.threads, work)
+
+    async def update_row(self, update: Update) -> None:
+        """Commits a change of the archive's replicated state. Raises ArchiveError."""
+        proposal = Proposal()
+        self.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
+        await proposal.failure
+        if self.applier.archive.values[update.name] != update.value:
+            raise ArchiveError("the cluster did not commit the archive's settings")
+
+
+class StoreClient:
+    """Runs requests to one object store on threads."""
+
+    def __init__(self, context: Context, url: str, may_create: bool) -> None:
+        """`may_create` says whether to create the directory of a `file://` URL."""
+        self._context, self.url, self._may_create = context, url, may_create
+        self._store: Store | None = None
+        self._opening = asyncio.Lock()
+
+    async def run(self, work: Callable[[Store], T]) -> T:
+        """Returns the result of `work`. Raises StoreError, and what `work` raises."""
+        context = self._context
+        try:
+            async with self._opening:
+                if self._store is None:
+                    self._store = await context.run(self._open)
+            return await context.run(partial(work, self._store))
+        except StoreError:
+            context.counters.failures += 1
+            raise
+
+    def _open(self) -> Store:
+        return self._context.environment.store(self.url, _RETRY_S, self._may_create)
+
+    def close(self) -> None:
+        """Aborts the requests in progress."""
+        if self._store is not None:
+            self._store.close()

@@ -1,0 +1,150 @@
+"""The stored form of a segment or a manifest: an authenticated header, then the content.
+
+    magic (8) | size of the header (4) | header | HMAC-SHA256 of the header (32) | content
+
+The header (`Header` in protos/archive.proto) has the content's size and SHA-256, so the HMAC covers
+both. A reader authenticates the header before it reads any content, so a forged object costs it
+1 KiB. The header names its timeline, its sequence number and its predecessor's hash, so an
+authentic object is valid under one name and at one place in one chain.
+"""
+
+import hmac
+from collections.abc import Iterator
+from dataclasses import dataclass
+from hashlib import sha256
+from struct import Struct
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.backup.archive.codec import CHUNK_BYTES, Key, Keyring
+from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
+from rusd.backup.archive.layout import FORMAT, Listed
+from rusd.objectstore.interface import Reader, Store, Writer
+from rusd.pb.archive_pb2 import Content, Header
+
+MAX_PAYLOAD_BYTES: Final = 128 << 20
+"""Limits a segment's payload, compressed or not."""
+_MAGIC: Final = b"rusdarch"
+_PREFIX: Final = Struct(">8sI")
+_MAX_HEADER_BYTES: Final = 1024
+_TAG_BYTES: Final = 32
+_MAX_TIME_MS: Final = 250_000_000_000_000
+"""In the year 9892. Later times cannot be formatted."""
+
+
+@dataclass(frozen=True, slots=True)
+class Segment:
+    """One segment, or a summary of consecutive ones whose links have been checked."""
+
+    header: Header
+    """Of the last segment."""
+    hash: bytes
+    """SHA-256 of that header, as the next segment names it."""
+    first: Header
+    """Of the first segment."""
+    content: bytes = b""
+    """Empty unless it was requested."""
+
+    def is_linked_to(self, previous: "Segment") -> bool:
+        """Whether this is the next segment in the chain after `previous`."""
+        return self.first.previous == previous.hash and self.first.key_id == previous.header.key_id
+
+    def continues(self, previous: "Segment") -> bool:
+        """Whether it is linked to `previous`, and no changes are missing between them."""
+        return self.is_linked_to(previous) and self.first.start == previous.header.end
+
+
+def seal(header: Header, key: Key, content: bytes = b"") -> tuple[Segment, bytes]:
+    """Completes `header`, and returns the segment and its stored form.
+
+    `content` is already encrypted. A manifest has none: its header describes the data object.
+    """
+    header.format, header.key_id = FORMAT, key.id
+    if not header.HasField("base"):
+        header.content.size, header.content.sha256 = len(content), sha256(content).digest()
+    encoded = header.SerializeToString()
+    prefix, tag = _PREFIX.pack(_MAGIC, len(encoded)), hmac.digest(key.mac_key, encoded, "sha256")
+    segment = Segment(header, sha256(encoded).digest(), header)
+    return segment, b"".join((prefix, encoded, tag, content))
+
+
+def read_segments(
+    source: Reader, timeline: str, listed: Listed, keyring: Keyring, keeps_content: bool = False
+) -> Iterator[Segment]:
+    """Yields the segments of an object, each after it has been verified.
+
+    Raises InvalidObjectError, ArchiveKeyError and StoreError.
+    """
+    previous = None
+    for sequence in range(listed.first, listed.last + 1):
+        header, digest = _read_header(source, keyring)
+        if (header.timeline, header.sequence) != (timeline, sequence) or header.HasField("base"):
+            raise InvalidObjectError("it has the content of another object")
+        if max(header.content.size, header.content.raw_size) > MAX_PAYLOAD_BYTES:
+            raise InvalidObjectError("a segment exceeds the size limit")
+        chunks = _Chunks()
+        copy_content(source, header.content, chunks if keeps_content else None)
+        segment = Segment(header, digest, header, b"".join(chunks))
+        if previous is not None and not segment.is_linked_to(previous):
+            raise InvalidObjectError("its segments belong to different chains")
+        yield (previous := segment)
+
+
+def read_manifest(store: Store, timeline: str, listed: Listed, keyring: Keyring) -> Header:
+    """Returns a base backup's manifest. Raises InvalidObjectError, ArchiveKeyError, StoreError."""
+    with store.reader(listed.info.name) as source:
+        header, _ = _read_header(source, keyring)
+    stated = header.timeline, header.base.first_sequence, header.sequence
+    if stated != (timeline, listed.first, listed.last):
+        raise InvalidObjectError("it has the content of another object")
+    return header
+
+
+def copy_content(source: Reader, content: Content, target: Writer | None) -> None:
+    """Copies content to `target`, or only verifies it. Raises InvalidObjectError and StoreError."""
+    digest, remaining = sha256(), content.size
+    while remaining:
+        chunk = _read_exactly(source, min(remaining, CHUNK_BYTES))
+        digest.update(chunk)
+        remaining -= len(chunk)
+        if target is not None:
+            target.write(chunk)
+    if digest.digest() != content.sha256:
+        raise InvalidObjectError("its checksum does not match")
+
+
+def _read_header(source: Reader, keyring: Keyring) -> tuple[Header, bytes]:
+    magic, size = _PREFIX.unpack(_read_exactly(source, _PREFIX.size))
+    if magic != _MAGIC or size > _MAX_HEADER_BYTES:
+        raise InvalidObjectError("it is not an archive object")
+    encoded, tag = _read_exactly(source, size), _read_exactly(source, _TAG_BYTES)
+    try:
+        header = Header.FromString(encoded)
+    except DecodeError:
+        raise InvalidObjectError("its header is corrupt") from None
+    try:
+        key = keyring.require(header.key_id)
+    except ArchiveKeyError:
+        if not keyring.skips_authentication:
+            raise
+    else:
+        if not hmac.compare_digest(tag, hmac.digest(key.mac_key, encoded, "sha256")):
+            raise InvalidObjectError("it is corrupt or forged: authentication failed")
+    times = header.time, header.complete_until, header.base.latest_time
+    if header.format != FORMAT or not all(0 <= time < _MAX_TIME_MS for time in times):
+        raise InvalidObjectError("its header is invalid")
+    return header, sha256(encoded).digest()
+
+
+def _read_exactly(source: Reader, size: int) -> bytes:
+    data = source.read(size)
+    if len(data) != size:
+        raise InvalidObjectError("it is truncated")
+    return data
+
+
+class _Chunks(list[bytes]):
+    def write(self, data: bytes, /) -> int:
+        self.append(data)
+        return len(data)

@@ -1,0 +1,106 @@
+"""What `rusd archive status URL` and `rusd archive delete` do. Everything here blocks."""
+
+from dataclasses import dataclass
+from itertools import pairwise
+from math import inf
+from typing import Final
+
+from rusd.backup.archive.catalog import BaseBackup, Catalog, Timeline, describe_end, read_bases
+from rusd.backup.archive.check import ChainChecker
+from rusd.backup.archive.errors import ArchiveError
+from rusd.backup.archive.layout import Listing
+from rusd.backup.archive.status import MAX_RECOVERY_POINT_AGE_S
+from rusd.pb.archive_pb2 import Header
+
+_MAX_CLOCK_ERROR_S: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class TimelineReport:
+    """The state of one timeline in the store."""
+
+    timeline: Timeline
+    is_candidate: bool
+    """Whether a restore without `--timeline` considers it."""
+    oldest: Header | None
+    newest: Header | None
+    """The newest restorable point."""
+    age_s: float
+    """Of that point; inf without one."""
+    bases: int
+    failure: str
+    """Why it is not a healthy, current backup."""
+    gaps: list[str]
+    """Earlier periods that cannot be restored."""
+
+
+def inspect_timeline(catalog: Catalog, timeline: Timeline, now: float) -> TimelineReport:
+    """Reads all manifests, and the segments since the newest base backup.
+
+    `now` is a Unix time. Raises StoreError and ArchiveError.
+    """
+    listing = timeline.listing
+    bases = read_bases(catalog.store, catalog.keyring, listing)
+    result = ChainChecker(timeline.name, catalog.keyring).check(catalog.store)
+    newest = None if result.newest is None else result.newest.header
+    age_s = inf
+    if newest is not None and newest.complete_until:
+        # A label from a clock that was ahead must not make the point look recent.
+        stored = max(each.info.modified for each in listing.objects)
+        age_s = now - min(newest.complete_until / 1000, stored + 1)
+    failure = listing.obstacle or result.failure
+    if not failure and age_s > MAX_RECOVERY_POINT_AGE_S:
+        failure = "nothing has been archived for more than five minutes"
+    elif not failure and age_s < -_MAX_CLOCK_ERROR_S:
+        failure = "the newest point is in the future, so its age is unknown. Check this clock"
+    return TimelineReport(
+        timeline,
+        timeline in catalog.candidates(),
+        bases.valid[0].manifest if bases.valid else None,
+        newest,
+        max(0.0, age_s),
+        len(bases.valid),
+        failure,
+        [*bases.errors.values(), *_gaps(listing, bases.valid)],
+    )
+
+
+def _gaps(listing: Listing, bases: list[BaseBackup]) -> list[str]:
+    """Returns the gaps that manifests and object names show. It reads no segments."""
+    gaps: list[str] = []
+    for earlier, later in pairwise(bases):
+        reached = earlier.listed.first - 1
+        for listed in listing.segments:
+            if listed.first <= reached + 1:
+                reached = max(reached, listed.last)
+        if later.manifest.base.follows_gap or reached < later.listed.last:
+            gaps.append(
+                f"some points between {describe_end(earlier.manifest)} and "
+                f"{describe_end(later.manifest)} cannot be restored"
+            )
+    return gaps
+
+
+def check_deletable(catalog: Catalog, timeline: Timeline, now: float) -> None:
+    """Raises ArchiveError if a timeline may be in use, or is the archive's last usable one."""
+    written = max((each.info.modified for each in timeline.listing.objects), default=-inf)
+    if timeline.header is not None:  # the store's clock may be behind
+        written = max(written, timeline.header.clock_time / 1000)
+    if now - written < MAX_RECOVERY_POINT_AGE_S:
+        raise ArchiveError(
+            f"timeline {timeline.name} was written in the last five minutes, so its cluster may "
+            "still be running"
+        )
+    others = (each for each in catalog.timelines.values() if each is not timeline)
+    if all(inspect_timeline(catalog, each, now).newest is None for each in others):
+        raise ArchiveError(f"no timeline other than {timeline.name} has a restorable point")
+
+
+def delete_timeline(catalog: Catalog, timeline: Timeline) -> None:
+    """Deletes a timeline's objects. Raises StoreError.
+
+    Manifests go first, so an interrupted deletion leaves nothing that restores to a stale state.
+    """
+    listing = timeline.listing
+    for objects in (listing.manifests, listing.base_data, listing.segments):
+        catalog.store.delete([each.info.name for each in objects])

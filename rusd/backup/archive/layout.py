@@ -1,0 +1,193 @@
+"""The names of an archive's objects.
+
+    TIMELINE/changes/v1-LAST-FIRST.segments     the segments FIRST to LAST, concatenated
+    TIMELINE/bases/v1-LAST-FIRST.db.zst[.age]   a base backup that needs the segments FIRST to LAST
+    TIMELINE/bases/v1-LAST-FIRST.manifest       its header, written last
+
+`v1` is the format version. LAST comes first, so that a listing can skip what ends before a segment.
+A new segment's name depends only on its sequence number, so two writers collide on it. Names are
+only hints: readers trust authenticated headers alone.
+"""
+
+import re
+from bisect import bisect_left
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from time import gmtime, strftime
+from typing import Final
+
+from rusd.backup.archive.errors import ListingLimitError
+from rusd.objectstore.interface import UNREADABLE, ObjectInfo, Store
+
+FORMAT: Final = 1
+MAX_SEGMENTS_PER_OBJECT: Final = 1024
+_MAX_LISTED_OBJECTS: Final = 250_000
+"""Limits the memory for a listing to about 100 MB. A busy cluster writes 20,000 in a month."""
+_MAX_TIMELINES: Final = 1000
+_TIMELINE: Final = r"\d{8}T\d{6}Z-[0-9a-f]{8}"
+_DIRECTORY: Final = re.compile(rf"({_TIMELINE})/(changes/|bases/)?", re.ASCII)
+_VERSIONED: Final = re.compile(rf"({_TIMELINE})/(changes|bases)/v(\d{{1,4}})-(.*)", re.ASCII)
+_SUFFIX: Final = re.compile(
+    r"(\d{19})-(\d{19})\.(segments|manifest|db\.zst|db\.zst\.age)", re.ASCII
+)
+
+
+def new_timeline_name(time: float, random_bits: int) -> str:
+    """Returns a name from a Unix time and 32 random bits. The time only helps operators."""
+    return f"{strftime('%Y%m%dT%H%M%SZ', gmtime(time))}-{random_bits:08x}"
+
+
+def segments_name(timeline: str, first: int, last: int) -> str:
+    """Returns the name of the object with the segments `first` to `last`."""
+    return _name(timeline, "changes", first, last, "segments")
+
+
+def manifest_name(timeline: str, first: int, last: int) -> str:
+    """Returns the name of the manifest of the base backup that needs these segments."""
+    return _name(timeline, "bases", first, last, "manifest")
+
+
+def base_data_name(timeline: str, first: int, last: int, is_encrypted: bool) -> str:
+    """Returns the name of the data object of the base backup that needs these segments."""
+    return _name(timeline, "bases", first, last, "db.zst.age" if is_encrypted else "db.zst")
+
+
+def _name(timeline: str, directory: str, first: int, last: int, extension: str) -> str:
+    return f"{timeline}/{directory}/v{FORMAT}-{last:019}-{first:019}.{extension}"
+
+
+@dataclass(frozen=True, slots=True)
+class Listed:
+    """An object of a timeline, with the sequence numbers in its name."""
+
+    first: int
+    last: int
+    info: ObjectInfo
+
+
+def _order(listed: Listed) -> tuple[int, int]:
+    return listed.first, -listed.last
+
+
+@dataclass(slots=True)
+class Listing:
+    """The objects of one timeline. Each list is sorted by `first`, longer objects first."""
+
+    timeline: str
+    segments: list[Listed] = field(default_factory=list)
+    manifests: list[Listed] = field(default_factory=list)
+    base_data: list[Listed] = field(default_factory=list)
+    unreadable_directory: str = ""
+    newer_format: int = 0
+
+    @property
+    def obstacle(self) -> str:
+        """Why this listing does not show the timeline; empty if it does."""
+        if self.unreadable_directory:
+            return f"this user may not read the directory {self.unreadable_directory}"
+        # A timeline never changes its format, so beside objects of this one, others are foreign.
+        if self.newer_format and not (self.segments or self.manifests):
+            return f"it has format {self.newer_format}, which needs a newer rusd"
+        return ""
+
+    @property
+    def objects(self) -> list[Listed]:
+        """All objects of this format."""
+        return [*self.manifests, *self.base_data, *self.segments]
+
+    @property
+    def last_sequence(self) -> int:
+        """The highest segment that is known to have been written; 0 for an empty timeline."""
+        return max((each.last for each in self.objects), default=0)
+
+    @property
+    def size(self) -> int:
+        """In bytes."""
+        return sum(each.info.size for each in self.objects)
+
+    @property
+    def is_encrypted(self) -> bool:
+        """Whether a base backup's name says so."""
+        return any(each.info.name.endswith(".age") for each in self.base_data)
+
+    def data_of(self, manifest: Listed, is_encrypted: bool) -> Listed | None:
+        """Returns a base backup's data object; None if it is missing."""
+        name = base_data_name(self.timeline, manifest.first, manifest.last, is_encrypted)
+        at = bisect_left(self.base_data, _order(manifest), key=_order)
+        return next((each for each in self.base_data[at : at + 2] if each.info.name == name), None)
+
+
+def list_archive(store: Store) -> dict[str, Listing]:
+    """Lists all timelines, sorted by name. Raises StoreError and ArchiveError."""
+    return dict(sorted(_group(store.scan()).items()))
+
+
+def list_segments(store: Store, timeline: str, first: int = 1) -> list[Listed]:
+    """Lists the objects with segments from `first` on. Raises StoreError and ArchiveError."""
+    prefix = f"{timeline}/changes/"
+    found = _group(store.scan(prefix, f"{prefix}v{FORMAT}-{first:019}"))
+    return found[timeline].segments if timeline in found else []
+
+
+def list_bases(store: Store, timeline: str) -> Listing:
+    """Lists a timeline's base backups only. Raises StoreError and ArchiveError."""
+    return _group(store.scan(f"{timeline}/bases/")).get(timeline) or Listing(timeline)
+
+
+def list_recent(store: Store, timeline: str) -> Listing:
+    """Lists a timeline's base backups, and the segments that the newest one needs or that follow.
+
+    Raises StoreError and ArchiveError.
+    """
+    listing = list_bases(store, timeline)
+    first = listing.manifests[-1].first if listing.manifests else 1
+    listing.segments = list_segments(store, timeline, first)
+    return listing
+
+
+def _group(objects: Iterable[ObjectInfo]) -> dict[str, Listing]:
+    """Groups objects by timeline, and ignores foreign ones."""
+    listings: dict[str, Listing] = {}
+    count = 0
+    for info in objects:
+        count += _add(listings, info)
+        if count > _MAX_LISTED_OBJECTS or len(listings) > _MAX_TIMELINES:
+            raise ListingLimitError(
+                f"the archive has more than {_MAX_LISTED_OBJECTS:,} objects or {_MAX_TIMELINES:,} "
+                "timelines. Remove old timelines, and objects that rusd has not written"
+            )
+    for listing in listings.values():
+        for listed in (listing.segments, listing.manifests, listing.base_data):
+            listed.sort(key=_order)
+    return listings
+
+
+def _add(listings: dict[str, Listing], info: ObjectInfo) -> bool:
+    """Adds an object to its timeline's listing. Returns False for a foreign object."""
+
+    def listing(timeline: str) -> Listing:
+        return listings.get(timeline) or listings.setdefault(timeline, Listing(timeline))
+
+    if info.version == UNREADABLE and (directory := _DIRECTORY.fullmatch(info.name)):
+        listing(directory[1]).unreadable_directory = info.name
+        return True
+    versioned = _VERSIONED.fullmatch(info.name)
+    if versioned is None:
+        return False
+    timeline, kind, version, suffix = versioned.groups()
+    if int(version) > FORMAT:
+        listing(timeline).newer_format = int(version)
+        return True
+    parsed = _SUFFIX.fullmatch(suffix)
+    if parsed is None or version != str(FORMAT):
+        return False
+    last, first, extension = int(parsed[1]), int(parsed[2]), parsed[3]
+    is_segments = extension == "segments"
+    if not 0 < first <= last or is_segments != (kind == "changes"):
+        return False
+    if is_segments and last - first >= MAX_SEGMENTS_PER_OBJECT:
+        return False
+    found = listing(timeline)
+    kinds = {"segments": found.segments, "manifest": found.manifests}
+    kinds.get(extension, found.base_data).append(Listed(first, last, info))
+    return True

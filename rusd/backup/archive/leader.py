@@ -1,0 +1,442 @@
+"""The archive's work on the leader, from the takeover of a timeline until it stops writing.
+
+Four tasks run beside the uploads: one cuts segments, one checks the store, one takes base backups,
+and one applies retention. A failure in a cut or a conflict ends them all, and the next `Session`
+starts from what the store has.
+"""
+
+import asyncio
+import shutil
+from asyncio.subprocess import PIPE, STDOUT, create_subprocess_exec
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import suppress
+from functools import partial
+from math import inf
+from typing import Final
+
+from rusd.backup.archive.base_backup import take_base_backup
+from rusd.backup.archive.catalog import UNUSABLE, BaseBackup, Catalog, read_bases, verify_data
+from rusd.backup.archive.check import ChainChecker, CheckResult
+from rusd.backup.archive.clock import WallClocks
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.errors import ArchiveError, ConflictError, ListingLimitError
+from rusd.backup.archive.layout import Listing, list_bases
+from rusd.backup.archive.retention import expired_objects, merge_segments
+from rusd.backup.archive.spool import Spool
+from rusd.backup.archive.status import Status
+from rusd.backup.archive.takeover import (
+    TimelineEnd,
+    change_of_identity,
+    current_timeline,
+    is_own_history,
+    read_end,
+)
+from rusd.backup.archive.writer import SegmentWriter
+from rusd.backup.producer import BackupError
+from rusd.objectstore.interface import ObjectInfo, Store, StoreError
+from rusd.pb import archive_pb2 as pb
+from rusd.runtime import installation
+from rusd.upkeep.diagnostics import Check, Finding, Severity
+
+_CUT_INTERVAL_S: Final = 1.0
+_FIRST_HEARTBEAT_S, _HEARTBEAT_INTERVAL_S = 2.0, 60.0
+"""An idle cluster writes empty segments, so that the store shows until when nothing has changed.
+The interval doubles from the first value to the second."""
+_CHECK_INTERVAL_S: Final = 30.0
+_MAX_CHECK_AGE_S: Final = 120.0
+"""After this time without a completed check, uploads no longer count as restorable."""
+_RETENTION_INTERVAL_S: Final = 300.0
+_STEADY_CLOCK_S: Final = 600.0
+"""Retention waits until the clock has run without a forward step for this long."""
+_RETRY_INTERVAL_S: Final = 5.0
+_POLL_INTERVAL_S: Final = 0.05
+_MIN_DIGEST_INTERVAL_S, _MAX_DIGEST_INTERVAL_S = 60.0, 3600.0
+_DIGEST_DUTY_CYCLE: Final = 0.002
+"""The share of the time in which the state is being hashed."""
+
+
+class Session:
+    """Writes, checks and trims one timeline."""
+
+    def __init__(
+        self,
+        context: Context,
+        client: StoreClient,
+        settings: pb.Settings,
+        keyring: Keyring,
+        clocks: WallClocks,
+        status: Status,
+        timeline: pb.Timeline,
+        end: TimelineEnd,
+    ) -> None:
+        """Keeps `status` up to date."""
+        self._context, self._client, self._settings = context, client, settings
+        self._clocks, self._status, self._timeline = clocks, status, timeline
+        self._key = keyring.require(settings.key_id)
+        self._keyring, self._all_keys = Keyring([self._key]), keyring
+        self._now = context.environment.now
+        self._spool = Spool(context, client, clocks)
+        self._writer = SegmentWriter(context, timeline, self._key, end.tail, self._spool, clocks)
+        self._checker = ChainChecker(timeline.name, self._keyring)
+        self._starts_without_base = status.needs_base or not end.has_base
+        self._corrupt_bases: set[ObjectInfo] = set()
+        self._is_over = False
+        self._checking = asyncio.Lock()
+        self._checked: CheckResult | None = None
+        self._checked_at = -inf
+        self._errors: dict[str, str] = {}
+        """The last failure of each task, until it succeeds."""
+        self._has_cut = asyncio.Event()
+        self._base_wanted = asyncio.Event()
+        self._base_sequence, self._next_base = 0, inf
+        self._rivals: list[str] = []
+        """Other timelines that a restore would consider."""
+
+    async def run(self) -> None:
+        """Works until it is canceled. Raises ConflictError and what a cut raises."""
+        await self._with_uploads(
+            self._cut_segments,
+            partial(self._repeat, "check", self._check_periodically),
+            partial(self._repeat, "base backup", self._take_base_when_due),
+            partial(self._repeat, "retention", self._apply_retention),
+            self._hash_periodically,
+        )
+
+    async def run_once(self) -> None:
+        """Archives what this member has applied, and nothing else. Raises as `run` does."""
+
+        async def write() -> None:
+            await self._writer.start()
+            await self._write_through()
+            self._status.needs_base = self._needs_base
+
+        await self._with_uploads(write)
+
+    async def flush(self) -> None:
+        """Returns when everything that is applied now is restorable, while `run` is running."""
+        await self._has_cut.wait()
+        await self._write_through()
+        while self._needs_base:
+            await asyncio.sleep(_POLL_INTERVAL_S)
+
+    async def _write_through(self) -> None:
+        cut = await self._writer.cut(is_forced=True)
+        await self._spool.wait_uploaded(cut.upload.segment.header.sequence)
+
+    async def _with_uploads(self, *jobs: Callable[[], Awaitable[None]]) -> None:
+        """Runs `jobs` and the uploads until one of them returns or raises."""
+        await self._context.run(self._reset_directory)
+        tasks = [asyncio.ensure_future(job()) for job in (self._spool.run, *jobs)]
+        try:
+            done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
+            next(task for task in tasks if task in done).result()
+        finally:
+            self._is_over = True
+            self._writer.close()
+            self._context.counters.spooled_bytes = 0
+            for task in tasks:
+                task.cancel()
+            await asyncio.gather(*tasks, return_exceptions=True)
+
+    def _reset_directory(self) -> None:
+        shutil.rmtree(self._context.directory, ignore_errors=True)
+        self._context.directory.mkdir(0o700, exist_ok=True)
+
+    async def _repeat(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
+        await self._has_cut.wait()
+        while True:
+            try:
+                await step()
+            except ConflictError:
+                raise
+            except (ArchiveError, BackupError, OSError, StoreError) as error:
+                if name == "retention" and name not in self._errors:
+                    self._context.log.warn("the archive's retention failed", error=str(error))
+                self._errors[name] = str(error)
+                await asyncio.sleep(_RETRY_INTERVAL_S)
+
+    # Status.
+
+    @property
+    def _is_intact(self) -> bool:
+        """Whether the last check found no gap, and this writer has left none since."""
+        checked = self._checked
+        return (
+            checked is not None
+            and checked.base is not None
+            and not checked.failure
+            and checked.base.base.first_sequence > self._writer.gap_sequence
+        )
+
+    @property
+    def _needs_base(self) -> bool:
+        """Whether the timeline's end is known not to be restorable."""
+        if self._checked is None:
+            return self._starts_without_base or bool(self._writer.gap_sequence)
+        return not self._is_intact
+
+    @property
+    def store_error(self) -> str:
+        """Why this member cannot write or check the archive at present."""
+        return self._spool.error or self._errors.get("check") or self._errors.get("base backup", "")
+
+    def update_status(self) -> None:
+        """Brings the shared `Status` up to date."""
+        status, checked, uploaded = self._status, self._checked, self._spool.uploaded
+        status.needs_base = self._needs_base
+        if failure := self.store_error or self._errors.get("listing"):
+            status.failure = failure
+        elif checked is not None:
+            gap = checked.failure or "history was compacted before it was archived"
+            status.failure = "" if self._is_intact else f"{gap}; taking a base backup"
+        is_checked = self._now() - self._checked_at <= _MAX_CHECK_AGE_S
+        if self._is_intact and is_checked and uploaded is not None and "check" not in self._errors:
+            status.set_recovery_point(uploaded.segment.header, uploaded.current_at)
+
+    def findings(self) -> Iterator[Finding]:
+        """Yields the problems that do not affect the newest restorable point."""
+        warning = partial(Finding, Check.BACKUP, Severity.WARNING)
+        if self._rivals:
+            yield warning(
+                f"the archive has other timelines ({', '.join(self._rivals[:3])}), so a restore "
+                f"of this cluster needs --timeline {self._timeline.name}",
+                "If this cluster has lost data, restore it from one of them. Otherwise give other "
+                "clusters their own --archive-url, and run `rusd archive delete` for old timelines",
+            )
+        if error := self._errors.get("retention"):
+            yield warning(
+                f"the archive's retention fails: {error}",
+                "Check that the credentials may delete objects",
+            )
+        ahead_s = self._writer.time_ms / 1000 - self._context.environment.time()
+        if ahead_s > _HEARTBEAT_INTERVAL_S and not self._clocks.skew:
+            yield warning(
+                f"the archive's time labels are {ahead_s:.0f} s ahead of its clock, so a restore "
+                "to a recent time is refused until then",
+                "Check the clock. Restore by revision, or start over with another --archive-url",
+            )
+        if skew := self._clocks.skew:
+            yield warning(
+                f"its clock is {abs(skew):.0f} s {'ahead of' if skew > 0 else 'behind'} the object "
+                "store's, so a restore to a time may be refused",
+                "Synchronize both clocks with NTP",
+            )
+
+    # Segments.
+
+    async def _cut_segments(self) -> None:
+        await self._writer.start()
+        heartbeat_due, interval = -inf, _FIRST_HEARTBEAT_S
+        while True:
+            before, began = self._writer.sequence, self._now()
+            cut = await self._writer.cut(is_forced=began >= heartbeat_due)
+            if self._writer.sequence != before:
+                has_changes = cut.upload.segment.header.content.size > 0
+                interval = _FIRST_HEARTBEAT_S if has_changes else 2 * interval
+                interval = min(interval, _HEARTBEAT_INTERVAL_S)
+                heartbeat_due = began + interval
+            self._has_cut.set()
+            if self._needs_base or began >= self._next_base:
+                self._base_wanted.set()
+            await asyncio.sleep(max(0.0, began + _CUT_INTERVAL_S - self._now()))
+
+    async def _hash_periodically(self) -> None:
+        """Records hashes of the whole state, with which `verify` tests the replay of segments."""
+        interval, hashed = _MIN_DIGEST_INTERVAL_S, 0
+        while True:
+            await asyncio.sleep(interval)
+            if self._is_intact and self._context.applier.keyspace.log_extent.position != hashed:
+                cut = await self._writer.cut(with_digest=True)
+                began = self._now()
+                assert cut.digest is not None
+                self._writer.digest = digest = await cut.digest
+                interval, hashed = (self._now() - began) / _DIGEST_DUTY_CYCLE, digest.index
+                interval = min(max(interval, _MIN_DIGEST_INTERVAL_S), _MAX_DIGEST_INTERVAL_S)
+
+    # Checks.
+
+    async def _check_periodically(self) -> None:
+        await self._check()
+        await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    async def _check(self) -> None:
+        """Compares the store's objects with what this writer has uploaded."""
+        async with self._checking:
+            uploaded, began = self._spool.uploaded, self._now()
+            assert uploaded is not None
+            own = uploaded.segment.header.sequence
+            result = await self._client.run(self._checker.check)
+            hashes, newest = self._writer.hashes, result.newest
+            if result.last_sequence > self._writer.sequence or (
+                newest is not None
+                and hashes.get(newest.header.sequence, newest.hash) != newest.hash
+            ):
+                raise ConflictError(f"another process has written to {self._timeline.name}")
+            if result.last_sequence < own and not result.failure:
+                missing = f"segment {result.last_sequence + 1} and later ones are missing"
+                result = CheckResult(result.last_sequence, result.base, newest, missing)
+            self._writer.hashes = {each: hashes[each] for each in hashes if each >= own}
+            self._errors.pop("check", None)
+            self._take_result(result, began)
+
+    def _take_result(self, result: CheckResult, began: float) -> None:
+        status, was_intact = self._status, self._checked is None or not self._checked.failure
+        self._checked, self._checked_at, status.checked_at = result, began, began
+        offsets = self._clocks.offsets()
+        if result.base is not None:
+            status.last_base = result.base.time / 1000
+            age = max(0.0, self._now() + offsets.earliest - status.last_base)
+            if result.base.sequence != self._base_sequence:
+                self._base_sequence = result.base.sequence
+                self._next_base = self._now() + self._settings.base_interval - age
+        if result.failure:
+            if was_intact and (result.base is not None or status.recovery_point_at > -inf):
+                self._context.events.note(
+                    "archive-gap",
+                    "the archive has a gap; taking a new base backup",
+                    reason=result.failure,
+                )
+            header = pb.Header() if result.newest is None else result.newest.header
+            until = header.complete_until / 1000 - offsets.latest
+            status.set_recovery_point(header, until if header.complete_until else -inf, True)
+            self._base_wanted.set()
+        self.update_status()
+
+    # Base backups.
+
+    async def _take_base_when_due(self) -> None:
+        await self._base_wanted.wait()
+        if not self._needs_base and self._now() < self._next_base:
+            self._base_wanted.clear()
+            self._errors.pop("base backup", None)
+            return
+        if self._settings.verify and self._is_intact:
+            await self._verify()
+        context, follows_gap = self._context, not self._is_intact
+        context.log.info("taking a base backup for the archive")
+        manifest = await take_base_backup(
+            context, self._client, self._writer, self._spool, self._key, follows_gap
+        )
+        self._errors.pop("base backup", None)
+        self._status.size += manifest.content.size
+        self._status.since = self._status.since or manifest.time / 1000
+        await self._check()
+        context.log.info(
+            "the archive has a new base backup",
+            timeline=manifest.timeline,
+            index=manifest.end.index,
+            revision=manifest.end.revision,
+        )
+        if not self._is_intact:  # a store that loses objects gets one base backup per check
+            await asyncio.sleep(_CHECK_INTERVAL_S)
+
+    async def _verify(self) -> None:
+        """Runs `rusd archive verify` in another process."""
+        context = self._context
+        key_file = context.key_file if self._key.id else ""
+        arguments = self._settings.url, key_file, self._timeline.name, str(context.directory)
+        command, files = installation.command("rusd.backup.archive.verify", *arguments)
+        process = await create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT, pass_fds=files)
+        try:
+            output, _ = await process.communicate()
+        finally:
+            with suppress(ProcessLookupError):
+                process.kill()
+        result = " ".join(output.decode(errors="replace").splitlines()[-3:])
+        self._status.unrestorable = process.returncode != 0
+        if self._status.unrestorable:
+            text = "the archive's test restore failed"
+            context.events.note("archive-unrestorable", text, error=result)
+        else:
+            context.log.info("the archive's test restore succeeded", result=result)
+
+    # Retention.
+
+    async def _apply_retention(self) -> None:
+        keep = self._settings.keep
+        # Only a timeline whose newest point is known to be restorable is trimmed.
+        while not self._is_intact:
+            await asyncio.sleep(_CUT_INTERVAL_S)
+        time = self._clocks.steady_time(min(_STEADY_CLOCK_S, keep))
+        cutoff = time - keep if keep and time is not None else -inf
+        written = self._context.counters.written_bytes
+        try:
+            self._rivals, listing = await self._client.run(self._survey)
+        except ListingLimitError as error:
+            self._errors["listing"] = str(error)  # a restore would fail too
+            raise
+        self._errors.pop("listing", None)
+        self._status.size = listing.size - written
+        self._status.since, deleted = await self._client.run(partial(self._trim, listing, cutoff))
+        self._errors.pop("retention", None)
+        if deleted:
+            self._context.log.info("deleted old objects of the archive", objects=deleted)
+        await asyncio.sleep(max(_CUT_INTERVAL_S, min(_RETENTION_INTERVAL_S, keep or inf)))
+
+    def _survey(self, store: Store) -> tuple[list[str], Listing]:
+        """Returns the other candidate timelines, and this one's objects."""
+        catalog, name = Catalog(store, self._all_keys), self._timeline.name
+        own = catalog.timelines.get(name)
+        rivals = [each.name for each in catalog.candidates() if each.name != name]
+        return rivals, Listing(name) if own is None else own.listing
+
+    def _trim(self, listing: Listing, cutoff: float, store: Store) -> tuple[float, int]:
+        """Returns the Unix time of the oldest remaining point, and how many objects it deleted."""
+        bases = read_bases(store, self._keyring, listing).valid
+        expired = expired_objects(listing, bases, cutoff, partial(self._has_intact_data, store))
+        if expired:
+            self._delete(store, expired)
+        gone = set(expired)
+        listing.segments = [each for each in listing.segments if each.info.name not in gone]
+        kept = [each.manifest.time for each in bases if each.listed.info.name not in gone]
+        merged = merge_segments(store, self._keyring, listing, partial(self._delete, store))
+        return min(kept, default=0) / 1000, len(expired) + merged
+
+    def _delete(self, store: Store, names: list[str]) -> None:
+        # Canceling a task does not stop its thread, and the timeline may now be another cluster's.
+        if self._is_over:
+            raise ArchiveError("this member no longer writes the timeline")
+        store.delete(names)
+
+    def _has_intact_data(self, store: Store, base: BaseBackup) -> bool:
+        if base.data.info not in self._corrupt_bases:
+            try:
+                verify_data(store, base.data.info.name, base.manifest.content)
+            except UNUSABLE:
+                self._corrupt_bases.add(base.data.info)
+        return base.data.info not in self._corrupt_bases
+
+
+def sees_base_backup(timeline: str, store: Store) -> bool:
+    """Whether a store has a base backup of a timeline. Blocks. Raises StoreError, ArchiveError."""
+    return bool(list_bases(store, timeline).manifests)
+
+
+async def flush_without_leader(
+    context: Context,
+    client: StoreClient,
+    settings: pb.Settings,
+    keyring: Keyring,
+    clocks: WallClocks,
+    status: Status,
+) -> None:
+    """Appends what this member has applied to the cluster's timeline, without a quorum.
+
+    That is safe on any member: applied entries are committed, and a conditional put decides between
+    writers. Raises StoreError, ArchiveError and what `Session.run` raises.
+    """
+    timeline = current_timeline(context)
+    if change_of_identity(context, timeline, settings):
+        raise ArchiveError("the cluster has not started its timeline")
+    end = await client.run(partial(read_end, keyring, timeline))
+    if end.tail is None or not end.is_intact:
+        raise ArchiveError("the timeline's last segment is missing or invalid")
+    position, applied = end.tail.header.end, context.applier.keyspace.log_extent.position
+    if position.index <= applied and not is_own_history(context, position):
+        raise ArchiveError("the timeline has another history")
+    if position.index < applied:
+        session = Session(context, client, settings, keyring, clocks, status, timeline, end)
+        await session.run_once()
+    if status.needs_base or not end.has_base:
+        raise ArchiveError("the newest changes need a base backup, which is not complete")

@@ -1,0 +1,106 @@
+"""The payload of a segment: an `Object` of protos/archive.proto, handled one `Changes` at a time.
+
+Events are framed and sliced by hand, because protobuf would copy them twice.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from google.protobuf.message import DecodeError
+
+from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
+from rusd.mvcc.recorder import PUT_MARK, piece_of
+from rusd.mvcc.records import REVISION, varint, varint_at
+from rusd.pb.archive_pb2 import Changes
+
+Event = tuple[bytes, bytes]
+"""Key and value of a row of the events table."""
+
+_CHANGES_TAG, _EVENTS_TAG = b"\x0a", b"\x1a"
+_MAX_CHANGES_BYTES: Final = 16 << 20
+"""Limits a message that is parsed. The writer ends one after 1 MiB and one more row."""
+
+
+def events_prefix(size: int) -> bytes:
+    """Returns the bytes that precede a recorder's piece of `size` bytes."""
+    inner = _EVENTS_TAG + varint(size)
+    return _CHANGES_TAG + varint(len(inner) + size) + inner
+
+
+def encode_changes(changes: Changes) -> bytes:
+    """Returns the stored form of a message without events. Raises ArchiveError."""
+    encoded = changes.SerializeToString()
+    if len(encoded) > _MAX_CHANGES_BYTES:
+        raise ArchiveError("a user or role is too large to be archived")
+    return _CHANGES_TAG + varint(len(encoded)) + encoded
+
+
+def split_events(piece: bytes, max_bytes: int) -> Iterator[bytes]:
+    """Splits a recorder's piece into pieces of at most `max_bytes` and one more event."""
+    events: list[Event] = []
+    size = 0
+    for event in _decode_piece(piece):
+        events.append(event)
+        size += len(event[1])
+        if size > max_bytes:
+            yield bytes(piece_of(events).data)
+            events, size = [], 0
+    if events:
+        yield bytes(piece_of(events).data)
+
+
+def decode_events(payload: bytes) -> Iterator[Event]:
+    """Yields a payload's rows of the events table. Raises InvalidObjectError."""
+    for message in _messages(payload):
+        if message.startswith(_EVENTS_TAG):
+            try:
+                _, start = varint_at(message, 1)
+                yield from _decode_piece(message[start:])
+            except IndexError:
+                raise InvalidObjectError("a segment's events are corrupt") from None
+
+
+def decode_changes(payload: bytes) -> Iterator[Changes]:
+    """Yields a payload's messages without events. Raises InvalidObjectError."""
+    for message in _messages(payload):
+        if message.startswith(_EVENTS_TAG):
+            continue
+        if len(message) > _MAX_CHANGES_BYTES:
+            raise InvalidObjectError("a message in a segment exceeds the size limit")
+        try:
+            changes = Changes.FromString(message)
+        except DecodeError:
+            raise InvalidObjectError("a message in a segment is corrupt") from None
+        if len(changes.entry_indexes) != len(changes.entry_revisions):
+            raise InvalidObjectError("a message in a segment is corrupt")
+        yield changes
+
+
+def _messages(payload: bytes) -> Iterator[bytes]:
+    position = 0
+    while position < len(payload):
+        try:
+            size, start = varint_at(payload, position + 1)
+        except (IndexError, OverflowError):
+            size, start = 1, len(payload)
+        if not payload.startswith(_CHANGES_TAG, position) or not 0 <= size <= len(payload) - start:
+            raise InvalidObjectError("a segment's payload is corrupt")
+        position = start + size
+        yield payload[start:position]
+
+
+def _decode_piece(data: bytes) -> Iterator[Event]:
+    """Raises IndexError for a truncated row."""
+    position, row = 0, b""
+    while position < len(data):
+        mark = position + REVISION.size
+        is_bare_put = data[mark] == PUT_MARK
+        size, rest = varint_at(data, mark + is_bare_put)
+        if is_bare_put:
+            row, start = row and REVISION.pack(REVISION.unpack(row)[0] + 1, 0), position
+        else:
+            row, start = data[position:mark], rest
+        position = rest + size
+        if not row or not start + REVISION.size < position <= len(data):
+            raise IndexError
+        yield row, data[start:position]

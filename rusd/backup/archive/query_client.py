@@ -1,0 +1,105 @@
+"""Runs the process that serves queries about the past (`query_worker`), while there are any."""
+
+import asyncio
+from asyncio.subprocess import PIPE, Process
+from contextlib import suppress
+from struct import Struct
+from typing import Final, Protocol
+
+from rusd.pb.archive_pb2 import Settings
+from rusd.runtime import installation
+
+REQUEST: Final = Struct(">BQI")
+"""Precedes a request: its kind, the member's revision, and its size in bytes."""
+RESPONSE: Final = Struct(">BI")
+"""Precedes a response: 0, or 1 for the text of an error, and its size in bytes."""
+KEYS_AT, HISTORY = 0, 1
+_IDLE_TIMEOUT_S: Final = 300.0
+"""Until then, the process caches the keys of the last query."""
+_QUERY_TIMEOUT_S: Final = 1800.0
+_MAX_WAITING_QUERIES: Final = 16
+
+
+class QueryError(Exception):
+    """A query has failed. The text says why."""
+
+
+class Location(Protocol):
+    """Where the cluster's archive is at present."""
+
+    @property
+    def settings(self) -> Settings: ...
+
+    @property
+    def timeline(self) -> str: ...
+
+
+class QueryClient:
+    """Passes on one query at a time."""
+
+    def __init__(self, location: Location, key_file: str) -> None:
+        self._location, self._key_file = location, key_file
+        self._arguments: tuple[str, ...] = ()
+        self._process: Process | None = None
+        self._lock = asyncio.Lock()
+        self._waiting = 0
+        self._idle: asyncio.TimerHandle | None = None
+
+    @property
+    def has_archive(self) -> bool:
+        """Whether the cluster has an archive."""
+        return bool(self._location.settings.url)
+
+    async def query(self, kind: int, request: bytes, revision: int) -> bytes:
+        """Returns the serialized response, given the member's revision. Raises QueryError."""
+        if self._waiting == _MAX_WAITING_QUERIES:
+            raise QueryError("too many queries are waiting for the archive: try again later")
+        self._waiting += 1
+        try:
+            async with self._lock, asyncio.timeout(_QUERY_TIMEOUT_S):
+                return await self._exchange(kind, request, revision)
+        except (OSError, asyncio.IncompleteReadError, TimeoutError) as error:
+            self.stop()
+            raise QueryError(f"the archive could not be read: {error!r}") from None
+        except asyncio.CancelledError:
+            self.stop()  # its response would be taken for the next one
+            raise
+        finally:
+            self._waiting -= 1
+
+    async def _exchange(self, kind: int, request: bytes, revision: int) -> bytes:
+        settings = self._location.settings
+        if settings.key_id and not self._key_file:
+            raise QueryError("the archive is encrypted, and this member has no --archive-key-file")
+        arguments = settings.url, self._key_file, self._location.timeline
+        if arguments != self._arguments:
+            self.stop()
+        if self._idle is not None:
+            self._idle.cancel()
+        if self._process is None:
+            self._arguments = arguments
+            command, descriptors = installation.command(
+                "rusd.backup.archive.query_worker", *arguments
+            )
+            self._process = await asyncio.create_subprocess_exec(
+                *command, stdin=PIPE, stdout=PIPE, pass_fds=descriptors
+            )
+        source, target = self._process.stdout, self._process.stdin
+        assert source is not None
+        assert target is not None
+        target.write(REQUEST.pack(kind, revision, len(request)) + request)
+        status, size = RESPONSE.unpack(await source.readexactly(RESPONSE.size))
+        response = await source.readexactly(size)
+        self._idle = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self.stop)
+        if status:
+            raise QueryError(response.decode())
+        return response
+
+    def stop(self) -> None:
+        """Terminates the process."""
+        if self._idle is not None:
+            self._idle.cancel()
+        process, self._process = self._process, None
+        if process is not None:
+            with suppress(ProcessLookupError):
+                process.terminate()

@@ -1,0 +1,336 @@
+"""Serves queries about the past: `python -m rusd.backup.archive.query_worker URL KEY-FILE TIMELINE`.
+
+A member starts this process on demand, because reading an archive takes long. It reads requests
+from stdin and writes responses to stdout (see `query_client`). It caches the history of the last
+query's keys, which the next query often needs again.
+"""
+
+import os
+import signal
+import sys
+import tempfile
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterator
+from operator import itemgetter
+from pathlib import Path
+from shutil import rmtree
+from tempfile import TemporaryDirectory
+from typing import Final, NamedTuple, NoReturn
+
+from rusd.backup.archive.catalog import BaseBackup, Catalog, Timeline, describe_end, read_bases
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.errors import ArchiveError, GapError, TargetError
+from rusd.backup.archive.layout import list_recent
+from rusd.backup.archive.query_client import KEYS_AT, REQUEST, RESPONSE
+from rusd.backup.archive.restore import NEWEST, READ_ERRORS, Chain, Target, end_of, no_progress
+from rusd.mvcc.records import REVISION, U64
+from rusd.objectstore.connect import open_store
+from rusd.objectstore.interface import Store
+from rusd.pb import insight_pb2 as pb
+from rusd.pb.kv_pb2 import Event, KeyValue
+from rusd.pb.ranges import key_range
+
+_MAX_HISTORY_BYTES: Final = 512 << 20
+"""Limits the keys and values of a query, with all their revisions: they are held in memory."""
+_PAGE_BYTES: Final = 2 << 20
+_PAGE_REVISIONS: Final = 1000
+_RETRY_S: Final = 20.0
+_ALL_REVISIONS: Final = 2**63 - 1
+_NICE: Final = 10
+
+
+class KeyEvent(NamedTuple):
+    """A change of a key."""
+
+    revision: int
+    key: bytes
+    value: bytes | None
+    """A serialized KeyValue; None for a deletion."""
+
+
+class ContiguousHistory:
+    """The changes of a range of keys from a base backup up to the next gap."""
+
+    def __init__(self, chain: Chain, start: bytes, end: bytes | None, last_revision: int) -> None:
+        """Reads a downloaded chain up to `last_revision`. Raises `READ_ERRORS`."""
+        self.chain, self.base = chain, chain.base.manifest
+        self.last_revision = min(last_revision, chain.end.end.revision)
+        self.events: list[KeyEvent] = []
+        size = 0
+        with chain.open(end_of(chain.end)) as backup:
+            for records in backup.records(lambda _: None):
+                for row, is_tombstone, value, key in zip(*records, records.keys(), strict=True):
+                    if start <= key and (end is None or key < end):
+                        revision = REVISION.unpack(row)[0]
+                        if revision <= last_revision:
+                            event = KeyEvent(revision, key, None if is_tombstone else value)
+                            self.events.append(event)
+                            size += len(value)
+                if size > _MAX_HISTORY_BYTES:
+                    raise ArchiveError("the range has too many keys: use a longer prefix")
+            writers = [(U64.unpack(name[-U64.size :])[0], user) for name, user in backup.writers()]
+        self.writers = [(at, user.decode()) for at, user in writers if at <= last_revision]
+        labels = [(each.last, each.time // 1000) for each in chain.changes() if each.time]
+        self.times = [(self.base.end.revision, self.base.time // 1000), *labels]
+        """Revisions, and a Unix time at which each had been written."""
+        self.times = [each for each in self.times if each[0] <= last_revision]
+        chain.discard_base()
+
+    def around(self, revision: int) -> tuple[int, int]:
+        """Returns the revision before the keys' last change, and that of the next; 0 for none."""
+        at = bisect_right(self.events, revision, key=itemgetter(0))
+        before = self.events[at - 1].revision - 1 if at else 0
+        later = self.events[at].revision if at < len(self.events) else 0
+        return (before if before >= self.base.end.revision else 0), later
+
+    def keys_at(self, revision: int, after: bytes) -> Iterator[KeyValue]:
+        """Returns the keys at a revision in order, starting after the key `after`."""
+        live: dict[bytes, bytes] = {}
+        for event in self.events:
+            if event.revision > revision:
+                break
+            if event.value is None:
+                live.pop(event.key, None)
+            else:
+                live[event.key] = event.value
+        return (KeyValue.FromString(live[key]) for key in sorted(live) if key > after or not after)
+
+
+class ArchivedRange:
+    """The history of a range of keys since a target, or since the archive's start."""
+
+    def __init__(
+        self, catalog: Catalog, name: str, start: bytes, end: bytes | None, since: Target
+    ) -> None:
+        """Reads the timeline `name`, and what its ancestors share. Raises `READ_ERRORS`."""
+        self.start, self.end = start, end
+        self._scratch = TemporaryDirectory(prefix="rusd-archive-")
+        self._timeline = catalog.choose(name)
+        self._histories: list[ContiguousHistory] = []
+        bases = _lineage_bases(catalog, self._timeline)
+        if not bases:
+            raise TargetError("the archive has no base backup yet")
+        usable = since.usable_bases([base for _, base, _ in bases])
+        first = next((at for at, each in enumerate(bases) if usable and each[1] is usable[0]), 0)
+        self.has_start = not first
+        for timeline, base, last_revision in bases[first:]:
+            if self._histories and self._histories[-1].chain.covers(base):
+                continue
+            chain = Chain(catalog, timeline, base, Path(self._scratch.name))
+            chain.download_segments(NEWEST, no_progress)
+            chain.download_base(no_progress)
+            self._histories.append(ContiguousHistory(chain, start, end, last_revision))
+        self._times = sorted({each for history in self._histories for each in history.times})
+        self._writers = sorted({each for history in self._histories for each in history.writers})
+
+    def close(self) -> None:
+        """Deletes the downloaded files."""
+        self._scratch.cleanup()
+
+    def starts_before(self, target: Target) -> bool:
+        """Whether no earlier part of the archive is needed for a target."""
+        return self.has_start or bool(target.usable_bases([self._histories[0].chain.base]))
+
+    def is_current(self, store: Store, target: Target) -> bool:
+        """Whether no later part of the archive is needed for a target. Raises StoreError."""
+        if target.is_reached(self._histories[-1].chain.end):
+            return True
+        listing = list_recent(store, self._timeline.name)
+        return listing.last_sequence == self._timeline.listing.last_sequence
+
+    def locate(self, target: Target, current_revision: int) -> tuple[ContiguousHistory, int]:
+        """Returns the history that has a target, and its revision. Raises ArchiveError.
+
+        `current_revision` is the running cluster's.
+        """
+        history = next(
+            (each for each in self._histories[::-1] if target.usable_bases([each.chain.base])), None
+        )
+        if history is None:
+            raise TargetError(f"the archive starts at {describe_end(self._histories[0].base)}")
+        chain, revision = history.chain, target.revision
+        if revision is None:
+            point = chain.locate(target)
+            revision = _ALL_REVISIONS if point is None else point.revision
+        if revision <= history.last_revision:
+            return history, revision
+        if chain.gap or chain.timeline is not self._timeline:
+            reason = chain.gap or "the cluster was restored or rolled back"
+            raise GapError(
+                f"the archive has a gap after revision {history.last_revision}: {reason}"
+            )
+        # An idle cluster's archive ends up to a minute ago, and still has all changes of keys.
+        if target.time_ms is None or history.last_revision < current_revision:
+            raise TargetError(f"the archive ends at {describe_end(chain.end)}")
+        return history, history.last_revision
+
+    def events(self) -> Iterator[KeyEvent]:
+        """Yields all changes, the newest first."""
+        before = _ALL_REVISIONS
+        for history in reversed(self._histories):
+            for event in reversed(history.events):
+                if event.revision < before:
+                    yield event
+            before = min([before, *(event.revision for event in history.events[:1])])
+
+    def time_of(self, revision: int) -> int:
+        """Returns the Unix time at which a revision was written; 0 if that is not known."""
+        at = bisect_left(self._times, revision, key=itemgetter(0))
+        return self._times[at][1] if 0 < at < len(self._times) else 0
+
+    def writer_of(self, revision: int) -> str:
+        """Returns the user who wrote a revision; empty if that is not known."""
+        at = bisect_right(self._writers, revision, key=itemgetter(0))
+        return self._writers[at - 1][1] if at else ""
+
+
+def _lineage_bases(catalog: Catalog, own: Timeline) -> list[tuple[Timeline, BaseBackup, int]]:
+    """Returns the base backups in a timeline's history, the oldest first, each with the last
+    revision of its timeline that belongs to that history.
+    """
+    found: list[tuple[Timeline, BaseBackup, int]] = []
+    seen: set[str] = set()
+    timeline: Timeline | None = own
+    last_revision = _ALL_REVISIONS
+    while timeline is not None and timeline.header is not None and timeline.name not in seen:
+        seen.add(timeline.name)
+        bases = read_bases(catalog.store, catalog.keyring, timeline.listing).valid
+        shared = [each for each in bases if each.manifest.end.revision <= last_revision]
+        found[:0] = [(timeline, base, last_revision) for base in shared]
+        last_revision = min(last_revision, timeline.header.parent.shared_revision)
+        timeline = catalog.parent_of(timeline)
+    return found
+
+
+class QueryServer:
+    """Serves one query at a time."""
+
+    def __init__(self, store: Store, keyring: Keyring, timeline: str) -> None:
+        """`timeline` is the cluster's current one."""
+        self._store, self._keyring, self._timeline = store, keyring, timeline
+        self._cached: ArchivedRange | None = None
+
+    def respond(self, kind: int, request: bytes, current_revision: int) -> bytes:
+        """Returns the serialized response, given the cluster's revision. Raises `READ_ERRORS`."""
+        if kind == KEYS_AT:
+            keys_at = pb.KeysAtRequest.FromString(request)
+            return self._keys_at(keys_at, current_revision).SerializeToString()
+        return self._history(pb.ArchivedHistoryRequest.FromString(request)).SerializeToString()
+
+    def close(self) -> None:
+        """Drops the cached history."""
+        if self._cached is not None:
+            self._cached.close()
+        self._cached = None
+
+    def _read(
+        self, start: bytes, end: bytes | None, since: Target, until: Target, is_first_page: bool
+    ) -> ArchivedRange:
+        """Returns the history between two targets. All pages of a response come from one read."""
+        cached = self._cached
+        if (
+            cached is not None
+            and (cached.start, cached.end) == (start, end)
+            and cached.starts_before(since)
+            and (not is_first_page or cached.is_current(self._store, until))
+        ):
+            return cached
+        del cached
+        self.close()  # its memory is needed
+        catalog = Catalog(self._store, self._keyring)
+        self._cached = ArchivedRange(catalog, self._timeline, start, end, since)
+        return self._cached
+
+    def _keys_at(self, request: pb.KeysAtRequest, current_revision: int) -> pb.KeysAtResponse:
+        start, end = key_range(request.key, request.range_end)
+        target = _target(request.at)
+        archived = self._read(start, end, target, target, not request.after_key)
+        history, revision = archived.locate(target, current_revision)
+        response = pb.KeysAtResponse(revision=revision, time=archived.time_of(revision))
+        response.earlier, response.later = history.around(revision)
+        size = 0
+        for kv in history.keys_at(revision, request.after_key):
+            if size > _PAGE_BYTES:
+                response.more = True
+                break
+            response.kvs.append(kv)
+            size += len(kv.key) + len(kv.value)
+        return response
+
+    def _history(self, request: pb.ArchivedHistoryRequest) -> pb.HistoryResponse:
+        start, end = key_range(request.key)
+        limit, since = min(request.limit or 100, _PAGE_REVISIONS), _target(request.since)
+        archived = self._read(start, end, since, NEWEST, not request.before)
+        response = pb.HistoryResponse()
+        size = 0
+        for event in archived.events():
+            if request.before and event.revision >= request.before:
+                continue
+            if len(response.revisions) == limit or size > _PAGE_BYTES:
+                response.more = True
+                break
+            response.revisions.append(_revision(archived, event))
+            size += len(event.value or b"")
+            if event.revision <= (since.revision or _ALL_REVISIONS) and (
+                since.time_ms is None or 1000 * archived.time_of(event.revision) <= since.time_ms
+            ):
+                break  # this was the key's state at the target
+        return response
+
+
+def _revision(archived: ArchivedRange, change: KeyEvent) -> pb.Revision:
+    if change.value is None:
+        event = Event(type=Event.DELETE, kv=KeyValue(key=change.key, mod_revision=change.revision))
+    else:
+        event = Event(kv=KeyValue.FromString(change.value))
+    return pb.Revision(
+        event=event,
+        time=archived.time_of(change.revision),
+        user=archived.writer_of(change.revision),
+        create_time=archived.time_of(event.kv.create_revision) if change.value else 0,
+    )
+
+
+def _target(moment: pb.Moment) -> Target:
+    if moment.WhichOneof("moment") == "time":
+        return Target(time_ms=1000 * moment.time)
+    return Target(revision=moment.revision) if moment.revision > 0 else NEWEST
+
+
+def main(url: str, key_file: str, timeline: str) -> None:
+    """Serves queries until stdin is closed."""
+    os.nice(_NICE)
+    with TemporaryDirectory(prefix="rusd-archive-") as directory:
+        # Backups are decrypted there: nothing may remain when the member terminates this process.
+        tempfile.tempdir = directory
+        signal.signal(signal.SIGTERM, lambda *_: _exit(directory))
+        _serve(url, key_file, timeline)
+
+
+def _exit(directory: str) -> NoReturn:
+    """Exits at once, whatever the threads are downloading."""
+    moved = f"{directory}-old"
+    os.rename(directory, moved)  # so that they cannot create more files
+    rmtree(moved, ignore_errors=True)
+    os._exit(0)
+
+
+def _serve(url: str, key_file: str, timeline: str) -> None:
+    source, target = sys.stdin.buffer, sys.stdout.buffer
+    server: QueryServer | None = None
+    while head := source.read(REQUEST.size):
+        kind, revision, size = REQUEST.unpack(head)
+        request = source.read(size)
+        try:
+            server = server or QueryServer(
+                open_store(url, _RETRY_S), Keyring.load(key_file), timeline
+            )
+            status, response = 0, server.respond(kind, request, revision)
+        except READ_ERRORS as error:
+            status, response = 1, str(error).encode()
+        target.write(RESPONSE.pack(status, len(response)) + response)
+        target.flush()
+
+
+if __name__ == "__main__":
+    main(*sys.argv[1:])

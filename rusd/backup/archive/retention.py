@@ -1,0 +1,114 @@
+"""Keeps one timeline small: merges its segments into larger objects, and deletes expired ones.
+
+Nothing here touches another timeline, or decrypts or decompresses anything. Everything blocks.
+"""
+
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
+from io import BytesIO
+from itertools import chain, islice
+from typing import Final
+
+from rusd.backup.archive.catalog import UNUSABLE, BaseBackup, fetch_segments
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.envelope import read_segments
+from rusd.backup.archive.layout import Listed, Listing, segments_name
+from rusd.objectstore.interface import AlreadyExistsError, Store
+
+_MERGED_SEGMENTS: Final = 256
+_MAX_MERGED_BYTES: Final = 16 << 20
+"""An object is merged in memory."""
+_MAX_MERGES_PER_PASS: Final = 256
+_UNMERGED_SEGMENTS: Final = 128
+"""The newest segments keep their names, so that a stale writer still collides with them."""
+
+
+def expired_objects(
+    listing: Listing,
+    bases: Sequence[BaseBackup],
+    cutoff: float,
+    is_intact: Callable[[BaseBackup], bool],
+) -> list[str]:
+    """Returns the objects that no point at or after the Unix time `cutoff` needs, manifests first.
+
+    `bases` have valid manifests, the oldest first. One replaces older ones only if both its own
+    label and the store's timestamp are before `cutoff`, and `is_intact` has verified its data.
+    """
+    for base in reversed(bases):
+        if max(base.manifest.base.latest_time / 1000, base.listed.info.modified) <= cutoff:
+            kept = base.listed
+            expired = [each.info.name for each in listing.objects if each.last < kept.first]
+            if not expired or is_intact(base):
+                return expired
+    return []
+
+
+def merge_segments(
+    store: Store, keyring: Keyring, listing: Listing, delete: Callable[[list[str]], None]
+) -> int:
+    """Replaces runs of small objects by one each. Returns how many it has passed to `delete`.
+
+    An object is deleted only after its replacement has been read back and verified, so a crash
+    leaves no gap. Raises StoreError.
+    """
+    timeline, deleted = listing.timeline, 0
+    newest = max((each.last for each in listing.segments), default=0) - _UNMERGED_SEGMENTS
+    singles: list[Listed] = []
+    # A crash or a failed deletion may have left objects that are already merged.
+    leftovers: defaultdict[Listed, list[Listed]] = defaultdict(list)
+    cover: Listed | None = None
+    for listed in listing.segments:
+        if listed.first < listed.last:
+            cover = listed if cover is None or listed.last > cover.last else cover
+        elif cover is not None and listed.last <= cover.last:
+            leftovers[cover].append(listed)
+        elif listed.last <= newest:
+            singles.append(listed)
+    groups = islice(_full_groups(singles), _MAX_MERGES_PER_PASS)
+    for merged, covered in chain(
+        islice(leftovers.items(), _MAX_MERGES_PER_PASS),
+        ((_merge(store, keyring, timeline, group), group) for group in groups),
+    ):
+        if merged is not None and not fetch_segments(store, keyring, timeline, merged).error:
+            delete([each.info.name for each in covered])
+            deleted += len(covered)
+    return deleted
+
+
+def _full_groups(singles: Sequence[Listed]) -> Iterator[list[Listed]]:
+    """Yields runs of consecutive objects, except the last one, which may still grow."""
+    group: list[Listed] = []
+    size = 0
+    for listed in singles:
+        if group and (
+            listed.first != group[-1].last + 1
+            or len(group) == _MERGED_SEGMENTS
+            or size + listed.info.size > _MAX_MERGED_BYTES
+        ):
+            if len(group) > 1:
+                yield group
+            group, size = [], 0
+        group.append(listed)
+        size += listed.info.size
+
+
+def _merge(store: Store, keyring: Keyring, timeline: str, group: list[Listed]) -> Listed | None:
+    """Writes the concatenation of `group`. Returns None if that would not be a valid object."""
+    first, last = group[0].first, group[-1].last
+    content = BytesIO()
+    try:
+        for listed in group:
+            with store.reader(listed.info.name) as source:
+                stored = source.read(listed.info.size)
+            next(read_segments(BytesIO(stored), timeline, listed, keyring))  # fails early if forged
+            content.write(stored)
+        content.seek(0)
+        for _ in read_segments(content, timeline, Listed(first, last, group[0].info), keyring):
+            pass
+    except UNUSABLE:
+        return None
+    name = segments_name(timeline, first, last)
+    with suppress(AlreadyExistsError):
+        store.create(name, content.getvalue())
+    return Listed(first, last, store.stat(name))

@@ -1,0 +1,123 @@
+"""Uploads a timeline's segments in order. Those that have to wait are kept on the local disk.
+
+The spool does not outlive its writer. The next writer reads the changes from its own tables again.
+"""
+
+import asyncio
+from collections import deque
+from dataclasses import dataclass
+from functools import partial
+from pathlib import Path
+from tempfile import mkstemp
+
+from rusd.backup.archive.clock import WallClocks
+from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.envelope import Segment
+from rusd.backup.archive.errors import ConflictError
+from rusd.backup.archive.layout import segments_name
+from rusd.objectstore.interface import AlreadyExistsError, Store, StoreError
+
+_MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
+
+
+@dataclass(slots=True)
+class Upload:
+    """A segment on its way to the store."""
+
+    segment: Segment
+    size: int
+    stored: bytes | Path
+    """Its stored form, or the file that has it."""
+    current_at: float
+    """The timeline up to this segment has everything committed before this monotonic time."""
+    first_sent: float | None = None
+    """When the first attempt to upload it started. Any attempt may have written it."""
+
+
+class Spool:
+    """A bounded queue of segments, and the task that uploads them."""
+
+    def __init__(self, context: Context, client: StoreClient, clocks: WallClocks) -> None:
+        self._context, self._client, self._clocks = context, client, clocks
+        self._waiting: deque[Upload] = deque()
+        self._changed = asyncio.Condition()
+        self.uploaded: Upload | None = None
+        """The last segment that the store has accepted."""
+        self.error = ""
+        """Why the oldest waiting segment could not be uploaded."""
+        context.counters.spooled_bytes = 0
+
+    @property
+    def is_full(self) -> bool:
+        """Whether `add` would wait."""
+        return self._context.counters.spooled_bytes > self._context.spool_limit
+
+    async def add(self, segment: Segment, stored: bytes, current_at: float) -> Upload:
+        """Queues a segment when there is room. Raises OSError."""
+        async with self._changed:
+            await self._changed.wait_for(lambda: not self.is_full)
+        upload = Upload(segment, len(stored), stored, current_at)
+        # The usual single segment gets no file, which would delay the WAL's fsync.
+        if self._waiting:
+            upload.stored = await self._context.run(partial(self._save, stored))
+        self._waiting.append(upload)
+        self._context.counters.spooled_bytes += upload.size
+        await self._notify()
+        return upload
+
+    async def wait_uploaded(self, sequence: int) -> None:
+        """Returns when the store has accepted a segment."""
+        async with self._changed:
+            await self._changed.wait_for(
+                lambda: self.uploaded and self.uploaded.segment.header.sequence >= sequence
+            )
+
+    async def run(self) -> None:
+        """Uploads until it is canceled. Raises ConflictError and OSError."""
+        counters, backoff = self._context.counters, _MIN_BACKOFF_S
+        while True:
+            async with self._changed:
+                await self._changed.wait_for(lambda: self._waiting)
+            upload = self._waiting[0]
+            try:
+                await self._client.run(partial(self._upload, upload))
+            except StoreError as error:
+                self.error = str(error)
+                await asyncio.sleep(backoff)
+                backoff = min(2 * backoff, _MAX_BACKOFF_S)
+                continue
+            self._waiting.popleft()
+            self.error, backoff, self.uploaded, upload.stored = "", _MIN_BACKOFF_S, upload, b""
+            counters.spooled_bytes -= upload.size
+            counters.written_bytes += upload.size
+            await self._notify()
+
+    async def _notify(self) -> None:
+        async with self._changed:
+            self._changed.notify_all()
+
+    def _save(self, stored: bytes) -> Path:
+        descriptor, path = mkstemp(dir=self._context.directory)
+        with open(descriptor, "wb") as file:
+            file.write(stored)
+        return Path(path)
+
+    def _upload(self, upload: Upload, store: Store) -> None:
+        header, now = upload.segment.header, self._context.environment.now
+        name = segments_name(header.timeline, header.sequence, header.sequence)
+        stored = upload.stored.read_bytes() if isinstance(upload.stored, Path) else upload.stored
+        sent = now()
+        upload.first_sent = first_sent = upload.first_sent or sent
+        try:
+            store.create(name, stored)
+        except AlreadyExistsError:
+            # It is this writer's own object if only the response to an earlier attempt was lost.
+            with store.reader(name) as existing:
+                if existing.read(len(stored)) != stored:
+                    raise ConflictError(f"another process has written {name}") from None
+            sent = first_sent
+        # With every upload, because a paused VM stops both of the member's clocks.
+        received = now()
+        self._clocks.observe_store(store.stat(name).modified, sent, received)
+        if isinstance(upload.stored, Path):
+            upload.stored.unlink()

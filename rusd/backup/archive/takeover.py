@@ -1,0 +1,147 @@
+"""Decides which timeline a member continues.
+
+Invariant: a member appends to a timeline only if the timeline's last segment is authentic and part
+of the member's own history. Otherwise it starts a new timeline that names the old one as parent.
+"""
+
+from dataclasses import dataclass
+from functools import partial
+
+from rusd.backup.archive.catalog import find_tail
+from rusd.backup.archive.codec import PLAINTEXT, Keyring
+from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.envelope import Segment
+from rusd.backup.archive.errors import ArchiveError
+from rusd.backup.archive.layout import list_archive, list_recent, list_segments, new_timeline_name
+from rusd.backup.archive.writer import position_of
+from rusd.objectstore.interface import Store
+from rusd.pb import archive_pb2 as pb
+from rusd.statemachine.archive import TIMELINE_ROW, Update
+
+
+@dataclass(frozen=True, slots=True)
+class TimelineEnd:
+    """Where a timeline ends in the store."""
+
+    last_sequence: int = 0
+    """The highest sequence number in any object's name; 0 for an empty timeline."""
+    tail: Segment | None = None
+    """The last valid segment."""
+    has_base: bool = False
+    """Whether the name of a manifest is listed."""
+
+    @property
+    def is_intact(self) -> bool:
+        """Whether the last segment is valid, or there is none."""
+        return self.last_sequence == (0 if self.tail is None else self.tail.header.sequence)
+
+
+def read_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineEnd:
+    """Finds the end of a timeline. Blocks. Raises StoreError and ArchiveError."""
+    key = keyring.find(timeline.key_id) if timeline.key_id else PLAINTEXT
+    if not timeline.name or key is None:
+        return TimelineEnd()
+    listing = list_recent(store, timeline.name)
+    listing.segments = listing.segments or list_segments(store, timeline.name)
+    tail = find_tail(store, Keyring([key]), listing)
+    return TimelineEnd(listing.last_sequence, tail, bool(listing.manifests))
+
+
+def is_own_history(context: Context, end: pb.Position) -> bool:
+    """Whether this member has applied the log up to the position `end`."""
+    if end.index > context.applier.keyspace.log_extent.position:
+        return False
+    own = position_of(context, end.index)
+    if own is None:  # older than the journal
+        return context.replica.raw.position_at(end.index).epoch == end.epoch
+    return own == end
+
+
+def current_timeline(context: Context) -> pb.Timeline:
+    """Returns the timeline that the cluster's replicated state names."""
+    return pb.Timeline.FromString(context.applier.archive.values[TIMELINE_ROW])
+
+
+def change_of_identity(context: Context, timeline: pb.Timeline, settings: pb.Settings) -> str:
+    """Returns why the cluster cannot continue a timeline, whatever it contains; or nothing."""
+    if not timeline.name:
+        return "the cluster was restored" if timeline.parent.name else "it is the cluster's first"
+    if timeline.incarnation != context.replica.raw.position().incarnation:
+        return "a new cluster was forced"
+    if timeline.url != settings.url:
+        return "the archive's URL has changed"
+    return "the archive's key has changed" if timeline.key_id != settings.key_id else ""
+
+
+async def take_over(
+    context: Context, client: StoreClient, settings: pb.Settings, keyring: Keyring
+) -> tuple[pb.Timeline, TimelineEnd]:
+    """Returns the timeline to write, and its end.
+
+    Raises StoreError, ArchiveError and `rusd.node.reads.UNCONFIRMED`.
+    """
+    timeline = current_timeline(context)
+    end = await client.run(partial(read_end, keyring, timeline))
+    # A deposed leader may only be behind the segments that it has just read. After this, it has
+    # applied every entry that any member of its history can have archived before.
+    await context.reads.confirm()
+    if timeline != current_timeline(context) or not context.replica.in_charge:
+        raise ArchiveError("the leader has changed")
+    if not context.replica.raw.position().incarnation:
+        raise ArchiveError("the cluster's history has no identity yet")
+    is_own = end.tail is not None and is_own_history(context, end.tail.header.end)
+    reason = change_of_identity(context, timeline, settings)
+    if not reason and not end.is_intact:
+        reason = "the timeline's last segment is missing, corrupt or forged"
+    elif not reason and end.tail is not None and not is_own:
+        reason = "the timeline has another history: a member was rolled back or cloned"
+    if reason or end.tail is None:
+        await client.run(partial(_refuse_plaintext, settings))
+    if not reason:
+        return timeline, end
+    shared = end if is_own else None
+    return await _start_timeline(context, settings, timeline, shared, reason), TimelineEnd()
+
+
+def _refuse_plaintext(settings: pb.Settings, store: Store) -> None:
+    """Raises ArchiveError if a timeline without a key would be added to an encrypted archive.
+
+    It lists the store in any case, so that no timeline is started in one that cannot be read.
+    """
+    if any(each.is_encrypted for each in list_archive(store).values()) and not settings.key_id:
+        raise ArchiveError(
+            "the archive is encrypted, and this cluster has no key. Start the members with "
+            "--archive-key-file, or with another --archive-url"
+        )
+
+
+async def _start_timeline(
+    context: Context,
+    settings: pb.Settings,
+    old: pb.Timeline,
+    shared: TimelineEnd | None,
+    reason: str,
+) -> pb.Timeline:
+    """Commits a new timeline. `shared` is the end of `old`, if that is in this member's history."""
+    environment, incarnation = context.environment, context.replica.raw.position().incarnation
+    parent = pb.Parent(name=old.name) if old.name else old.parent
+    if shared is not None and shared.tail is not None:
+        parent.shared_revision = shared.tail.header.end.revision
+        # Another incarnation may be a copy of a cluster that still runs.
+        if old.incarnation == incarnation:
+            parent.superseded_at = shared.tail.header.sequence
+    new = pb.Timeline(
+        name=new_timeline_name(environment.time(), environment.random.getrandbits(32)),
+        incarnation=incarnation,
+        url=settings.url,
+        key_id=settings.key_id,
+        parent=parent,
+    )
+    expected = context.applier.archive.values[TIMELINE_ROW]
+    await context.update_row(Update(TIMELINE_ROW, expected, new.SerializeToString()))
+    if old.name:
+        text = f"started a new timeline in the archive, because {reason}"
+        context.events.note("archive-timeline", text, timeline=new.name, parent=old.name)
+    else:
+        context.log.info("started a timeline in the archive", timeline=new.name, reason=reason)
+    return new

@@ -1,0 +1,141 @@
+"""Proves that an archive can be restored, by restoring it and comparing the result.
+
+With `--archive-verify`, the leader runs `python -m rusd.backup.archive.verify URL KEY-FILE TIMELINE`.
+"""
+
+import os
+import shutil
+import sys
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+from tempfile import TemporaryDirectory
+from typing import Final
+
+from rusd.auth.store import AuthStore
+from rusd.backup.archive.catalog import Catalog
+from rusd.backup.archive.codec import Keyring
+from rusd.backup.archive.digest import compute_digest
+from rusd.backup.archive.errors import ArchiveError
+from rusd.backup.archive.restore import (
+    NEWEST,
+    READ_ERRORS,
+    Chain,
+    Point,
+    Progress,
+    Target,
+    end_of,
+    no_progress,
+    prepare_recovery,
+)
+from rusd.backup.restore import Bump, restore
+from rusd.config import load
+from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.ranges import run
+from rusd.mvcc.tables import rows_under
+from rusd.node.identity import founder
+from rusd.objectstore.connect import open_store
+from rusd.pb.archive_pb2 import Digest, Summary
+from rusd.storage.engine import tables_of
+from rusd.storage.folders import current
+
+RETRY_S: Final = 120.0
+"""For how long a restore retries a request to the store."""
+_NICE: Final = 15
+
+
+class MismatchError(ArchiveError):
+    """A restored state differs from the one that the cluster recorded."""
+
+
+@dataclass(frozen=True, slots=True)
+class Verification:
+    """What was verified."""
+
+    timeline: str
+    base: Point
+    hashed: Point
+    """The newest point for which the cluster has recorded hashes of its whole state."""
+    newest: Point
+    summary: Summary
+    is_authenticated: bool
+
+    def __str__(self) -> str:
+        checks = "authentic" if self.is_authenticated else "intact (not authenticated: no key)"
+        return (
+            f"Verified revisions {self.base.revision} to {self.newest.revision} of timeline "
+            f"{self.timeline}: all objects are {checks}, and no revision is missing.\n"
+            f"Restored {self.hashed}: keys, leases, users, roles and the auth flag match the "
+            "cluster's hashes.\n"
+            f"Restored the newest point, {self.newest}: {self.summary.keys:,} keys, "
+            f"{self.summary.leases:,} leases and the auth revision match the cluster's counts."
+        )
+
+
+def verify(catalog: Catalog, name: str, scratch: Path, progress: Progress) -> Verification:
+    """Verifies the newest base backup of a timeline and all later changes, using `scratch`.
+
+    `name` is as in `Catalog.choose`. Raises MismatchError and the other `READ_ERRORS`.
+    """
+    timeline = catalog.choose(name)
+    recovery = prepare_recovery(catalog, timeline, NEWEST, scratch, progress)
+    if recovery.warnings:
+        raise ArchiveError(f"{recovery.warnings[0]}, a restore would still succeed")
+    chain, newest = recovery.chain, recovery.point
+    digests = [header.digest for header in chain.headers if header.HasField("digest")]
+    expected = max(digests, key=lambda digest: digest.index)
+    hashed = chain.locate(Target(index=expected.index))
+    assert hashed is not None, "a digest is never ahead of its segment"
+    summary, digest = _restore(chain, hashed, scratch, progress)
+    for what, is_equal in (
+        ("keys", digest.keys == expected.keys),
+        ("leases, users or roles", digest.state == expected.state),
+    ):
+        if not is_equal:
+            raise MismatchError(f"the restored {what} at {hashed} differ from the cluster's")
+    if newest.index != hashed.index:
+        summary, _ = _restore(chain, newest, scratch, progress)
+    if summary != chain.end.summary:
+        raise MismatchError(
+            f"the restored number of keys or leases, or the auth revision, at {newest} differs "
+            "from the cluster's"
+        )
+    manifest = chain.base.manifest
+    base, is_authenticated = end_of(manifest), bool(manifest.key_id)
+    return Verification(timeline.name, base, hashed, newest, summary, is_authenticated)
+
+
+def _restore(
+    chain: Chain, point: Point, scratch: Path, progress: Progress
+) -> tuple[Summary, Digest]:
+    data = scratch / "restored"
+    with chain.open(point) as backup, progress("Restoring", backup.size) as advance:
+        restore(backup, founder(load((), {})), data, "", Bump(least=point.revision), advance)
+    with tables_of(current(data / "member")) as tables:
+        lessor = Lessor(lambda: 0.0)
+        lessor.load(rows_under(tables.state, ROW_PREFIX))
+        keyspace, auth = Keyspace(tables, lessor), AuthStore.load(tables.state)
+        summary = Summary(
+            keys=len(keyspace.content), leases=len(lessor), auth_revision=auth.revision
+        )
+        digest = run(compute_digest(keyspace))
+    shutil.rmtree(data)
+    return summary, digest
+
+
+def main(url: str, key_file: str, timeline: str, scratch: str) -> int:
+    """Verifies a timeline in the directory `scratch`, and prints the result."""
+    os.nice(_NICE)
+    try:
+        with closing(open_store(url, RETRY_S)) as store, TemporaryDirectory(dir=scratch) as path:
+            catalog = Catalog(store, Keyring.load(key_file))
+            print(verify(catalog, timeline, Path(path), no_progress))
+    except READ_ERRORS as error:
+        print(error)
+        return 1
+    return 0
+
+
+if __name__ == "__main__":
+    raise SystemExit(main(*sys.argv[1:]))

@@ -1,0 +1,458 @@
+"""Turns a member's committed changes into the segments of one timeline.
+
+Events come from the keyspace's recorder while the writer keeps up, and from the events table when
+it starts or has fallen behind. Everything else comes from the journal. No request waits for it.
+"""
+
+import asyncio
+from collections.abc import AsyncIterator, Iterable, Iterator
+from concurrent.futures import Future
+from dataclasses import dataclass
+from functools import partial
+from math import inf
+from typing import Final, TypeVar
+
+from rusd.backup.archive.clock import Note, Offsets, WallClocks
+from rusd.backup.archive.codec import Compressor, Key
+from rusd.backup.archive.context import Context
+from rusd.backup.archive.digest import compute_digest
+from rusd.backup.archive.envelope import MAX_PAYLOAD_BYTES, Segment, seal
+from rusd.backup.archive.errors import ArchiveError
+from rusd.backup.archive.payload import encode_changes, events_prefix, split_events
+from rusd.backup.archive.spool import Spool, Upload
+from rusd.mvcc.journal import Mark, StateChange, mark_at, read_journal
+from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of
+from rusd.mvcc.records import REVISION
+from rusd.mvcc.tables import rows
+from rusd.pb import archive_pb2 as pb
+from rusd.statemachine.writers import current_row
+
+T = TypeVar("T")
+
+_SEGMENT_BYTES: Final = 32 << 20
+"""A segment ends after this many uncompressed bytes and one more block."""
+_MAX_BLOCK_BYTES: Final = 32 << 20
+_STEP_BYTES: Final = 1 << 20
+_STEP_ROWS: Final = 3000
+"""Rows read per event loop iteration: a few milliseconds. With 500, each put takes a tenth more of
+the loop's time, because the batches between two steps are smaller."""
+_MAX_RECORDED_BYTES: Final = 512 << 20
+"""Uncompressed size of the recorded events that may wait for a cut."""
+_ENTRY_POLL_S: Final = 0.01
+_DIGEST_PAUSE_S: Final = 0.002
+
+
+@dataclass(frozen=True, slots=True)
+class _Block:
+    """A compressed part of a payload."""
+
+    frames: bytes
+    raw_size: int
+
+
+_Recorded = Future[list[_Block]] | Packs
+
+
+@dataclass(frozen=True, slots=True)
+class Cut:
+    """The result of `SegmentWriter.cut`."""
+
+    upload: Upload
+    """The last segment."""
+    latest_time_ms: int
+    """No clock dates its end later."""
+    digest: "asyncio.Task[pb.Digest] | None"
+    """Of the state at its end, if that was requested."""
+
+
+def position_of(context: Context, index: int) -> pb.Position | None:
+    """Returns the position of an applied entry; None if the journal does not have it."""
+    mark = mark_at(context.applier.keyspace.tables.state, index)
+    if mark is None:
+        return None
+    epoch = context.replica.raw.position_at(index).epoch
+    return pb.Position(index=index, epoch=epoch, checksum=mark.checksum, revision=mark.revision)
+
+
+class SegmentWriter:
+    """Appends to a timeline whose last segment is part of this member's history."""
+
+    def __init__(
+        self,
+        context: Context,
+        timeline: pb.Timeline,
+        key: Key,
+        tail: Segment | None,
+        spool: Spool,
+        clocks: WallClocks,
+    ) -> None:
+        """`tail` is None for an empty timeline."""
+        self._context, self._timeline, self._key = context, timeline, key
+        self._keyspace, self._spool, self._clocks = context.applier.keyspace, spool, clocks
+        self._compressor = Compressor()
+        self._tail = pb.Header() if tail is None else tail.header
+        self._tail_hash = b"" if tail is None else tail.hash
+        self._content = self._keyspace.content
+        self._recorder: Recorder | None = None
+        self._recorded: list[_Recorded] = []
+        self._recorded_bytes = 0
+        self._cutting = asyncio.Lock()
+        self._is_closed = False
+        self._last: Upload | None = None
+        self._covered = self._tail.end.index
+        """The entries up to this one have no change that is missing from the segments."""
+        self.hashes: dict[int, bytes] = {}
+        """Of this writer's segments, by sequence number. The owner removes old ones."""
+        self.boundary = self._tail.sequence
+        """The last segment that is not partial."""
+        self.gap_sequence = 0
+        """The last segment that follows a gap; 0 if this writer has left none."""
+        self.digest: pb.Digest | None = None
+        """To be added to the next segment."""
+
+    @property
+    def sequence(self) -> int:
+        """Of the last segment that was made."""
+        return self._tail.sequence
+
+    @property
+    def time_ms(self) -> int:
+        """The time of the last segment, below which no later label can be."""
+        return self._tail.time
+
+    async def start(self) -> None:
+        """Uploads an empty segment. Raises ArchiveError.
+
+        It makes the previous writer's next upload fail, voids partial segments that it has left,
+        and shows the store's clock before the first label is made.
+        """
+        header = pb.Header()
+        if self._tail.sequence:
+            header.end.CopyFrom(self._tail.end)
+            header.summary.CopyFrom(self._tail.summary)
+        else:
+            await self._entry_boundary()
+            header.end.CopyFrom(self._position())
+            header.summary.CopyFrom(self._summary())
+            self._covered = header.end.index
+        header.start.CopyFrom(header.end)
+        header.time, header.complete_until = self._tail.time, self._tail.complete_until
+        await self._append(header, [], -inf)
+        await self._spool.wait_uploaded(self.sequence)
+
+    def close(self) -> None:
+        """Stops recording, and makes later cuts fail."""
+        self._is_closed = True
+        self._stop_recording()
+
+    def _stop_recording(self) -> None:
+        """Drops the recorded events. The next cut reads them from the events table."""
+        if self._keyspace.recorder is self._recorder:
+            self._keyspace.recorder = None
+        self._recorder, self._recorded, self._recorded_bytes = None, [], 0
+
+    async def cut(self, is_forced: bool = False, with_digest: bool = False) -> Cut:
+        """Queues segments with all changes that are applied now; none if there are no changes,
+        unless `is_forced`. Raises ArchiveError, DamagedTableError and OSError.
+        """
+        async with self._cutting:
+            if self._is_closed:
+                raise ArchiveError("an earlier segment could not be made")
+            if self._spool.is_full:
+                self._stop_recording()
+                await self._spool.wait_uploaded(self.sequence)
+            await self._entry_boundary()
+            try:
+                return await self._cut(is_forced, with_digest)
+            except BaseException:
+                self.close()  # the events that it has taken are lost
+                raise
+
+    async def _entry_boundary(self) -> None:
+        keyspace = self._keyspace
+        while keyspace.log_extent.requests or not keyspace.content.unwritten.batch.is_empty():
+            await asyncio.sleep(_ENTRY_POLL_S)  # a long request is being applied
+
+    async def _cut(self, is_forced: bool, with_digest: bool) -> Cut:
+        # 1. Capture everything without yielding, so that it belongs to one log position.
+        context, state, floor = self._context, self._keyspace.tables.state, self._tail.time
+        end, now, offsets = self._position(), context.environment.now(), self._clocks.offsets()
+        header = pb.Header(start=self._tail.end, end=end, summary=self._summary())
+        after, events = self._covered, self._take_events(end)
+        if events is None:
+            self._report_gap(end)
+            header.start.CopyFrom(end)
+            after, events, is_forced = end.index, _no_blocks(), True
+        labels = _Labels(context.times.between(after, end.index), offsets, floor)
+        journal, current_at = read_journal(state, after, end.index), context.times.current_at
+        writer = current_row(state) if with_digest else None
+        digest = self._start_digest() if with_digest else None
+        # 2. Encode it, in partial segments if it is large.
+        payload = _Payload()
+        try:
+            changes = labels.encode(journal, header.start.revision)
+            async for block in _concat(events, self._compress_all(changes)):
+                if payload.raw_size > _SEGMENT_BYTES:
+                    await self._append(self._partial(header), payload.take(), -inf)
+                payload.add(block)
+            if writer is not None:
+                # Base backups lack these rows, and the current user may write on for days.
+                row = pb.Row(name=writer[0], value=writer[1])
+                payload.add(self._compress(encode_changes(pb.Changes(state=[row]))))
+            # 3. End it with a segment that makes the position restorable.
+            self._covered = end.index
+            if payload.blocks or is_forced:
+                header.time = max(offsets.lower_ms(now), floor + 1)
+                header.clock_time = offsets.upper_ms(now)
+                header.complete_until = max(offsets.lower_ms(current_at), self._tail.complete_until)
+                if self.digest is not None and self.digest.index <= end.index:
+                    header.digest.CopyFrom(self.digest)
+                    self.digest = None
+                await self._append(header, payload.take(), current_at)
+        except BaseException:
+            if digest is not None:
+                digest.cancel()
+            raise
+        assert self._last is not None
+        self._last.current_at = current_at
+        return Cut(self._last, max(offsets.upper_ms(now), floor + 1), digest)
+
+    def _position(self) -> pb.Position:
+        keyspace = self._keyspace
+        if keyspace.content is not self._content:
+            raise ArchiveError("a snapshot has replaced this member's data")
+        position = position_of(self._context, keyspace.log_extent.position)
+        if position is None:
+            raise ArchiveError("the archive has been turned off")
+        return position
+
+    def _summary(self) -> pb.Summary:
+        applier = self._context.applier
+        return pb.Summary(
+            keys=len(self._keyspace.content),
+            leases=len(applier.lessor),
+            auth_revision=applier.authority.store.revision,
+        )
+
+    def _partial(self, final: pb.Header) -> pb.Header:
+        """Returns the header of a segment that does not advance the timeline's position."""
+        tail = self._tail
+        return pb.Header(
+            start=final.start,
+            end=final.start,
+            is_partial=True,
+            time=tail.time,
+            complete_until=tail.complete_until,
+            summary=tail.summary,
+        )
+
+    def _report_gap(self, end: pb.Position) -> None:
+        self.gap_sequence = self.sequence + 1
+        if self.sequence > 1:  # otherwise there is no base backup yet that the gap could follow
+            self._context.events.note(
+                "archive-gap",
+                "the archive has a gap, because history was compacted before it was archived; "
+                "taking a new base backup",
+                after_revision=self._tail.end.revision,
+                until_revision=end.revision,
+            )
+
+    async def _append(self, header: pb.Header, blocks: list[_Block], current_at: float) -> None:
+        timeline = self._timeline
+        header.timeline, header.incarnation = timeline.name, timeline.incarnation
+        header.parent.CopyFrom(timeline.parent)
+        header.member_id = self._context.replica.id
+        header.sequence, header.previous = self.sequence + 1, self._tail_hash
+        header.content.raw_size = sum(block.raw_size for block in blocks)
+
+        def finish() -> tuple[Segment, bytes]:
+            frames = b"".join(block.frames for block in blocks)
+            content = self._key.encrypt(frames) if frames else b""
+            if max(len(content), header.content.raw_size) > MAX_PAYLOAD_BYTES:
+                raise ArchiveError("a value is too large to be archived")
+            return seal(header, self._key, content)
+
+        segment, stored = await self._context.run(finish)
+        self._tail, self._tail_hash = header, segment.hash
+        self.hashes[header.sequence] = segment.hash
+        if not header.is_partial:
+            self.boundary = header.sequence
+        self._last = await self._spool.add(segment, stored, current_at)
+
+    def _start_digest(self) -> "asyncio.Task[pb.Digest]":
+        """Hashes the current state in the background."""
+        steps = compute_digest(self._keyspace)
+        result: list[pb.Digest] = []
+
+        def step() -> None:
+            try:
+                next(steps)
+            except StopIteration as done:
+                result.append(done.value)
+
+        async def finish() -> pb.Digest:
+            while not result:
+                await asyncio.sleep(_DIGEST_PAUSE_S)
+                step()
+            return result[0]
+
+        step()
+        return asyncio.get_running_loop().create_task(finish())
+
+    # Events.
+
+    def _take_events(self, end: pb.Position) -> AsyncIterator[_Block] | None:
+        """Returns the events since the last cut, and records from now on. None for a gap."""
+        keyspace, recorder, start = self._keyspace, self._recorder, self._tail.end
+        if recorder is not None:
+            recorder.cut()
+        is_recorded = self._recorder is not None  # `cut` may have exceeded the limit
+        recorded, self._recorded, self._recorded_bytes = self._recorded, [], 0
+        if not is_recorded:
+            keyspace.recorder = self._recorder = Recorder(self._record)
+        if mark_at(keyspace.tables.state, self._covered) is None:
+            return None
+        if is_recorded:
+            return self._recorded_blocks(recorded)
+        if keyspace.compacted > start.revision:
+            return None
+        bounds = REVISION.pack(start.revision + 1, 0), REVISION.pack(end.revision + 1, 0)
+        return self._stored_blocks(rows(keyspace.tables.events, *bounds))
+
+    def _record(self, events: Piece | Packs) -> None:
+        """Takes events from the recorder, and compresses them at once to keep memory low."""
+        recorder = self._recorder
+        if recorder is None:
+            return
+        if isinstance(events, Packs):
+            self._recorded.append(events)
+            return
+
+        def compress() -> list[_Block]:
+            blocks = self._compress_events(events.data)
+            recorder.reuse(events)
+            return blocks
+
+        self._recorded_bytes += len(events.data)
+        if self._recorded_bytes > _MAX_RECORDED_BYTES:
+            self._stop_recording()
+        else:
+            self._recorded.append(self._context.threads.submit(compress))
+
+    async def _recorded_blocks(self, recorded: list[_Recorded]) -> AsyncIterator[_Block]:
+        for each in recorded:
+            if isinstance(each, Packs):
+                async for block in self._piece_blocks(each.pieces()):
+                    yield block
+            else:
+                for block in await asyncio.wrap_future(each):
+                    yield block
+
+    def _stored_blocks(self, events: Iterator[tuple[bytes, bytes]]) -> AsyncIterator[_Block]:
+        return self._piece_blocks(map(piece_of, _steps(events)))
+
+    async def _piece_blocks(self, pieces: Iterable[Piece]) -> AsyncIterator[_Block]:
+        for piece in pieces:
+            for block in await self._context.run(partial(self._compress_events, piece.data)):
+                yield block
+
+    async def _compress_all(self, messages: Iterable[bytes]) -> AsyncIterator[_Block]:
+        for message in messages:
+            if message:
+                yield await self._context.run(partial(self._compress, message))
+            else:
+                await asyncio.sleep(0)
+
+    def _compress_events(self, piece: bytes | memoryview) -> list[_Block]:
+        parts: Iterable[bytes | memoryview] = [piece] if len(piece) else []
+        if len(piece) > _MAX_BLOCK_BYTES:
+            parts = split_events(bytes(piece), _STEP_BYTES)
+        return [self._compress(events_prefix(len(part)), part) for part in parts]
+
+    def _compress(self, *parts: bytes | memoryview) -> _Block:
+        return _Block(b"".join(map(self._compressor.compress, parts)), sum(map(len, parts)))
+
+
+class _Payload:
+    """The blocks of the segment that is being made."""
+
+    def __init__(self) -> None:
+        self.blocks: list[_Block] = []
+        self.raw_size = 0
+
+    def add(self, block: _Block) -> None:
+        self.blocks.append(block)
+        self.raw_size += block.raw_size
+
+    def take(self) -> list[_Block]:
+        blocks, self.blocks, self.raw_size = self.blocks, [], 0
+        return blocks
+
+
+@dataclass(frozen=True, slots=True)
+class _Labels:
+    """Encodes the journal, with a time label wherever a note ends."""
+
+    notes: list[Note]
+    offsets: Offsets
+    floor_ms: int
+    """The previous segment's time. Later labels never change what it restores to."""
+
+    def encode(self, journal: Iterator[Mark | StateChange], revision: int) -> Iterator[bytes]:
+        """Yields a part of the payload for each step of a few milliseconds; it may be empty.
+
+        `revision` is the one before the journal's first entry.
+        """
+        notes = {note.index: note for note in self.notes}
+        changes, is_labeled = pb.Changes(), True
+        parts: list[bytes] = []
+        size = 0
+        for number, row in enumerate(journal, 1):
+            if isinstance(row, StateChange):
+                changes.state.add(
+                    name=row.name, value=row.value, index=row.entry, next_revision=row.next_revision
+                )
+                size, is_labeled = size + len(row.name) + len(row.value or b""), False
+            else:
+                if row.revision != revision:
+                    revision, is_labeled = row.revision, False
+                    changes.entry_indexes.append(row.entry)
+                    changes.entry_revisions.append(revision)
+                if not is_labeled and (note := notes.get(row.entry)) is not None:
+                    changes.index, changes.last = row.entry, revision
+                    changes.since = self.offsets.lower_ms(note.since)
+                    changes.time = max(self.offsets.upper_ms(note.time), self.floor_ms + 1)
+                    parts.append(encode_changes(changes))
+                    changes, is_labeled = pb.Changes(), True
+            if size > _STEP_BYTES or number % _STEP_ROWS == 0:
+                if changes.ByteSize():
+                    parts.append(encode_changes(changes))
+                yield b"".join(parts)
+                changes, parts, size = pb.Changes(), [], 0
+        assert is_labeled, "the last entry has a note"
+        if parts:
+            yield b"".join(parts)
+
+
+def _steps(events: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+    step: list[tuple[bytes, bytes]] = []
+    size = 0
+    for event in events:
+        step.append(event)
+        size += len(event[1])
+        if size > _STEP_BYTES or len(step) == _STEP_ROWS:
+            yield step
+            step, size = [], 0
+    if step:
+        yield step
+
+
+async def _concat(*sources: AsyncIterator[T]) -> AsyncIterator[T]:
+    for source in sources:
+        async for each in source:
+            yield each
+
+
+async def _no_blocks() -> AsyncIterator[_Block]:
+    for block in list[_Block]():
+        yield block

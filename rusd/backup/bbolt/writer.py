@@ -1,0 +1,190 @@
+"""Writes a bbolt file: buckets of sorted items, which are gone through twice. The first pages say
+where the root is, and the root comes last: so the file need not be kept before it is sent.
+"""
+
+from collections.abc import Iterable, Iterator
+from struct import pack
+from typing import BinaryIO, Final, NamedTuple
+
+from rusd.backup.bbolt.layout import (
+    BRANCH,
+    BUCKET,
+    CHECKSUM,
+    FLAG_BUCKET,
+    HEAD,
+    KIND_BRANCH,
+    KIND_FREELIST,
+    KIND_LEAF,
+    KIND_META,
+    LEAF,
+    MAGIC,
+    MAX_KEY,
+    META,
+    VERSION,
+    fnv1a,
+)
+
+_FREELIST_PAGE: Final = 2
+
+_FULL: Final = 16
+"""A leaf is full when the next item needs another page and no more than a 16th of it is free. Large
+values would leave up to half of each page free, if one page were enough.
+"""
+_LEAF_BYTES: Final = 64 << 10
+"""A leaf that is larger is full in any case: bbolt writes a leaf as a whole."""
+
+Items = Iterable[tuple[bytes, bytes]]
+"""Keys and values of a bucket, in key order."""
+Buckets = Iterable[tuple[bytes, Items]]
+"""Names of buckets, in any order, and what is in each."""
+
+
+class Layout(NamedTuple):
+    """What a file's first pages say of the rest."""
+
+    page_size: int
+    pages: int
+    root: int
+
+    @property
+    def size(self) -> int:
+        return self.pages * self.page_size
+
+
+def measure(buckets: Buckets, page_size: int = 4096) -> Layout:
+    """The layout of the file that `write` makes. Raises ValueError for impossible items."""
+    return _Writer(None, page_size).write(buckets)
+
+
+def write(file: BinaryIO, buckets: Buckets, layout: Layout) -> None:
+    """Writes a database from its first byte to its last, in the `layout` that `measure` gave."""
+    # Both meta pages name the same root, so that one whole page is enough.
+    for number in (0, 1):
+        meta = META.pack(
+            MAGIC,
+            VERSION,
+            layout.page_size,
+            0,
+            layout.root,
+            0,
+            _FREELIST_PAGE,
+            layout.pages,
+            number,
+        )
+        page = HEAD.pack(number, KIND_META, 0, 0) + meta + CHECKSUM.pack(fnv1a(meta))
+        file.write(page.ljust(layout.page_size, b"\0"))
+    if _Writer(file, layout.page_size).write(buckets) != layout:
+        raise ValueError("the buckets are not those that were measured")
+
+
+class _Writer:
+    """The pages after the meta pages. Without a file they are only counted."""
+
+    def __init__(self, file: BinaryIO | None, page_size: int) -> None:
+        self._file, self._page_size = file, page_size
+        self._next = _FREELIST_PAGE
+
+    def write(self, buckets: Buckets) -> Layout:
+        self._write(KIND_FREELIST, 0, HEAD.size, ())
+        headers: dict[bytes, bytes] = {}
+        for name, items in buckets:
+            if name in headers:
+                raise ValueError(f"bucket {name!r} is there already")
+            headers[name] = self._tree(items, self._page_size // 4)
+        root, _ = BUCKET.unpack(self._tree(sorted(headers.items()), 0, FLAG_BUCKET))
+        return Layout(self._page_size, self._next, root)
+
+    def _tree(self, items: Items, inline_bytes: int, flags: int = 0) -> bytes:
+        """Writes a tree and returns its bucket's header. A tree that fits in `inline_bytes` is not
+        written, but is a part of the header.
+        """
+        levels: list[_Branch] = []
+        keys: list[bytes] = []
+        values: list[bytes] = []
+        size, last, page_size = HEAD.size, b"", self._page_size
+        for key, value in items:
+            if not last < key:
+                raise ValueError(f"key {key!r} does not come after {last!r}")
+            if len(key) > MAX_KEY:
+                raise ValueError(f"a key of {len(key)} bytes")
+            last = key
+            needed = LEAF.size + len(key) + len(value)
+            free = -size % page_size
+            if needed > free and keys and (free * _FULL <= size or size > _LEAF_BYTES):
+                page = self._write(KIND_LEAF, len(keys), size, _leaf(keys, values, flags))
+                self._add(levels, 0, keys[0], page)
+                keys, values, size = [], [], HEAD.size
+            keys.append(key)
+            values.append(value)
+            size += needed
+        leaf = _leaf(keys, values, flags)
+        if not levels and size <= inline_bytes:
+            return b"".join((BUCKET.pack(0, 0), HEAD.pack(0, KIND_LEAF, len(keys), 0), *leaf))
+        root = self._write(KIND_LEAF, len(keys), size, leaf)
+        first = keys[0] if keys else b""
+        for level, branch in enumerate(levels):
+            branch.add(first, root)
+            if level + 1 < len(levels) or len(branch.children) > 1:
+                first = branch.keys[0]
+                root = self._write(KIND_BRANCH, *branch.take())
+        return BUCKET.pack(root, 0)
+
+    def _add(self, levels: list["_Branch"], level: int, key: bytes, page: int) -> None:
+        """Adds a page to the branch of a level, and writes that branch first if it is full."""
+        if level == len(levels):
+            levels.append(_Branch())
+        branch = levels[level]
+        if branch.size + BRANCH.size + len(key) > self._page_size and len(branch.children) > 1:
+            first = branch.keys[0]
+            self._add(levels, level + 1, first, self._write(KIND_BRANCH, *branch.take()))
+        branch.add(key, page)
+
+    def _write(self, kind: int, count: int, size: int, body: Iterable[bytes]) -> int:
+        """Writes a page, with as many overflow pages as it needs. Returns its id."""
+        number, page_size = self._next, self._page_size
+        pages = -(-size // page_size)
+        if self._file is not None:
+            head = HEAD.pack(number, kind, count, pages - 1)
+            self._file.write(b"".join((head, *body, bytes(pages * page_size - size))))
+        self._next += pages
+        return number
+
+
+class _Branch:
+    """The branch page of a level that is being filled."""
+
+    def __init__(self) -> None:
+        self.keys: list[bytes] = []
+        self.children: list[int] = []
+        self.size = HEAD.size
+
+    def add(self, key: bytes, page: int) -> None:
+        self.keys.append(key)
+        self.children.append(page)
+        self.size += BRANCH.size + len(key)
+
+    def take(self) -> tuple[int, int, list[bytes]]:
+        """Count, size and body of the page. The branch is empty afterwards."""
+        keys, children, size = self.keys, self.children, self.size
+        heads: list[bytes] = []
+        position = BRANCH.size * len(keys)
+        for key, child in zip(keys, children, strict=True):
+            heads.append(BRANCH.pack(position, len(key), child))
+            position += len(key) - BRANCH.size
+        self.keys, self.children, self.size = [], [], HEAD.size
+        return len(keys), size, heads + keys
+
+
+def _leaf(keys: list[bytes], values: list[bytes], flags: int) -> Iterator[bytes]:
+    """The body of a leaf page. It is made only when it is written."""
+    heads: list[int] = []
+    data: list[bytes] = []
+    position = LEAF.size * len(keys)
+    for key, value in zip(keys, values, strict=True):
+        key_size, value_size = len(key), len(value)
+        heads += (flags, position, key_size, value_size)
+        position += key_size + value_size - LEAF.size
+        data += (key, value)
+    # One call of `pack` for the page takes a third of the time of one for each item.
+    yield pack(f"<{len(heads)}I", *heads)
+    yield from data

@@ -1,0 +1,218 @@
+"""An archive in a directory, with adjustable clocks, for tests that run whole members."""
+
+import os
+import time
+from collections.abc import Iterator, Sequence
+from contextlib import AbstractAsyncContextManager, contextmanager
+from dataclasses import replace
+from datetime import UTC, datetime
+from itertools import count
+from pathlib import Path
+from typing import Any, Final
+
+import pyrage
+import pytest
+from click.testing import CliRunner, Result
+
+from rusd.backup.archive import archiver, leader, spool
+from rusd.cli.archive import archive as archive_command
+from rusd.environment import REAL
+from rusd.objectstore.directory import DirectoryStore
+from rusd.objectstore.interface import ObjectInfo, StoreError, Writer
+from rusd.pb.overview_pb2 import Archive as Report
+from rusd.pb.rpc_pb2 import PutRequest
+from rusd.upkeep.archive_status import recovery_point_age
+from tests.sim.states import State, state_in
+from tests.unit.running import SECONDS, Running, running, until
+
+HOUR_S: Final = 3600.0
+DAY_S: Final = 24 * HOUR_S
+
+
+def speed_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Shortens the archive's polling intervals, and keeps a slow machine from changing results."""
+    for module, name, seconds in (
+        (archiver, "_TICK_S", 0.02),
+        (archiver, "_MAX_BACKOFF_S", 0.1),
+        (archiver, "_AGREEMENT_INTERVAL_S", 0.0),
+        (archiver, "_FLUSH_TIMEOUT_S", SECONDS),
+        (leader, "_FIRST_HEARTBEAT_S", 60.0),
+        (leader, "_CUT_INTERVAL_S", 0.02),
+        (leader, "_CHECK_INTERVAL_S", 0.1),
+        (leader, "_RETENTION_INTERVAL_S", 0.1),
+        (leader, "_RETRY_INTERVAL_S", 0.05),
+        (spool, "_MIN_BACKOFF_S", 0.02),
+        (spool, "_MAX_BACKOFF_S", 0.05),
+    ):
+        monkeypatch.setattr(module, name, seconds)
+
+
+def report_of(member: Running) -> Report:
+    """Returns a member's view of its archive."""
+    return member.archiver.report() or Report(failure="there is no archive")
+
+
+def findings_of(member: Running) -> str:
+    """Returns what `rusd doctor` would show of a member's own archive problems."""
+    return "\n".join(each.message for each in member.archiver.findings())
+
+
+def new_key(path: Path) -> str:
+    """Writes a key file, and returns its flag."""
+    path.write_text(f"{pyrage.x25519.Identity.generate()}\n")
+    return f"--archive-key-file={path}"
+
+
+class Archive:
+    """The clocks start 1,000 days in the past, because `--at` rejects the future."""
+
+    def __init__(self, root: Path) -> None:
+        self.root, self.directory = root, root / "archive"
+        self.url = f"file://{self.directory}"
+        self.elapsed_s = 0.0
+        """Added to all clocks, also the monotonic one."""
+        self.member_error_s = self.store_error_s = 0.0
+        """Added to one wall clock."""
+        self.failing: set[str] = set()
+        """The store's methods that fail."""
+        self.surveys = 0
+        """Listings of the whole store. Each retention pass starts with one."""
+        self._numbers = count()
+
+    def time(self) -> float:
+        """Returns the true Unix time."""
+        return time.time() - 1000 * DAY_S + self.elapsed_s
+
+    def now(self) -> float:
+        return time.monotonic() + self.elapsed_s
+
+    def at(self, seconds_ago: float = 0.0) -> str:
+        """Returns the flag that restores a time."""
+        return f"--at={datetime.fromtimestamp(self.time() - seconds_ago, UTC).isoformat()}"
+
+    def member(
+        self, name: str, *flags: str, has_url: bool = True, **parts: Any
+    ) -> AbstractAsyncContextManager[Running]:
+        """Runs a single-member cluster with the data directory `name`."""
+        environment = replace(
+            REAL,
+            store=lambda _url, _retry_s, create: _Store(self, create),
+            time=lambda: self.time() + self.member_error_s,
+            now=self.now,
+        )
+        url = [f"--archive-url={self.url}"] * has_url
+        return running(self.root / name, *url, *flags, environment=environment, **parts)
+
+    def objects(self, pattern: str = "*") -> list[Path]:
+        """Returns the files that match a glob pattern, sorted by timeline and sequence number."""
+        return sorted(self.directory.glob(f"*/*/{pattern}"))
+
+    async def caught_up(self, member: Running) -> None:
+        """Waits until everything that the member has applied is restorable."""
+        now = self.now()
+
+        def is_current() -> bool:
+            later, report = self.now(), report_of(member)
+            return not report.failure and later - recovery_point_age(report) > now + 0.001
+
+        await until(is_current, "the archive has caught up")
+
+    async def put(self, member: Running, value: bytes) -> int:
+        """Writes the key `k` after the first base backup, and waits until that is archived."""
+        await self.caught_up(member)
+        response = await member.ask(PutRequest(key=b"k", value=value))
+        await self.caught_up(member)
+        return int(response.header.revision)
+
+    async def advance(self, member: Running, seconds: float) -> None:
+        """Lets time pass, and waits until base backups and retention have caught up with it."""
+        self.elapsed_s += seconds
+        await self.caught_up(member)
+        interval = member.archiver.settings.base_interval
+        time = self.time() + min(self.member_error_s, self.store_error_s)
+        await until(lambda: report_of(member).last_base > time - interval, "a due base backup")
+        passes = self.surveys + 2
+        await until(lambda: self.surveys >= passes, "a whole retention pass")
+
+    @contextmanager
+    def offline(self, *methods: str) -> Iterator[None]:
+        """Makes some of the store's methods fail; without any, all that write or list."""
+        self.failing = set(methods or ("create", "writer", "scan"))
+        try:
+            yield
+        finally:
+            self.failing = set()
+
+    def run(self, command: str, *flags: object) -> Result:
+        """Runs `rusd archive` on this archive, at its time."""
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("rusd.cli.archive.time", self)
+            words = [command, self.url, *map(str, flags)]
+            return CliRunner().invoke(archive_command, words, catch_exceptions=False)
+
+    def refusal(self, *flags: str) -> str:
+        """Returns the output of a restore that must fail."""
+        data = self.root / "refused"
+        done = self.run("restore", f"--data-dir={data}", *flags)
+        assert done.exit_code, done.output
+        assert not data.exists()
+        return done.output
+
+    def restore(self, *flags: str) -> str:
+        """Restores into a new data directory, and returns its name."""
+        name = f"restored-{next(self._numbers)}"
+        done = self.run("restore", f"--data-dir={self.root / name}", *flags)
+        assert not done.exit_code, done.output
+        return name
+
+    def state(self, *flags: str) -> State:
+        """Returns the state that a restore gives."""
+        path = self.root / f"restored-{next(self._numbers)}.db"
+        done = self.run("restore", f"--output={path}", *flags)
+        assert not done.exit_code, done.output
+        return state_in(path)
+
+    def value(self, *flags: str) -> bytes:
+        """Returns the value of `k` that a restore gives."""
+        return self.state(*flags).keys[b"k"].value
+
+
+class _Store(DirectoryStore):
+    """A directory with the archive's clock and failures."""
+
+    def __init__(self, archive: Archive, create: bool) -> None:
+        super().__init__(archive.directory, create)
+        self._archive = archive
+
+    def _fail(self, method: str) -> None:
+        if method in self._archive.failing:
+            raise StoreError(f"{method} is unavailable")
+
+    def _stamp(self, name: str) -> None:
+        time = self._archive.time() + self._archive.store_error_s
+        try:
+            os.utime(self._archive.directory / name, (time, time))
+        except FileNotFoundError:
+            raise StoreError("the test has deleted it") from None
+
+    def scan(self, prefix: str = "", start_after: str = "") -> Iterator[ObjectInfo]:
+        self._fail("scan")
+        self._archive.surveys += not prefix
+        return super().scan(prefix, start_after)
+
+    def create(self, name: str, data: bytes) -> None:
+        self._fail("create")
+        super().create(name, data)
+        self._stamp(name)
+        self._fail("respond")
+
+    @contextmanager
+    def writer(self, name: str) -> Iterator[Writer]:
+        self._fail("writer")
+        with super().writer(name) as writer:
+            yield writer
+        self._stamp(name)
+
+    def delete(self, names: Sequence[str]) -> None:
+        self._fail("delete")
+        super().delete(names)

@@ -1,0 +1,244 @@
+"""A restore rejects lost, corrupt, forged, swapped and replayed objects, and says what to do."""
+
+import asyncio
+import shutil
+import tracemalloc
+from collections.abc import Callable
+from dataclasses import replace
+from pathlib import Path
+
+import pytest
+import zstandard
+
+from rusd.backup.archive import catalog, layout
+from rusd.backup.archive.catalog import Catalog, find_tail
+from rusd.backup.archive.codec import PLAINTEXT, Key, Keyring
+from rusd.backup.archive.envelope import seal
+from rusd.backup.archive.layout import list_segments, segments_name
+from rusd.objectstore.connect import open_store
+from rusd.objectstore.interface import ObjectInfo, Store
+from rusd.pb.archive_pb2 import Header
+from tests.unit.backup.archive.harness import DAY_S, Archive, new_key, speed_up
+from tests.unit.backup.archive.test_leader import flip_bit
+
+
+class Sample(Archive):
+    """An encrypted archive: a base backup, "a", "b", a base backup, "c", "d"."""
+
+    def __init__(self, root: Path, timeline: str, revisions: dict[bytes, int]) -> None:
+        super().__init__(root)
+        self.timeline, self.revisions = timeline, revisions
+        self.key = f"--archive-key-file={root / 'key'}"
+        self.keyring = Keyring.load(str(root / "key"))
+
+    def segment_of(self, value: bytes) -> Path:
+        """Returns the object with the change that has written a value."""
+        store = open_store(self.url, 0)
+        for listed in list_segments(store, self.timeline):
+            (segment,) = catalog.fetch_segments(store, self.keyring, self.timeline, listed).segments
+            if segment.header.end.revision == self.revisions[value]:
+                return self.directory / listed.info.name
+        raise AssertionError(value)
+
+    def append(self, key: Key, content: bytes = b"", raw_size: int = 0, **changed: int) -> None:
+        """Adds a well-formed segment that continues the chain."""
+        store = open_store(self.url, 0)
+        tail = find_tail(store, self.keyring, layout.list_recent(store, self.timeline))
+        assert tail is not None
+        header = Header.FromString(tail.header.SerializeToString())
+        header.sequence, header.previous = header.sequence + 1, tail.hash
+        header.start.CopyFrom(header.end)
+        header.end.index, header.content.raw_size = header.end.index + 1, raw_size
+        for name, value in changed.items():
+            setattr(header.end, name, value)
+        name = segments_name(self.timeline, header.sequence, header.sequence)
+        store.create(name, seal(header, key, content)[1])
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory) -> Sample:
+    archive = Archive(tmp_path_factory.mktemp("original"))
+
+    async def write() -> Sample:
+        revisions: dict[bytes, int] = {}
+        async with archive.member("data", new_key(archive.root / "key")) as member:
+            for value in (b"a", b"b", b"c", b"d"):
+                if value == b"c":
+                    await archive.advance(member, DAY_S)
+                revisions[value] = await archive.put(member, value)
+        return Sample(archive.root, member.archiver.timeline, revisions)
+
+    with pytest.MonkeyPatch.context() as patch:
+        speed_up(patch)
+        return asyncio.run(write())
+
+
+@pytest.fixture
+def sample(original: Sample, tmp_path: Path) -> Sample:
+    shutil.copytree(original.directory, tmp_path / "archive")
+    shutil.copy(original.root / "key", tmp_path)
+    copy = Sample(tmp_path, original.timeline, original.revisions)
+    copy.elapsed_s = DAY_S
+    return copy
+
+
+@pytest.mark.parametrize(
+    ("spoil", "reason"),
+    [
+        (lambda path, _: path.unlink(), "is missing"),
+        (lambda path, _: path.write_bytes(path.read_bytes()[:-9]), "it is truncated"),
+        (lambda path, _: path.write_bytes(b""), "it is truncated"),
+        (lambda path, _: path.write_bytes(bytes(999)), "it is not an archive object"),
+        (lambda path, _: flip_bit(path), "its checksum does not match"),
+        (lambda path, other: shutil.copy(other, path), "it has the content of another object"),
+    ],
+    ids=["missing", "truncated", "empty", "overwritten", "bit-flip", "swapped"],
+)
+def test_gap_needs_a_flag_that_accepts_the_loss(
+    sample: Sample, spoil: Callable[[Path, Path], object], reason: str
+) -> None:
+    spoil(sample.segment_of(b"d"), sample.segment_of(b"a"))
+    refusal = sample.refusal(sample.key)
+    assert reason in refusal
+    assert f"revision {sample.revisions[b'c']} " in refusal
+    assert "--accept-data-loss" in refusal
+    assert sample.run("verify", sample.key).exit_code == sample.run("status").exit_code == 1
+    assert sample.value(sample.key, "--accept-data-loss") == b"c"
+    assert sample.value(sample.key, f"--at={sample.revisions[b'a']}") == b"a"
+
+
+@pytest.mark.parametrize("pattern", ["*.manifest", "*.age"])
+def test_older_base_backup_replaces_a_corrupt_one(sample: Sample, pattern: str) -> None:
+    expected = sample.state(sample.key)
+    flip_bit(sample.objects(pattern)[-1])
+    assert sample.state(sample.key) == expected
+    assert "a restore would still succeed" in sample.run("verify", sample.key).output
+    flip_bit(sample.objects(pattern)[0])
+    assert "has no usable base backup" in sample.refusal(sample.key, "--accept-data-loss")
+
+
+@pytest.mark.parametrize("forger", ["plaintext", "other-key", "public-key"])
+def test_forged_segment_is_rejected(sample: Sample, forger: str) -> None:
+    new_key(sample.root / "other")
+    keys = {
+        "plaintext": PLAINTEXT,
+        "other-key": Keyring.load(str(sample.root / "other")).keys[0],
+        "public-key": replace(sample.keyring.keys[0], mac_key=b"a guess"),
+    }
+    sample.append(keys[forger])
+    assert "is rejected" in sample.refusal(sample.key)
+    assert sample.run("status", sample.key).exit_code == 1
+    assert sample.value(sample.key, "--accept-data-loss") == b"d"
+
+
+def test_segment_of_another_key_in_the_key_file_is_rejected(sample: Sample) -> None:
+    """That key may have been retired because it has leaked."""
+    new_key(sample.root / "leaked")
+    with (sample.root / "key").open("a") as file:
+        file.write((sample.root / "leaked").read_text())
+    sample.append(Keyring.load(str(sample.root / "leaked")).keys[0])
+    assert "belongs to another history" in sample.refusal(sample.key)
+
+
+def test_authentic_segment_of_another_writer_is_not_spliced(sample: Sample) -> None:
+    """In a store without conditional puts, it has replaced the next segment's predecessor."""
+    key = sample.keyring.keys[0]
+    for _ in range(2):
+        sample.append(key)
+    replaced, last = sample.objects("*.segments")[-2:]
+    content = last.read_bytes()
+    for path in (replaced, last):
+        path.unlink()
+    sample.append(key, checksum=1)
+    last.write_bytes(content)
+    assert "two processes have written" in sample.refusal(sample.key)
+
+
+def test_segment_that_lacks_its_events_is_rejected(sample: Sample) -> None:
+    sample.append(sample.keyring.keys[0], revision=sample.revisions[b"d"] + 1)
+    assert "are missing" in sample.refusal(sample.key)
+
+
+def test_timeline_replayed_under_another_name_is_rejected(sample: Sample) -> None:
+    other = "20990101T000000Z-00000000"
+    shutil.copytree(sample.directory / sample.timeline, sample.directory / other)
+    assert "2 candidate timelines" in sample.refusal(sample.key)
+    assert "content of another object" in sample.refusal(sample.key, f"--timeline={other}")
+
+
+def test_plaintext_timeline_is_not_restored_with_a_key(archive: Archive, sample: Sample) -> None:
+    async def write() -> None:
+        async with archive.member("attacker") as member:
+            await archive.put(member, b"evil")
+
+    shutil.rmtree(sample.directory)
+    asyncio.run(write())
+    assert "it is not encrypted, so it cannot be authenticated" in sample.refusal(sample.key)
+
+
+def test_encrypted_archive_needs_its_key(sample: Sample) -> None:
+    assert "Pass its secret key with --archive-key-file" in sample.refusal()
+    assert "does not contain" in sample.refusal(new_key(sample.root / "other"))
+    done = sample.run("status")
+    assert (done.exit_code, "not authenticated without the key" in done.output) == (0, True)
+
+
+def test_decompression_bomb_costs_no_memory(sample: Sample) -> None:
+    """Even if it is authentic, as anything is in an archive without a key."""
+    compressor, key = zstandard.ZstdCompressor().compressobj(), sample.keyring.keys[0]
+    bomb = b"".join(compressor.compress(bytes(1 << 20)) for _ in range(200)) + compressor.flush()
+    for raw_size, reason in (
+        (100, "does not have the size"),
+        (200 << 20, "exceeds the size limit"),
+    ):
+        sample.append(key, key.encrypt(bomb), raw_size)
+        tracemalloc.start()
+        try:
+            assert reason in sample.refusal(sample.key)
+            assert tracemalloc.get_traced_memory()[1] < 50 << 20
+        finally:
+            tracemalloc.stop()
+        sample.objects("*.segments")[-1].unlink()
+
+
+def test_foreign_objects_are_ignored_and_not_counted(
+    sample: Sample, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    changes = sample.directory / sample.timeline / "changes"
+    for path in (sample.directory / "notes.txt", changes / "0-1-2.zst", changes / "v1-x.segments"):
+        path.write_text("foreign")
+    monkeypatch.setattr(layout, "_MAX_LISTED_OBJECTS", len(sample.objects()) - 2)
+    assert sample.value(sample.key) == b"d"
+
+
+def test_timeline_of_a_newer_format_is_not_silently_ignored(sample: Sample) -> None:
+    (sample.directory / sample.timeline / "changes" / "v2-foreign").touch()
+    assert sample.value(sample.key) == b"d"
+    newer = "20990101T000000Z-00000000"
+    open_store(sample.url, 0).create(f"{newer}/changes/v2-anything", b"")
+    for flags in ((), (f"--timeline={newer}",)):
+        assert "format 2, which needs a newer rusd" in sample.refusal(sample.key, *flags)
+
+
+def test_unreadable_timeline_is_a_candidate(
+    sample: Sample, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    store = open_store(sample.url, 0)
+    objects = [*store.scan(), ObjectInfo("20990101T000000Z-00000000/", 0, 0, "unreadable")]
+    monkeypatch.setattr(store, "scan", lambda *_: iter(objects))
+    assert len(Catalog(store, sample.keyring).candidates()) == 2
+
+
+def test_restore_finds_segments_that_were_merged_after_the_listing(
+    sample: Sample, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def list_and_merge(store: Store) -> dict[str, layout.Listing]:
+        listings, paths = layout.list_archive(store), sample.objects("*.segments")[:-1]
+        merged = sample.directory / segments_name(sample.timeline, 1, len(paths))
+        merged.write_bytes(b"".join(path.read_bytes() for path in paths))
+        for path in paths:
+            path.unlink()
+        return listings
+
+    monkeypatch.setattr(catalog, "list_archive", list_and_merge)
+    assert sample.value(sample.key) == b"d"

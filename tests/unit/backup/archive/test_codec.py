@@ -1,0 +1,79 @@
+"""Compression and encryption are standard, and decoding is bounded."""
+
+import shutil
+import subprocess
+from io import BytesIO
+from pathlib import Path
+
+import pyrage
+import pytest
+
+from rusd.backup.archive.codec import (
+    PLAINTEXT,
+    Compressor,
+    Key,
+    Keyring,
+    decode_stream,
+    decompress,
+    encode_stream,
+)
+from rusd.backup.archive.errors import InvalidObjectError
+from rusd.objectstore.interface import StoreError
+from tests.unit.backup.archive.harness import new_key
+
+_DATA = b"one, two, " * 100_000
+
+
+@pytest.fixture(params=["plaintext", "encrypted"])
+def key(request: pytest.FixtureRequest, tmp_path: Path) -> Key:
+    new_key(tmp_path / "key")
+    return (
+        PLAINTEXT if request.param == "plaintext" else Keyring.load(str(tmp_path / "key")).keys[0]
+    )
+
+
+def encoded(key: Key) -> bytes:
+    target = BytesIO()
+    encode_stream(BytesIO(_DATA), target, key)
+    return target.getvalue()
+
+
+def test_frames_can_be_concatenated() -> None:
+    frames = b"".join(map(Compressor().compress, (_DATA, b"three")))
+    assert decompress(frames, len(_DATA) + 5) == _DATA + b"three"
+    for content, size in (
+        (frames, len(_DATA)),
+        (frames, len(_DATA) + 6),
+        (frames[:-9], len(_DATA) + 5),
+    ):
+        with pytest.raises(InvalidObjectError):
+            decompress(content, size)
+
+
+def test_base_backup_is_readable_with_age_and_zstd(key: Key) -> None:
+    if not (zstd := shutil.which("zstd")):
+        pytest.skip("needs the program zstd")
+    content = pyrage.decrypt(encoded(key), [key.identity]) if key.id else encoded(key)
+    assert subprocess.check_output((zstd, "-d"), input=content) == _DATA
+
+
+def test_stream_must_have_the_stated_size(key: Key) -> None:
+    content, target = encoded(key), BytesIO()
+    decode_stream(BytesIO(content), target, key, len(_DATA))
+    assert target.getvalue() == _DATA
+    for stored, size in ((content, 10), (content, len(_DATA) + 1), (content[:-30], len(_DATA))):
+        target = BytesIO()
+        with pytest.raises(InvalidObjectError):
+            decode_stream(BytesIO(stored), target, key, size)
+        assert target.tell() <= size
+
+
+def test_error_of_the_store_is_not_taken_for_corruption(key: Key) -> None:
+    class Failing:
+        def write(self, _: bytes, /) -> int:
+            raise StoreError("no space")
+
+    with pytest.raises(StoreError, match="no space"):
+        encode_stream(BytesIO(_DATA), Failing(), key)
+    with pytest.raises(StoreError, match="no space"):
+        decode_stream(BytesIO(encoded(key)), Failing(), key, len(_DATA))

@@ -1,0 +1,33 @@
+"""The process that reads the past."""
+
+import tarfile
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+
+from rusd.backup.archive.query_client import KEYS_AT, QueryClient
+from rusd.pb import insight_pb2 as pb
+from rusd.pb.archive_pb2 import Settings
+from tests.unit.running import until
+from tests.upgrade.keep import ARCHIVES
+
+
+async def test_a_process_that_is_ended_leaves_no_data(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not even while it reads: the archive may be encrypted, and its copy is not."""
+    with tarfile.open(max(ARCHIVES.iterdir())) as packed:
+        packed.extractall(tmp_path, filter="data")
+    places = tmp_path / "places"
+    places.mkdir()
+    monkeypatch.setenv("TMPDIR", str(places))
+    settings = Settings(url=f"file://{tmp_path / 'archive'}")
+    client = QueryClient(Mock(settings=settings, timeline=""), "")
+    request = pb.KeysAtRequest(key=b"\0", range_end=b"\0")
+    response = await client.query(KEYS_AT, request.SerializeToString(), 0)
+    assert b"changed" in {kv.key for kv in pb.KeysAtResponse.FromString(response).kvs}
+    (place,) = places.iterdir()
+    (place / "unpacked").touch()
+    client.stop()
+    await until(lambda: not [*places.iterdir()], "it is empty")

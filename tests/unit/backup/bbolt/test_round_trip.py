@@ -1,0 +1,84 @@
+"""A written database reads back the same, and takes only the pages that it needs."""
+
+from io import BytesIO
+from os import truncate
+from pathlib import Path
+from tempfile import TemporaryDirectory
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+
+from rusd.backup.bbolt import BboltError, Database, measure, write
+from rusd.backup.bbolt.layout import MAX_KEY, PAGE_SIZES, fnv1a
+from tests.unit.backup.bbolt.files import SMALL, Buckets, read, written
+
+_VALUES = st.one_of(
+    st.binary(max_size=40), st.integers(0, 5000).map(lambda size: bytes([size % 251]) * size)
+)
+_ITEMS = st.dictionaries(st.binary(min_size=1, max_size=60), _VALUES, max_size=80)
+_BUCKETS = st.dictionaries(st.binary(min_size=1, max_size=20), _ITEMS, max_size=5)
+
+
+@given(_BUCKETS, st.sampled_from(PAGE_SIZES))
+def test_every_bucket_is_read_as_it_was_written(buckets: Buckets, page_size: int) -> None:
+    """With any keys and values, and with any size of pages."""
+    with TemporaryDirectory() as folder:
+        path = written(Path(folder) / "db", buckets, page_size)
+        assert read(path) == buckets
+
+
+def test_a_deep_tree_is_in_order(tmp_path: Path) -> None:
+    """Long keys in small pages make several levels of branches."""
+    items = {b"%06d" % number + b"k" * 200: b"%d" % number for number in range(3000)}
+    path = written(tmp_path / "db", {b"deep": items, b"beside": {b"a": b"b"}})
+    with Database(path) as database:
+        assert list(database.items(b"deep")) == sorted(items.items())
+        assert list(database.items(b"missing")) == []
+    assert read(path) == {b"deep": items, b"beside": {b"a": b"b"}}
+
+
+def test_a_value_larger_than_a_page_runs_on_over_the_next_ones(tmp_path: Path) -> None:
+    """As a page of its own, and as the second of two."""
+    items = {b"a": b"x" * 100_000, b"b": b"y", b"c": b"z" * 3_000_000, b"d": b""}
+    path = written(tmp_path / "db", {b"large": items}, 4096)
+    assert read(path) == {b"large": items}
+
+
+@pytest.mark.parametrize(
+    "keys",
+    [[b"b", b"a"], [b"a", b"a"], [b""], [b"k" * (MAX_KEY + 1)]],
+    ids=lambda keys: str(len(keys[0])),
+)
+def test_keys_that_bbolt_cannot_have_are_refused(keys: list[bytes]) -> None:
+    """Out of order, twice, empty, or too long."""
+    with pytest.raises(ValueError, match="key"):
+        measure([(b"name", [(key, b"") for key in keys])], SMALL)
+
+
+def test_a_bucket_is_written_once() -> None:
+    """A second one of the same name would hide the first."""
+    with pytest.raises(ValueError, match="is there already"):
+        measure([(b"name", []), (b"name", [])])
+
+
+def test_what_was_not_measured_is_not_written_as_if_it_were() -> None:
+    """The first pages have left for a client when the last ones are made."""
+    layout = measure([(b"name", [(b"a", b"b" * 5000)])])
+    with pytest.raises(ValueError, match="not those that were measured"):
+        write(BytesIO(), [(b"name", [(b"a", b"b" * 9000)])], layout)
+
+
+def test_half_a_file_is_no_database(tmp_path: Path) -> None:
+    """Its first pages are whole."""
+    path = written(tmp_path / "db", {b"name": {b"%04d" % key: b"v" * 99 for key in range(999)}})
+    truncate(path, path.stat().st_size // 2)
+    with pytest.raises(BboltError):
+        read(path)
+
+
+def test_the_hash_of_a_meta_page_is_fnv_1a() -> None:
+    """Its authors' test values."""
+    assert fnv1a(b"") == 0xCBF29CE484222325
+    assert fnv1a(b"a") == 0xAF63DC4C8601EC8C
+    assert fnv1a(b"foobar") == 0x85944171F73967E8

@@ -1,0 +1,184 @@
+"""rusd starts on a data directory that etcdutl has made, and on none that an etcd has used."""
+
+import json
+import os
+import random
+import shutil
+import subprocess
+from collections.abc import Callable, Sequence
+from functools import partial
+from pathlib import Path
+
+import pytest
+
+from rusd.backup import schema
+from rusd.backup.etcd_import import convert
+from rusd.backup.reader import Backup
+from rusd.backup.restore import Bump, restore
+from rusd.config import load
+from rusd.node.identity import founder
+from rusd.pb import rpc_pb2 as rpc
+from rusd.runtime import syscalls
+from rusd.runtime.log import Logger
+from rusd.storage.engine import Engine
+from rusd.storage.format import EtcdDataError, is_etcds
+from rusd.testing import NotReadyError
+from tests.cluster.calls import ask
+from tests.members import Member, rusd_command
+from tests.unit.backup.files import content, exported, fill, made, record, serving
+from tests.unit.crashing import crashes
+from tests.unit.snapshots.transferring import SENDER, site
+
+FIRST = f"wal/{0:016x}-{0:016x}.wal"
+QUIET = Logger(outputs=())
+FOUNDERS = (
+    *("--name", "m1", "--initial-cluster", "m1=http://a:1,m2=http://b:2,m3=http://c:3"),
+    *("--initial-cluster-token", "moved", "--initial-advertise-peer-urls", "http://a:1"),
+)
+
+
+def etcdutl_restore(programs: Path, backup: Path, data: Path, *flags: str) -> None:
+    """Make a data directory with the real etcdutl."""
+    command = (programs / "etcdutl", "snapshot", "restore", backup, "--data-dir", data)
+    subprocess.run(
+        [*command, "--skip-hash-check", *flags], check=True, capture_output=True, timeout=60
+    )
+
+
+def files(folder: Path) -> dict[str, bytes]:
+    """The content of all files, without the zeros at their ends."""
+    return {
+        str(path.relative_to(folder)): path.read_bytes().rstrip(b"\0")
+        for path in sorted(folder.rglob("*"))
+        if path.is_file() and path.name != "lock"
+    }
+
+
+@pytest.fixture(scope="module")
+def original(tmp_path_factory: pytest.TempPathFactory, etcd_programs: Path) -> Path:
+    """What etcdutl makes for a member that is alone, of a backup with one key."""
+    folder = tmp_path_factory.mktemp("original")
+    backup = made(folder / "backup", dict([record(2)]), meta={})
+    etcdutl_restore(etcd_programs, backup, folder / "data")
+    os.truncate(folder / "data" / "member" / FIRST, 4096)  # to copy it quickly: it ends with zeros
+    return folder / "data"
+
+
+@pytest.fixture
+def small(original: Path, tmp_path: Path) -> Path:
+    """A copy of it."""
+    return shutil.copytree(original, tmp_path / "small")
+
+
+@pytest.mark.parametrize(
+    ("version", "bump"), [("3.5", Bump()), ("3.7", Bump()), ("3.7", Bump(1000, True))], ids=str
+)
+async def test_a_converted_directory_is_what_rusd_would_have_restored(
+    version: str, bump: Bump, tmp_path: Path, request: pytest.FixtureRequest
+) -> None:
+    """With the same flags: keys at all revisions, leases, alarms, members and all ids."""
+    if version == "3.5":
+        programs = request.getfixturevalue("etcd_programs")
+    else:
+        programs = Path(request.getfixturevalue("newer_command")[0]).parent
+    async with site(tmp_path / "before", SENDER) as before:
+        fill(before, random.Random(1))
+        backup = exported(before, tmp_path / "backup")
+    theirs, ours = tmp_path / "theirs", tmp_path / "ours"
+    bumped = (f"--bump-revision={bump.revisions}", "--mark-compacted") if bump.revisions else ()
+    etcdutl_restore(programs, backup, theirs, *FOUNDERS, *bumped)
+    convert(theirs, "", QUIET)
+    with Backup(backup) as opened:
+        restore(opened, founder(load(FOUNDERS, {})), ours, "", bump, lambda _: None)
+    with serving(theirs) as converted, serving(ours) as restored:
+        assert content(converted) == content(restored)
+        assert converted.membership == restored.membership
+
+
+def test_etcd_can_go_back_and_what_it_has_used_is_refused(
+    small: Path, tmp_path: Path, etcd_command: Sequence[str]
+) -> None:
+    """It ignores the files that rusd has left. Its own writes are safe from rusd."""
+    ours, etcd = Member(rusd_command(), tmp_path), Member(etcd_command, tmp_path)
+    small.rename(ours.data_dir)
+    try:
+        ours.start().stop()
+        (line,) = (line for line in ours.log.splitlines() if "undo" in line)
+        subprocess.run(json.loads(line)["undo"], shell=True, check=True)
+        etcd.start()
+        assert ask(etcd, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision == 3
+        with pytest.raises(EtcdDataError, match="it is running"):
+            convert(etcd.data_dir, "", QUIET)
+        etcd.kill()
+        before = files(etcd.data_dir)
+        with pytest.raises(NotReadyError, match=r"an etcd that has run .*see docs/migrate\.md"):
+            ours.start()
+        assert files(etcd.data_dir) == before
+    finally:
+        ours.close()
+        etcd.close()
+
+
+def _append(path: Path, record: bytes) -> None:
+    path.write_bytes(path.read_bytes().rstrip(b"\0") + bytes(8) + record)
+
+
+@pytest.mark.parametrize(
+    ("name", "change", "match"),
+    [
+        # An etcd that finds no majority writes nothing else.
+        ("wal/0.tmp", Path.touch, "other files"),
+        (f"wal/{1:016x}-{5:016x}.wal", Path.touch, "other files"),
+        (FIRST, lambda path: _append(path, b"more"), "cannot be read"),
+        (FIRST, lambda path: path.write_bytes(path.read_bytes()[:200]), "cannot be read"),
+        (FIRST, lambda path: path.write_bytes(b""), "has more than"),
+        (FIRST, Path.unlink, "other files"),
+    ],
+)
+def test_a_log_that_etcdutl_has_not_just_made_is_refused(
+    name: str, change: Callable[[Path], object], match: str, small: Path
+) -> None:
+    change(small / "member" / name)
+    before = files(small)
+    with pytest.raises(EtcdDataError, match=match):
+        convert(small, "", QUIET)
+    assert files(small) == before
+
+
+def test_a_database_that_is_ahead_of_the_log_is_refused(small: Path) -> None:
+    """An etcd has used it with a log that is elsewhere."""
+    ahead = {schema.CONSISTENT_INDEX: (2).to_bytes(8, "big")}
+    made(small / "member" / "snap" / "db", dict([record(2)]), meta=ahead)
+    with pytest.raises(EtcdDataError, match="has writes that its log lacks"):
+        convert(small, "", QUIET)
+
+
+STEPS = (
+    *((Path, "mkdir"), (Path, "rename"), (Path, "unlink"), (os, "fsync")),
+    *((Engine, "take"), (syscalls, "write_synced")),
+)
+
+
+def test_a_crash_anywhere_leaves_etcds_directory_or_the_converted_one(
+    original: Path, tmp_path: Path
+) -> None:
+    """Each start finds what the crashes before it have left."""
+    before, data = files(original), tmp_path / "data"
+    seen: list[bool] = []
+    for survived in range(200):
+        if not data.exists():
+            shutil.copytree(original, data)
+        has_crashed = crashes(partial(convert, data, "", QUIET), survived, STEPS)
+        seen.append(is_etcds(data))
+        if seen[-1]:
+            assert before.items() <= files(data).items()
+            continue
+        with serving(data) as applier:
+            assert applier.keyspace.revision == 2
+            assert list(applier.keyspace.live(b"", None)) == [b"k"]
+        shutil.rmtree(data)
+        if not has_crashed:
+            break
+    print(f"{seen.count(True)} steps before the conversion, {seen.count(False)} after it")
+    assert seen == sorted(seen, reverse=True), "once it is converted it stays so"
+    assert seen.count(True) > 1 < seen.count(False)

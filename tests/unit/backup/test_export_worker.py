@@ -1,0 +1,38 @@
+"""The program that converts: it stops when it should, and says why."""
+
+import random
+import sys
+from pathlib import Path
+from subprocess import PIPE, Popen
+
+from rusd.backup import schema
+from rusd.backup.bbolt.reader import Database
+from rusd.backup.export_worker import SIZE
+from tests.unit.backup.files import exported, fill
+from tests.unit.snapshots.transferring import SENDER, site
+
+
+async def test_the_program_ends_with_the_member_that_started_it(tmp_path: Path) -> None:
+    """Also while nobody reads what it writes."""
+    async with site(tmp_path / "member", SENDER) as member:
+        fill(member, random.Random(1))
+        exported(member, tmp_path / "backup")
+    run = """"$0" -P -m rusd.backup.export_worker "$1"; true"""
+    checkpoint = tmp_path / "backup.checkpoint"
+    with Popen(["sh", "-c", run, sys.executable, checkpoint], stdout=PIPE, stderr=PIPE) as parent:
+        assert parent.stdout is not None
+        assert parent.stderr is not None
+        (size,) = SIZE.unpack(parent.stdout.read(SIZE.size))
+        parent.kill()
+        assert parent.stderr.read() == b"", "both have ended"
+        assert len(parent.stdout.read()) < size
+
+
+async def test_a_backup_has_the_rows_that_each_etcd_writes(tmp_path: Path) -> None:
+    """Also for a member without users: `etcdutl snapshot status` counts them."""
+    async with site(tmp_path / "member", SENDER) as member:
+        fill(member, random.Random(1))
+        with Database(exported(member, tmp_path / "backup")) as backup:
+            version, auth = (list(backup.items(each)) for each in (schema.CLUSTER, schema.AUTH))
+    assert version == [(b"clusterVersion", b"3.7.0")]
+    assert auth == [(b"authRevision", (1).to_bytes(8, "big"))]

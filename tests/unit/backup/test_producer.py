@@ -1,0 +1,141 @@
+"""A running member's backups: whole, bounded in number, and removed after use."""
+
+import asyncio
+import sys
+from collections.abc import AsyncIterator
+from contextlib import AsyncExitStack, asynccontextmanager
+from pathlib import Path
+
+import pytest
+
+from rusd.backup import producer
+from rusd.backup.producer import BackupError, Backups, TooManyBackupsError
+from tests.unit.running import SECONDS, until
+from tests.unit.snapshots.transferring import SENDER, Site, site
+
+
+@asynccontextmanager
+async def opened(directory: Path) -> AsyncIterator[tuple[Site, Backups]]:
+    """A member that has something to back up."""
+    async with site(directory / "member", SENDER) as member:
+        member.fill(100)
+        backups = Backups(member.engine)
+        kept = member.folders()
+        try:
+            yield member, backups
+        finally:
+            backups.stop()
+        assert member.folders() == kept
+
+
+async def test_only_a_large_backup_takes_a_process(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """To start one costs 0.2 s of the processor. The content is the same."""
+    async with opened(tmp_path) as (_, backups):
+
+        async def content() -> bytes:
+            async with backups.open() as backup:
+                return backup.read(backup.size)
+
+        made_elsewhere = await content()
+        monkeypatch.setattr(sys, "executable", "/bin/false")
+        monkeypatch.setattr(producer, "_SMALL_BYTES", 1 << 20)
+        assert await content() == made_elsewhere
+
+
+async def test_who_does_not_wait_ends_the_work(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The process is killed, its files are removed, and the next one gets its turn."""
+    endless, started = tmp_path / "endless", tmp_path / "started"
+    endless.write_text(f"#!/bin/sh\n: >{started}\nexec sleep 1000\n")
+    endless.chmod(0o700)
+
+    async with opened(tmp_path) as (member, backups):
+
+        async def wait() -> None:
+            async with backups.open():
+                raise AssertionError("it was to be cancelled")
+
+        def has_begun() -> bool:
+            return any(name.startswith("checkpoint") for name in member.folders())
+
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "executable", str(endless))
+            for begun, what in ((has_begun, "a checkpoint"), (started.exists, "the process")):
+                started.unlink(missing_ok=True)
+                task = asyncio.create_task(wait())
+                await until(begun, what)
+                task.cancel()
+                with pytest.raises(asyncio.CancelledError):
+                    await asyncio.wait_for(task, SECONDS)
+                assert not has_begun()
+        async with backups.open() as backup:
+            assert backup.size
+
+
+async def test_a_failure_is_told_with_its_reason(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """In the process that converts the backup, before it starts, and in the database."""
+    async with opened(tmp_path) as (member, backups):
+
+        async def expect(reason: str) -> None:
+            with pytest.raises(BackupError, match=reason):
+                async with backups.open():
+                    pass
+
+        def refuse(_: Path) -> None:
+            raise OSError("no space")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(sys, "executable", "/bin/false")
+            await expect("could not be converted: it ended with 1")
+        with monkeypatch.context() as patch:
+            patch.setattr(member.engine, "checkpoint", refuse)
+            await expect("no space")
+
+
+async def test_a_process_that_ends_halfway_ends_the_backup(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It has said how much there is: a part of that is no backup."""
+    program = tmp_path / "program"
+    program.write_text(
+        "#!/bin/sh\nprintf '\\0\\0\\0\\0\\0\\0\\0\\011half'\necho it is damaged >&2\nexit 1\n"
+    )
+    program.chmod(0o700)
+    monkeypatch.setattr(sys, "executable", str(program))
+
+    async with opened(tmp_path) as (_, backups), backups.open() as backup:
+        assert backup.size == 9
+        assert backup.read(2) == b"ha"
+        with pytest.raises(BackupError, match="it is damaged"):
+            backup.read(7)
+
+
+async def test_only_so_many_are_open_and_wait(tmp_path: Path) -> None:
+    """A backup is refused when the queue is full; one that is closed lets the next in."""
+    async with opened(tmp_path) as (_, backups):
+        count = 0
+
+        async def hold(until_: asyncio.Event) -> None:
+            nonlocal count
+            async with backups.open():
+                count += 1
+                await until_.wait()
+
+        done = asyncio.Event()
+        async with AsyncExitStack() as stack:
+            await stack.enter_async_context(backups.open())
+            tasks = [asyncio.create_task(hold(done)) for _ in range(3 + 500)]
+            await until(lambda: count == 3, "three more")
+            with pytest.raises(TooManyBackupsError):
+                async with backups.open():
+                    pass
+            assert count == 3
+        await until(lambda: count == 4, "the next in line")
+        for task in tasks:
+            task.cancel()
+        await asyncio.wait(tasks)

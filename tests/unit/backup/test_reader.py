@@ -1,0 +1,52 @@
+"""The status of a backup, and the errors for a damaged one."""
+
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+
+from rusd.backup import schema
+from rusd.backup.reader import Backup, DigestError
+from rusd.pb.kv_pb2 import KeyValue
+from tests.unit.backup.files import Items, made, record
+
+
+def tombstone(main: int, key: bytes) -> Items:
+    """One delete."""
+    return {schema.pack_revision(main) + schema.TOMBSTONE: KeyValue(key=key).SerializeToString()}
+
+
+@pytest.mark.parametrize(
+    ("records", "revision", "keys"),
+    [
+        ({}, 0, 0),
+        (dict([record(2, b"a"), record(3, b"b"), record(4, b"a")]), 4, 2),
+        (dict([record(2, b"a"), record(3, b"b")]) | tombstone(4, b"b"), 4, 1),
+        (dict([record(2, b"a"), record(5, b"b")]) | tombstone(4, b"b"), 5, 2),
+        (dict([record(2, b"a")]) | tombstone(4, b"b"), 4, 1),
+        (dict([record(2, b"a"), (schema.pack_revision(9), b"")]), 9, 2),
+    ],
+)
+def test_a_status_counts_the_keys_that_live(
+    records: Items, revision: int, keys: int, tmp_path: Path
+) -> None:
+    """As etcdutl 3.6 and 3.7 do of the same records, with the one that has no key."""
+    with Backup(made(tmp_path / "backup", records)) as backup:
+        status = backup.status(lambda _: None)
+    assert (status.revision, status.total_key) == (revision, keys)
+
+
+def test_damage_that_contradicts_no_page_is_found_by_the_checksum(tmp_path: Path) -> None:
+    """Of a value, or of the checksum itself. `tests/unit/backup/bbolt/test_damage.py` has all others."""
+    path = made(tmp_path / "backup", dict([record(2, b"k899")]))
+    whole = path.read_bytes()
+    whole += sha256(whole).digest()
+    for place in (whole.rindex(b"k899") + 1, len(whole) - 1):
+        data = bytearray(whole)
+        data[place] ^= 1
+        path.write_bytes(data)
+        with (
+            pytest.raises(DigestError, match="no page or record tells where"),
+            Backup(path) as backup,
+        ):
+            backup.check_digest(lambda _: None)
