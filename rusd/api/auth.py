@@ -17,10 +17,10 @@ from rusd.auth.errors import (
     AuthNotEnabledError,
     NoPasswordUserError,
 )
-from rusd.auth.passwords import Passwords, check_length
+from rusd.auth.fair_queue import Source
+from rusd.auth.password_hasher import Passwords, check_length
+from rusd.auth.simple_tokens import Login, digest, new_secret
 from rusd.auth.store import Identity
-from rusd.auth.tokens import Login, digest, new_secret
-from rusd.auth.turns import Source
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline

@@ -8,8 +8,8 @@ from typing import Final
 from rusd.api import errors, method_permissions
 from rusd.api.method_permissions import Need
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
+from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import Identity
-from rusd.auth.tokens import TokenAheadError
 from rusd.node.replica import Replica
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.rights import Rights

@@ -3,7 +3,7 @@
 from typing import Final
 
 from rusd.auth import errors as auth
-from rusd.auth.passwords import BusyError
+from rusd.auth.password_hasher import BusyError
 from rusd.lease.lessor import LeaseExistsError, NoSuchLeaseError
 from rusd.mvcc import errors as mvcc
 from rusd.node import errors as node

@@ -14,9 +14,9 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 from jwt.types import Options
 
 from rusd.auth.errors import InvalidAuthTokenError, VerifyOnlyError
-from rusd.auth.provider import TokenOptionsError
+from rusd.auth.simple_tokens import DEFAULT_TTL, Login
 from rusd.auth.store import Identity
-from rusd.auth.tokens import DEFAULT_TTL, Login
+from rusd.auth.token_provider import TokenOptionsError
 from rusd.config.literals import parse_duration
 
 _HASHES: Final = ("256", "384", "512")

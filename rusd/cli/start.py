@@ -50,7 +50,7 @@ def _run(args: Sequence[str]) -> NoReturn:
     # Imported objects are never freed; checking them took the collector a tenth of the start.
     gc.disable()
     # Imported after the checks, so that errors are quick.
-    from rusd.auth.provider import provider
+    from rusd.auth.token_provider import provider
 
     provider(config.auth_token, config.auth_token_ttl)
     from rusd.runtime.signals import end

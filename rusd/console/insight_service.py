@@ -16,8 +16,8 @@ from rusd.api.decode import parsed
 from rusd.api.read_scheduler import run_sliced
 from rusd.api.watch import Watch, WatchStream
 from rusd.auth.errors import AuthError
+from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import Identity
-from rusd.auth.tokens import TokenAheadError
 from rusd.console.key_history import differences, history
 from rusd.console.key_search import search
 from rusd.console.key_usage import Grouping, Usage, usage

@@ -14,7 +14,7 @@ from rusd.api.http.lazy_handler import LateHandler
 from rusd.api.http.router import Http, browsers_to, get_only, version
 from rusd.api.interceptors import Refused
 from rusd.api.method_permissions import NEEDS
-from rusd.auth.provider import Provider
+from rusd.auth.token_provider import Provider
 from rusd.config import Config, ConfigError
 from rusd.config.listening import Place, places
 from rusd.membership.decision import Wait

@@ -16,7 +16,7 @@ import uvloop
 
 import rusd
 from rusd.api.errors import status_of
-from rusd.auth.provider import TokenOptionsError, provider
+from rusd.auth.token_provider import TokenOptionsError, provider
 from rusd.config import Config, ConfigError
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks

@@ -17,7 +17,7 @@ from rusd.api.maintenance import Maintenance
 from rusd.api.slow_log import SlowReads
 from rusd.api.snapshot import BackupService
 from rusd.api.watch import Watch
-from rusd.auth.passwords import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
+from rusd.auth.password_hasher import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
 from rusd.backup.archive.query_client import QueryClient
 from rusd.backup.producer import Backups
 from rusd.config import Config

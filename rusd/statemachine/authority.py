@@ -5,8 +5,8 @@ from hashlib import sha256
 from typing import Any, Final
 
 from rusd.auth.errors import AuthFailedError, AuthNotEnabledError, PermissionNotGivenError
+from rusd.auth.simple_tokens import Login, NoTokens, Tokens
 from rusd.auth.store import AuthStore, Rows
-from rusd.auth.tokens import Login, NoTokens, Tokens
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import Result
 from rusd.pb import rpc_pb2

@@ -37,7 +37,7 @@ class Kind(IntEnum):
     AUTH_ENABLE = 11
     AUTH_DISABLE = 12
     AUTHENTICATE = 13
-    """Makes a token known (rusd.auth.tokens.Login)."""
+    """Makes a token known (rusd.auth.simple_tokens.Login)."""
     USER_ADD = 14
     """Carries the password's hash only, as does USER_CHANGE_PASSWORD."""
     USER_DELETE = 15

@@ -16,7 +16,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.auth.tokens import SimpleTokens
+from rusd.auth.simple_tokens import SimpleTokens
 from rusd.environment import Environment
 from rusd.mvcc.hashing import hash_history
 from rusd.pb.rpc_pb2 import AlarmResponse

@@ -21,7 +21,7 @@ from hpack import Encoder
 
 from rusd.api.errors import status_of
 from rusd.api.http.routes import ROUTES
-from rusd.auth.provider import provider
+from rusd.auth.token_provider import provider
 from rusd.config import load
 from rusd.mvcc.records import varint
 from rusd.peers.protocol import (

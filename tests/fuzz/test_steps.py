@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.auth.tokens import Login, digest
+from rusd.auth.simple_tokens import Login, digest
 from tests.fuzz.calls import METHODS
 from tests.fuzz.steps import (
     Attacks,

@@ -3,8 +3,8 @@
 from typing import Any
 
 from rusd.auth.errors import InvalidAuthTokenError
+from rusd.auth.simple_tokens import Tokens
 from rusd.auth.store import Identity
-from rusd.auth.tokens import Tokens
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.rpc_pb2 import (
     AuthDisableRequest,

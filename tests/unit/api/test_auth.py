@@ -10,10 +10,10 @@ import bcrypt
 import pytest
 
 from rusd.api import errors
+from rusd.auth.bcrypt_worker import THREADS
 from rusd.auth.errors import VerifyOnlyError
-from rusd.auth.hashing import THREADS
+from rusd.auth.simple_tokens import NoTokens, SimpleTokens
 from rusd.auth.store import Identity
-from rusd.auth.tokens import NoTokens, SimpleTokens
 from rusd.node.pipeline import PipelineLimits
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (
@@ -30,7 +30,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import UnaryMethod
-from tests.unit.auth.test_passwords import held
+from tests.unit.auth.test_password_hasher import held
 from tests.unit.running import Running, call, running, until
 from tests.unit.trio import three
 from tests.unit.users import Calling, knows

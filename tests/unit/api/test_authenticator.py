@@ -9,8 +9,8 @@ import pytest
 
 from rusd.api import authenticator, errors
 from rusd.api.method_permissions import NEEDS, Need
+from rusd.auth.simple_tokens import Login, SimpleTokens, digest
 from rusd.auth.store import Identity
-from rusd.auth.tokens import Login, SimpleTokens, digest
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import Kind
 from rusd.wire.grpc import Status

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from rusd.api import errors
+from rusd.auth.simple_tokens import Login, NoTokens, SimpleTokens, digest
 from rusd.auth.store import Identity
-from rusd.auth.tokens import Login, NoTokens, SimpleTokens, digest
 from rusd.pb.rpc_pb2 import (
     AuthUserChangePasswordRequest,
     AuthUserRevokeRoleRequest,

@@ -11,7 +11,7 @@ import pytest
 from rusd.api import errors, interceptors
 from rusd.api.method_permissions import Need, need
 from rusd.auth.jwt_tokens import JwtTokens
-from rusd.auth.tokens import Login, SimpleTokens, digest
+from rusd.auth.simple_tokens import Login, SimpleTokens, digest
 from rusd.node.errors import TimedOutReadError
 from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchResponse
 from rusd.statemachine.entry import Kind

@@ -16,8 +16,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from rusd.auth.errors import VerifyOnlyError
 from rusd.auth.jwt_tokens import METHODS, JwtTokens
-from rusd.auth.provider import TokenOptionsError
 from rusd.auth.store import Identity
+from rusd.auth.token_provider import TokenOptionsError
 from tests.unit.auth.keys import private_key, write_private, write_public
 from tests.unit.users import knows
 

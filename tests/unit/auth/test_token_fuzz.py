@@ -15,8 +15,8 @@ from hypothesis import strategies as st
 
 from rusd.auth.errors import InvalidAuthTokenError
 from rusd.auth.jwt_tokens import METHODS, JwtTokens
-from rusd.auth.provider import TokenOptionsError, provider
 from rusd.auth.store import Identity
+from rusd.auth.token_provider import TokenOptionsError, provider
 from tests.timing import time_limit
 from tests.unit.auth.keys import private_key, public_pem, write_private, write_public
 from tests.unit.users import knows

@@ -15,7 +15,7 @@ import bcrypt
 from rusd.runtime import installation
 from tests.unit.test_imports import MODULES, imported
 
-PROCESSES = ("rusd.auth.hashing", "rusd.backup.export_worker")
+PROCESSES = ("rusd.auth.bcrypt_worker", "rusd.backup.export_worker")
 """What a member runs in processes of their own."""
 EARLY = {"cryptography", "dns", "grpc", "jwt", "opentelemetry"}
 """Packages that a member imports while it reads its flags, joins or converts its data, or never."""

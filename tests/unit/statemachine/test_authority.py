@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.auth.tokens import Login, SimpleTokens, TokenAheadError, Tokens, digest
+from rusd.auth.simple_tokens import Login, SimpleTokens, TokenAheadError, Tokens, digest
 from rusd.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthenticateResponse,

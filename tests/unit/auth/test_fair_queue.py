@@ -1,6 +1,6 @@
-"""rusd/auth/turns.py"""
+"""rusd/auth/fair_queue.py"""
 
-from rusd.auth.turns import Source, Turns
+from rusd.auth.fair_queue import Source, Turns
 
 
 def test_clients_and_their_users_take_turns() -> None:

@@ -1,4 +1,4 @@
-"""rusd/auth/passwords.py, with real bcrypt."""
+"""rusd/auth/password_hasher.py, with real bcrypt."""
 
 import asyncio
 import os
@@ -10,10 +10,10 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 import bcrypt
 import pytest
 
+from rusd.auth.bcrypt_worker import THREADS
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.hashing import THREADS
-from rusd.auth.passwords import BusyError, Passwords
-from rusd.auth.turns import Source
+from rusd.auth.fair_queue import Source
+from rusd.auth.password_hasher import BusyError, Passwords
 
 CHEAP = 4
 SECONDS = 60.0

@@ -1,4 +1,4 @@
-"""The process that hashes a member's passwords: `python -m rusd.auth.hashing`.
+"""The process that hashes a member's passwords: `python -m rusd.auth.bcrypt_worker`.
 
 Each line on stdin is a job, `[number, password in hexadecimal, hash or cost]`. The answer on stdout
 is `[number, whether the password matches]` for a hash, `[number, new hash]` for a cost, and

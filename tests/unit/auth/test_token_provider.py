@@ -1,4 +1,4 @@
-"""rusd/auth/provider.py: the flag --auth-token."""
+"""rusd/auth/token_provider.py: the flag --auth-token."""
 
 from pathlib import Path
 
@@ -6,9 +6,9 @@ import pytest
 
 from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.jwt_tokens import JwtTokens
-from rusd.auth.provider import TokenOptionsError, provider
+from rusd.auth.simple_tokens import Login, NoTokens, SimpleTokens, digest
 from rusd.auth.store import AuthStore, Identity
-from rusd.auth.tokens import Login, NoTokens, SimpleTokens, digest
+from rusd.auth.token_provider import TokenOptionsError, provider
 
 
 @pytest.mark.parametrize("ttl", [7, 0])

@@ -2,7 +2,7 @@
 
 A hash takes tens of milliseconds by design. A few logins may use all cores at once, even on a busy
 machine. A flood of logins gets only a small share of the processor time that other work wants
-(`rusd.auth.hashing` has the rules). When the queue is full, logins of the clients with the most are
+(`rusd.auth.bcrypt_worker` has the rules). When the queue is full, logins of the clients with the most are
 refused.
 """
 
@@ -13,9 +13,9 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
 
+from rusd.auth.bcrypt_worker import THREADS
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.hashing import THREADS
-from rusd.auth.turns import Source, Turns
+from rusd.auth.fair_queue import Source, Turns
 from rusd.runtime import installation
 
 LEAST_COST: Final = 4
@@ -130,7 +130,7 @@ class Passwords:
 
     async def _start(self) -> None:
         """Starts the process. Only the first password does: a member without users needs none."""
-        command, descriptors = installation.command("rusd.auth.hashing")
+        command, descriptors = installation.command("rusd.auth.bcrypt_worker")
         try:
             _, process = await asyncio.get_running_loop().subprocess_exec(
                 lambda: _Process(self._heard, self._ended),

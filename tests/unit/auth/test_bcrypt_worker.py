@@ -1,8 +1,8 @@
-"""rusd/auth/hashing.py: how much processor time a flood of logins gets."""
+"""rusd/auth/bcrypt_worker.py: how much processor time a flood of logins gets."""
 
 import pytest
 
-from rusd.auth.hashing import Allowance
+from rusd.auth.bcrypt_worker import Allowance
 
 HASH = 0.06
 """Seconds of processor time."""

@@ -1,13 +1,13 @@
-"""rusd/auth/tokens.py: simple tokens."""
+"""rusd/auth/simple_tokens.py: simple tokens."""
 
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from rusd.auth import tokens
+from rusd.auth import simple_tokens
 from rusd.auth.errors import InvalidAuthTokenError
+from rusd.auth.simple_tokens import Login, SimpleTokens, TokenAheadError, digest, new_secret
 from rusd.auth.store import AuthStore, Identity
-from rusd.auth.tokens import Login, SimpleTokens, TokenAheadError, digest, new_secret
 from tests.unit.users import knows
 
 TTL = 300.0
@@ -86,7 +86,7 @@ def test_a_users_tokens_end_together_and_alone() -> None:
 
 
 def test_the_table_is_bounded_and_keeps_what_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tokens, "_MOST_TOKENS", 3)
+    monkeypatch.setattr(simple_tokens, "_MOST_TOKENS", 3)
     member = Member()
     used, unused = member.log_in("a"), member.log_in("b")
     assert member.knows(used)

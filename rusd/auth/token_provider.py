@@ -4,8 +4,8 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
+from rusd.auth.simple_tokens import DEFAULT_TTL, NoTokens, SimpleTokens, Tokens
 from rusd.auth.store import AuthStore
-from rusd.auth.tokens import DEFAULT_TTL, NoTokens, SimpleTokens, Tokens
 from rusd.config import ConfigError
 
 
