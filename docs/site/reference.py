@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import rusd.client
 import rusd.testing
 from rusd.api.http.routes import ROUTES
-from rusd.cli.manual import SECTIONS
+from rusd.cli.help_text import SECTIONS
 from rusd.config.flags import FLAGS, IGNORED, Flag
 
 PROTOS: Final = Path(__file__).parents[2] / "protos"

@@ -18,9 +18,9 @@ from rusd.cli.ctl.clicked import Program, as_click, option
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.errors import Exit, bad_arguments, unsupported
 from rusd.cli.ctl.flags import MOMENT, TEXT, flag
-from rusd.cli.ctl.moments import moment
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.snapshot import OF_NEW_MEMBER, founding, progress
+from rusd.cli.ctl.time_spec import moment
 from rusd.cli.table import human
 from rusd.objectstore.connect import INSTALL_HINT, open_store
 from rusd.upkeep.archive_status import describe_recovery_point

@@ -19,7 +19,7 @@ from typing import Final
 
 import click
 
-from rusd.cli.program import called
+from rusd.cli.prog_name import called
 from rusd.testing import CallFailedError, Cluster, Gateway, Member, cluster
 
 _INSTANCES: Final = [f"{name}/{number}" for name in ("cart", "search", "users") for number in "123"]

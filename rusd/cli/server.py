@@ -6,8 +6,8 @@ import click
 
 import rusd
 from rusd.cli import COMMANDS
+from rusd.cli.help_text import INTRODUCTION, SECTIONS
 from rusd.cli.lazy import LazyGroup
-from rusd.cli.manual import INTRODUCTION, SECTIONS
 from rusd.cli.start import refuse, start
 from rusd.config import ConfigError
 from rusd.config.flags import FLAGS, IGNORED, Flag

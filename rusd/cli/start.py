@@ -67,7 +67,7 @@ def _greet(config: Config) -> None:
     if config.log_format == "json" or url.is_secure or not sys.stderr.isatty():
         return
     # Here, because a server without a terminal does not need them.
-    from rusd.cli.program import called
+    from rusd.cli.prog_name import called
     from rusd.wire.address import host_port
 
     named = url.text if url.is_unix else host_port(url.host, url.port)

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+from rusd.cli.ctl.connectivity import unreachable
 from rusd.cli.ctl.errors import Failure
-from rusd.cli.ctl.reasons import unreachable
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.global_flags import Settings
 from rusd.cli.ctl.terminal import say
 from rusd.client.errors import NO_LEADER, ClientError
 from rusd.client.methods import Method, Request, Response

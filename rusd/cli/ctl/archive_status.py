@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
 
-from rusd.cli.ctl.moments import shown
 from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.time_spec import shown
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.cli.table import human
 from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse

@@ -7,7 +7,7 @@ import click
 from rusd.cli.ctl.commands import Command, Group, Place, Runnable
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.flags import Flag, read
-from rusd.cli.ctl.settings import GLOBAL_FLAGS
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS
 
 _CONTEXT: Final = {"help_option_names": ["-h", "--help"], "max_content_width": 100}
 

@@ -9,7 +9,7 @@ from typing import Any, Final, NoReturn
 
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.flags import HELP, Flag, read
-from rusd.cli.ctl.settings import GLOBAL_FLAGS, GLOBAL_NAMES, Settings
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GLOBAL_NAMES, Settings
 
 Values = dict[str, Any]
 """The flags that a line gives, by name."""

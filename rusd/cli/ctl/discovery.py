@@ -1,7 +1,7 @@
 """`--discovery-srv`: finds the members' addresses in DNS, in the SRV records for etcd's clients."""
 
 from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.global_flags import Settings
 from rusd.config.srv import look_up
 
 

@@ -11,7 +11,7 @@ from rusd import COMPILE_REMEDY
 from rusd.cli.ctl.adapter import TIMED_OUT, Client
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.errors import Exit, Failure, unsupported
-from rusd.cli.ctl.printing import encoded
+from rusd.cli.ctl.printers import encoded
 from rusd.cli.ctl.session import Session, connected, credentials
 from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.upgrade import MEMBERS

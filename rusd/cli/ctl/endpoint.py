@@ -10,7 +10,7 @@ from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import Exit, Failure
 from rusd.cli.ctl.flags import INT, Flag, flag, switch
-from rusd.cli.ctl.printing import plain
+from rusd.cli.ctl.printers import plain
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import say, write
 from rusd.cli.table import Table, human

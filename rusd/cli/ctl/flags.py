@@ -28,7 +28,7 @@ MOMENT: Final = (
     "a revision, a time (14:32, yesterday 14:32, 12-31T14:32, 2026-12-31T14:32), or how long ago "
     "(10m, 7d)"
 )
-"""What `rusd.cli.ctl.moments` reads. It is here because the help of `get` has it, and `put` is
+"""What `rusd.cli.ctl.time_spec` reads. It is here because the help of `get` has it, and `put` is
 loaded with `get`, but needs no moments."""
 
 

@@ -5,9 +5,9 @@ import json
 import click
 
 from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.connectivity import Unreachable, page
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.flags import TEXT, Kind, flag, switch
-from rusd.cli.ctl.reasons import Unreachable, page
 from rusd.cli.ctl.session import Session
 
 

@@ -7,15 +7,15 @@ from typing import Final
 import click
 
 from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.changes import change, difference, name
 from rusd.cli.ctl.commands import as_bytes, command
+from rusd.cli.ctl.diff_format import change, difference, name
 from rusd.cli.ctl.endpoint import ask_each, cluster_flag, named_endpoints
 from rusd.cli.ctl.errors import Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import MOMENT, SECONDS, TEXT, UINT, flag, switch
-from rusd.cli.ctl.moments import moment, shown
-from rusd.cli.ctl.past import archived_changes, from_archive, is_gone
+from rusd.cli.ctl.historical_get import archived_changes, from_archive, is_gone
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import write
+from rusd.cli.ctl.time_spec import moment, shown
 from rusd.cli.table import human
 from rusd.client.methods import Method, Request, Response
 from rusd.pb import insight_pb2 as pb

@@ -6,7 +6,7 @@ from typing import Any, Final
 from rusd.cli.ctl.commands import as_bytes, command
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, MOMENT, TEXT, flag, switch
-from rusd.cli.ctl.printing import Printer
+from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import say
 from rusd.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, RANGE_STREAM
@@ -145,8 +145,8 @@ def get(
         raise bad_arguments("print-value-only is only for `--write-out=simple`")
     printer = session.printer
     if at:
-        from rusd.cli.ctl.moments import moment  # few calls need them, and they take time to load
-        from rusd.cli.ctl.past import keys_at
+        from rusd.cli.ctl.historical_get import keys_at
+        from rusd.cli.ctl.time_spec import moment  # few calls need them, and they take time to load
 
         plain = rpc.RangeRequest(key=request.key, range_end=request.range_end)
         plain.keys_only = request.keys_only

@@ -5,8 +5,8 @@ from functools import cached_property
 from typing import TYPE_CHECKING, Self, TypeVar
 
 from rusd.cli.ctl.errors import Code, Exit, Failure
-from rusd.cli.ctl.printing import Printer, printer
-from rusd.cli.ctl.settings import GLOBAL_FLAGS, Settings, variable_of
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings, variable_of
+from rusd.cli.ctl.printers import Printer, printer
 from rusd.cli.ctl.terminal import say
 from rusd.client.methods import Method, Request, Response
 from rusd.config.literals import format_bool, format_duration

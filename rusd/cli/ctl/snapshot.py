@@ -13,7 +13,7 @@ from click.termui import progressbar
 from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import Exit, bad_arguments, unsupported
 from rusd.cli.ctl.flags import TEXT, UINT, Flag, flag, switch
-from rusd.cli.ctl.printing import encoded
+from rusd.cli.ctl.printers import encoded
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table, human

@@ -13,7 +13,7 @@ from rusd.cli.ctl import kv
 from rusd.cli.ctl.commands import Command, command
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import switch
-from rusd.cli.ctl.printing import Printer
+from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import Session
 from rusd.client.methods import TXN
 from rusd.config.literals import parse_int, unquote

@@ -13,8 +13,8 @@ from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.commands import as_bytes, command
 from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import INT, flag, switch
+from rusd.cli.ctl.global_flags import WATCH_KEY, WATCH_RANGE_END
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.settings import WATCH_KEY, WATCH_RANGE_END
 from rusd.cli.ctl.txn import split
 from rusd.client.errors import ClientError
 from rusd.client.runtime import run

@@ -15,7 +15,7 @@ from rusd.backup.download import download
 from rusd.backup.reader import DigestError
 from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.errors import Failure
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.global_flags import Settings
 from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from tests.unit.backup.serving import Answer, in_blocks, served

@@ -20,8 +20,8 @@ from cluster.tls.authority import Authority
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.commands import Group, Runnable
 from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.printing import printer
-from rusd.cli.ctl.settings import GLOBAL_FLAGS, Settings
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings
+from rusd.cli.ctl.printers import printer
 from rusd.cli.server import serve
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc

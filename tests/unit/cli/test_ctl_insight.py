@@ -12,7 +12,7 @@ from click.testing import Result
 
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.global_flags import Settings
 from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
 from tests.lines import run_line

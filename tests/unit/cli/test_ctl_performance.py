@@ -6,10 +6,10 @@ from ssl import CERT_REQUIRED, Purpose, create_default_context
 
 import pytest
 
+from rusd.cli.ctl.benchmark import _resident
 from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.performance import _resident
+from rusd.cli.ctl.global_flags import Settings
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.settings import Settings
 from tests.certificates import Certificates
 from tests.unit.cli.test_healthcheck import answering
 

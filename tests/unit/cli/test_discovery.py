@@ -9,7 +9,7 @@ from click.testing import Result
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.discovery import discovered
 from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.global_flags import Settings
 from tests.lines import run_line
 from tests.unit.backup.serving import TOKEN, in_blocks, served
 from tests.unit.cli.test_ctl import BACKUP

@@ -7,7 +7,7 @@ from datetime import datetime
 import pytest
 
 from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.moments import moment
+from rusd.cli.ctl.time_spec import moment
 
 
 @pytest.fixture(autouse=True)

@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from rusd.cli.ctl.reasons import unreachable
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.connectivity import unreachable
+from rusd.cli.ctl.global_flags import Settings
 from tests.certificates import Certificates
 from tests.members import free_ports
 from tests.unit.backup.serving import served

@@ -14,7 +14,7 @@ import click
 from rusd.cli.ctl.commands import command
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, flag, switch
-from rusd.cli.ctl.printing import Printer
+from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import Session
 from rusd.client import Client, Leadership, Lock, SessionLostError
 from rusd.client.methods import RANGE

@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 from rusd.cli.ctl import fields
 from rusd.cli.ctl.errors import Code, Exit, unsupported
-from rusd.cli.ctl.settings import FORMATS
+from rusd.cli.ctl.global_flags import FORMATS
 from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table
 from rusd.config.literals import quote

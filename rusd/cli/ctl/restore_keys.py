@@ -5,13 +5,13 @@ from typing import Final, NamedTuple
 
 import click
 
-from rusd.cli.ctl.changes import change, name
 from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.diff_format import change, name
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.flags import MOMENT, TEXT, UINT, flag, switch
 from rusd.cli.ctl.insight import changes, key_of, only_prefix, sides
-from rusd.cli.ctl.moments import moment
 from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.time_spec import moment
 from rusd.client.methods import LEASES, TXN
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc

@@ -16,10 +16,10 @@ import grpc
 import grpc.aio
 
 from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.connectivity import Unreachable, page
 from rusd.cli.ctl.endpoint import ask_each
 from rusd.cli.ctl.errors import Code, Exit, Failure
 from rusd.cli.ctl.flags import INT, TEXT, flag, switch
-from rusd.cli.ctl.reasons import Unreachable, page
 from rusd.cli.ctl.session import Session
 from rusd.client.dialing import channel_arguments
 from rusd.client.methods import COMPACT, DEFRAGMENT, DELETE_RANGE, PUT, RANGE

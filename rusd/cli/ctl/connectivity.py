@@ -4,7 +4,7 @@ import socket
 from contextlib import closing
 from typing import Any, Final
 
-from rusd.cli.ctl.settings import Settings
+from rusd.cli.ctl.global_flags import Settings
 from rusd.tls.trust import trust
 
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")

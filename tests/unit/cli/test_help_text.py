@@ -5,7 +5,7 @@ import re
 import pytest
 
 from rusd.cli import COMMANDS
-from rusd.cli.manual import SECTIONS
+from rusd.cli.help_text import SECTIONS
 from rusd.config.flags import FLAGS, IGNORED
 from tests.unit.cli.test_server import here
 

@@ -5,8 +5,8 @@ import click
 from rusd.cli.ctl.clicked import help_of, option
 from rusd.cli.ctl.commands import Group, command
 from rusd.cli.ctl.errors import Exit
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.settings import GLOBAL_FLAGS
 
 
 @command("help", "[command]")
