@@ -2,7 +2,7 @@
 
 import time
 
-from rusd.config.literals import format_duration
+from rusd.config.go_literals import format_duration
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.log import Logger
 

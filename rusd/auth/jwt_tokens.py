@@ -17,7 +17,7 @@ from rusd.auth.errors import InvalidAuthTokenError, VerifyOnlyError
 from rusd.auth.simple_tokens import DEFAULT_TTL, Login
 from rusd.auth.store import Identity
 from rusd.auth.token_provider import TokenOptionsError
-from rusd.config.literals import parse_duration
+from rusd.config.go_literals import parse_duration
 
 _HASHES: Final = ("256", "384", "512")
 _CURVES: Final = {"ES256": ec.SECP256R1, "ES384": ec.SECP384R1, "ES512": ec.SECP521R1}

@@ -10,9 +10,9 @@ from rusd.cli.help_text import INTRODUCTION, SECTIONS
 from rusd.cli.lazy import LazyGroup
 from rusd.cli.start import refuse, start
 from rusd.config import ConfigError
+from rusd.config.flag_types import BOOL
 from rusd.config.flags import FLAGS, IGNORED, Flag
-from rusd.config.sources import read_arguments
-from rusd.config.syntax import BOOL
+from rusd.config.loader import read_arguments
 
 
 class ServerCommand(LazyGroup):

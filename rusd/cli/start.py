@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from rusd.config import Config, ConfigError, load
-from rusd.config.checks import check_bootstrap
-from rusd.config.sources import read_arguments
+from rusd.config.loader import read_arguments
+from rusd.config.validate import check_bootstrap
 
 
 def has_flags_alone(args: Sequence[str]) -> bool:

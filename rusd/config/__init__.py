@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 if TYPE_CHECKING:
     from rusd.config.errors import ConfigError
     from rusd.config.flags import Config
-    from rusd.config.sources import load
+    from rusd.config.loader import load
 
 __all__ = ["Config", "ConfigError", "load"]
 

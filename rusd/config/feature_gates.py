@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from rusd.config.literals import parse_bool
+from rusd.config.go_literals import parse_bool
 
 INITIAL_CORRUPT_CHECK: Final = "InitialCorruptCheck"
 COMPACT_HASH_CHECK: Final = "CompactHashCheck"

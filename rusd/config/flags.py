@@ -8,7 +8,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from rusd.config.feature_gates import SET_MEMBER_LOCAL_ADDR
-from rusd.config.syntax import (
+from rusd.config.flag_types import (
     BOOL,
     DAYS,
     GATES,

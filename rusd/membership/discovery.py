@@ -14,9 +14,9 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.client.errors import AUTH_FAILED, ClientError
 from rusd.config import Config, ConfigError
-from rusd.config.literals import parse_int
+from rusd.config.flag_types import InitialMember, parse_initial_cluster
+from rusd.config.go_literals import parse_int
 from rusd.config.srv import look_up
-from rusd.config.syntax import InitialMember, parse_initial_cluster
 from rusd.config.url import in_order, parse_url, same_address
 from rusd.environment import silence_grpc
 from rusd.node.errors import BootstrapError

@@ -14,7 +14,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
-from rusd.config.checks import check_bootstrap
+from rusd.config.validate import check_bootstrap
 from rusd.environment import Environment
 from rusd.membership import decision
 from rusd.membership.decision import (

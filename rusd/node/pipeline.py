@@ -13,7 +13,7 @@ from itertools import accumulate, compress
 from typing import Any, Final, NamedTuple
 
 from rusd.auth.store import Identity
-from rusd.config.literals import format_duration
+from rusd.config.go_literals import format_duration
 from rusd.environment import REAL, Environment
 from rusd.mvcc.deletion import Steps
 from rusd.mvcc.marks import Logged

@@ -16,7 +16,7 @@ from rusd.api.interceptors import Refused
 from rusd.api.method_permissions import NEEDS
 from rusd.auth.token_provider import Provider
 from rusd.config import Config, ConfigError
-from rusd.config.listening import Place, places
+from rusd.config.listen_addresses import Place, places
 from rusd.membership.decision import Wait
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers

@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from rusd.config import Config
-from rusd.config.listening import Place
+from rusd.config.listen_addresses import Place
 from rusd.runtime.log import Logger
 from rusd.wire.listener import Wrap
 

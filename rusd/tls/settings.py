@@ -4,7 +4,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
 from rusd.config import Config
-from rusd.config.literals import quote
+from rusd.config.go_literals import quote
 from rusd.config.url import Url
 from rusd.tls.ciphers import check_http2, check_suites
 from rusd.tls.errors import TlsError

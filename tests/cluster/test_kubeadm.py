@@ -13,7 +13,7 @@ import pytest
 import yaml
 
 from rusd.config import Config, load
-from rusd.config.checks import check_bootstrap
+from rusd.config.validate import check_bootstrap
 from rusd.runtime.sd_notify import READY
 
 _ROOT = Path(__file__).parents[2]

@@ -157,7 +157,7 @@ def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> 
     assert packages & slow == set()
     assert "google.protobuf.internal.python_message" not in loaded
     assert {each for each in loaded if each.startswith(("rusd.config.", "rusd.mvcc"))} == {
-        "rusd.config.literals"
+        "rusd.config.go_literals"
     }
 
 

@@ -11,7 +11,7 @@ import pytest
 from rusd.pb import rpc_pb2 as rpc
 from tests.compat.client import Client
 from tests.members import Cluster, Member, free_ports
-from tests.unit.config.test_listening import has_ipv6
+from tests.unit.config.test_listen_addresses import has_ipv6
 
 SECONDS = 30.0
 ASK = b"GET /version HTTP/1.1\r\nHost: localhost\r\n\r\n"

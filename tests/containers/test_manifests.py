@@ -14,7 +14,7 @@ import pytest
 import yaml
 
 from rusd.config import Config, load
-from rusd.config.checks import check_bootstrap
+from rusd.config.validate import check_bootstrap
 from tests.containers.bare import ROOT
 from tests.containers.dockerfile import stages
 from tests.members import Member, free_ports, rusd_command, wait_for

@@ -6,7 +6,7 @@ from rusd.cli.ctl.commands import command, group
 from rusd.cli.ctl.errors import Failure, bad_arguments
 from rusd.cli.ctl.session import Session
 from rusd.client import methods
-from rusd.config.literals import format_bool
+from rusd.config.go_literals import format_bool
 from rusd.pb import rpc_pb2 as rpc
 
 _NO_ROOT_ROLE = "etcdserver: root user does not have root role"

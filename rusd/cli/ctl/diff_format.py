@@ -7,7 +7,7 @@ from zlib import crc32
 
 import click
 
-from rusd.config.literals import quote
+from rusd.config.go_literals import quote
 from rusd.console.kubernetes import as_yaml, decoded
 from rusd.pb import kv_pb2 as kv
 

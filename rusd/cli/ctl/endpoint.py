@@ -15,7 +15,7 @@ from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import say, write
 from rusd.cli.table import Table, human
 from rusd.client.methods import ALARM, HASH_KV, MEMBER_LIST, RANGE, STATUS
-from rusd.config.literals import format_bool, format_duration, quote
+from rusd.config.go_literals import format_bool, format_duration, quote
 from rusd.pb import rpc_pb2 as rpc
 
 _DENIED = "etcdserver: permission denied"

@@ -6,7 +6,7 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from rusd.cli.ctl.errors import unsupported
-from rusd.config.literals import format_bool, quote
+from rusd.config.go_literals import format_bool, quote
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc

@@ -7,7 +7,7 @@ from functools import partial
 from typing import Any, Final, NamedTuple
 
 from rusd.cli.ctl.errors import Exit
-from rusd.config.literals import parse_bool, parse_duration, parse_int, quote
+from rusd.config.go_literals import parse_bool, parse_duration, parse_int, quote
 
 
 class Kind(NamedTuple):

@@ -10,7 +10,7 @@ from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import say
 from rusd.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, RANGE_STREAM
-from rusd.config.literals import parse_int
+from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 

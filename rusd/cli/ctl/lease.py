@@ -12,7 +12,7 @@ from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.session import Session
 from rusd.client.methods import GRANT, KEEP_ALIVE, LEASES, REVOKE, TIME_TO_LIVE
-from rusd.config.literals import parse_int
+from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 
 _NOT_FOUND: Final = "etcdserver: requested lease not found"

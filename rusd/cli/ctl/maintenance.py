@@ -11,7 +11,7 @@ from rusd.cli.ctl.flags import TEXT, flag
 from rusd.cli.ctl.session import Session
 from rusd.cli.table import human
 from rusd.client.methods import ALARM, DEFRAGMENT, MOVE_LEADER, STATUS
-from rusd.config.literals import parse_int
+from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.syscalls import private_files
 

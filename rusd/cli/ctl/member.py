@@ -10,7 +10,7 @@ from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table
 from rusd.client import methods
-from rusd.config.literals import format_bool, parse_int
+from rusd.config.go_literals import format_bool, parse_int
 from rusd.pb import rpc_pb2 as rpc
 
 _TITLES = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")

@@ -12,7 +12,7 @@ from rusd.cli.ctl.errors import Code, Exit, unsupported
 from rusd.cli.ctl.global_flags import FORMATS
 from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table
-from rusd.config.literals import quote
+from rusd.config.go_literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.fields import is_repeated

@@ -9,7 +9,7 @@ from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings, variable_of
 from rusd.cli.ctl.printers import Printer, printer
 from rusd.cli.ctl.terminal import say
 from rusd.client.methods import Method, Request, Response
-from rusd.config.literals import format_bool, format_duration
+from rusd.config.go_literals import format_bool, format_duration
 
 if TYPE_CHECKING:
     from rusd.cli.ctl.adapter import Client

@@ -180,7 +180,7 @@ def salvage(
 def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]":
     """Return the data directory and the identity that such flags name; raise Exit."""
     from rusd.config import ConfigError, load
-    from rusd.config.checks import check_bootstrap
+    from rusd.config.validate import check_bootstrap
     from rusd.node.identity import founder
 
     flags = {"name": name, "data-dir": data_dir or f"{name}.etcd", **cluster}

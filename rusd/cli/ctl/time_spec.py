@@ -5,7 +5,7 @@ from typing import Final
 
 from rusd.cli.ctl.errors import bad_arguments
 from rusd.cli.ctl.flags import MOMENT
-from rusd.config.literals import parse_days
+from rusd.config.go_literals import parse_days
 from rusd.pb import insight_pb2 as pb
 
 _YESTERDAY: Final = "yesterday"

@@ -16,7 +16,7 @@ from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import Session
 from rusd.client.methods import TXN
-from rusd.config.literals import parse_int, unquote
+from rusd.config.go_literals import parse_int, unquote
 from rusd.pb import rpc_pb2 as rpc
 
 _WORD: Final = re.compile(r"\"(?:\\.|[^\"\\])*\"|'[^']*'|[^'\"\s]\S*[^'\"\s]?")

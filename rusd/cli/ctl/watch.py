@@ -19,7 +19,7 @@ from rusd.cli.ctl.txn import split
 from rusd.client.errors import ClientError
 from rusd.client.runtime import run
 from rusd.client.watch_stream import Subscription, WatchStream
-from rusd.config.literals import quote
+from rusd.config.go_literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end

@@ -3,7 +3,7 @@
 import pytest
 
 from rusd.config import Config, ConfigError, load
-from rusd.config.checks import check_bootstrap
+from rusd.config.validate import check_bootstrap
 
 ADVERTISED = "--advertise-client-urls=http://localhost:2379"
 

@@ -2,8 +2,8 @@
 
 import pytest
 
+from rusd.config.flag_types import InitialMember
 from rusd.config.flags import DEFAULTS, FLAGS
-from rusd.config.syntax import InitialMember
 from rusd.config.url import Url, parse_url
 from rusd.runtime.log.sinks import Rotation
 from tests.unit.config.loading import ADVERTISED, config

@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import asdict, fields
 from typing import Any, Final, NamedTuple
 
-from rusd.config import literals
+from rusd.config import go_literals
 from rusd.config.feature_gates import parse_feature_gates
 from rusd.config.url import Url, in_order, parse_url, parse_urls
 from rusd.runtime.log.sinks import Rotation
@@ -50,7 +50,7 @@ def _literal(parse: Callable[[str], Any]) -> Callable[[str], Any]:
     def parsed(text: str) -> Any:
         try:
             return parse(text)
-        except literals.OutOfRangeError:
+        except go_literals.OutOfRangeError:
             raise ValueError("value out of range") from None
         except ValueError:
             raise ValueError("parse error") from None
@@ -59,16 +59,16 @@ def _literal(parse: Callable[[str], Any]) -> Callable[[str], Any]:
 
 
 def _seconds(text: str) -> float:
-    return _not_negative(literals.parse_duration(text))
+    return _not_negative(go_literals.parse_duration(text))
 
 
 def _days(text: str) -> float:
-    return _not_negative(literals.parse_days(text))
+    return _not_negative(go_literals.parse_days(text))
 
 
 def _not_negative(seconds: float) -> float:
     if seconds < 0:
-        raise literals.OutOfRangeError
+        raise go_literals.OutOfRangeError
     return seconds
 
 
@@ -125,22 +125,24 @@ def _seconds_from_yaml(text: str) -> str:
     return f"{number}ns" if number.isdigit() else text
 
 
-_uint32: Final = _literal(lambda text: literals.parse_int(text, bits=32, signed=False))
+_uint32: Final = _literal(lambda text: go_literals.parse_int(text, bits=32, signed=False))
 
 TEXT: Final = Syntax("text", str)
-BOOL: Final = Syntax("bool", _literal(literals.parse_bool), switch_from_yaml)
-INT: Final = Syntax("n", _literal(literals.parse_int), _number_from_yaml)
+BOOL: Final = Syntax("bool", _literal(go_literals.parse_bool), switch_from_yaml)
+INT: Final = Syntax("n", _literal(go_literals.parse_int), _number_from_yaml)
 UINT: Final = Syntax(
-    "n", _literal(lambda text: literals.parse_int(text, signed=False)), _number_from_yaml
+    "n", _literal(lambda text: go_literals.parse_int(text, signed=False)), _number_from_yaml
 )
 UINT32: Final = Syntax("n", _uint32, _number_from_yaml)
 MILLISECONDS: Final = Syntax(
-    "ms", lambda text: _uint32(text) / 1000, _number_from_yaml, literals.format_duration
+    "ms", lambda text: _uint32(text) / 1000, _number_from_yaml, go_literals.format_duration
 )
 SECONDS: Final = Syntax(
-    "duration", _literal(_seconds), _seconds_from_yaml, literals.format_duration
+    "duration", _literal(_seconds), _seconds_from_yaml, go_literals.format_duration
 )
-DAYS: Final = Syntax("days|duration", _literal(_days), _seconds_from_yaml, literals.format_duration)
+DAYS: Final = Syntax(
+    "days|duration", _literal(_days), _seconds_from_yaml, go_literals.format_duration
+)
 URLS: Final = Syntax("urls", parse_urls)
 LIST: Final = Syntax("list", lambda text: tuple(text.split(",")) if text else ())
 ORIGINS: Final = Syntax(

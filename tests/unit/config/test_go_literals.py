@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.config.literals import (
+from rusd.config.go_literals import (
     LONGEST_DURATION,
     format_duration,
     parse_bool,

@@ -2,7 +2,7 @@
 
 import pytest
 
-from rusd.config.checks import check_bootstrap
+from rusd.config.validate import check_bootstrap
 from tests.unit.config.loading import ADVERTISED, config, refusal
 
 SEVERAL = (

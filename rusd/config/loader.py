@@ -3,13 +3,13 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from rusd.config.checks import check, retention
+from rusd.config.deprecated import is_former, is_switch, modernize
 from rusd.config.errors import ConfigError
 from rusd.config.feature_gates import MEANINGFUL
+from rusd.config.flag_types import InitialMember, switch_from_yaml
 from rusd.config.flags import DEFAULTS, FLAGS, Config, Flag, Support
-from rusd.config.former import is_former, is_switch, modernize
-from rusd.config.joining import add_defaults
-from rusd.config.syntax import InitialMember, switch_from_yaml
+from rusd.config.join_defaults import add_defaults
+from rusd.config.validate import check, retention
 
 # If these are set to an empty text, they have their defaults.
 _NEVER_EMPTY: Final = (

@@ -8,7 +8,7 @@ from hypothesis import strategies as st
 
 from rusd.config import Config, ConfigError, load
 from rusd.config.flags import DEFAULTS
-from rusd.config.sources import read_arguments
+from rusd.config.loader import read_arguments
 from tests.unit.config.loading import config, refusal
 from tests.unit.config.spellings import SPELLINGS, WITHOUT_EFFECT
 

@@ -7,9 +7,9 @@ from contextlib import suppress
 from typing import Final
 
 from rusd.config.errors import ConfigError
+from rusd.config.flag_types import URLS
 from rusd.config.flags import FLAGS, Config, Flag
-from rusd.config.literals import LONGEST_DURATION, parse_duration
-from rusd.config.syntax import URLS
+from rusd.config.go_literals import LONGEST_DURATION, parse_duration
 from rusd.config.url import Url, difference
 
 _TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")

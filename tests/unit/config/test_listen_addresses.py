@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from rusd.config.listening import places
+from rusd.config.listen_addresses import places
 from rusd.config.url import parse_urls
 
 
