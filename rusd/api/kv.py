@@ -22,13 +22,13 @@ from rusd.api.validate import (
 )
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.encoding import varint
 from rusd.mvcc.errors import AnswerTooLargeError, KeyspaceError
-from rusd.mvcc.guarded import Txn, known_txn
+from rusd.mvcc.fast_path import Txn, known_txn
+from rusd.mvcc.incremental_txn import compares_many
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.long_txn import compares_many
 from rusd.mvcc.ranges import Slices, read_range, stream_range
-from rusd.mvcc.records import varint
-from rusd.mvcc.tables import DamagedTableError
 from rusd.mvcc.txn import PlainPut, Plan, read_only_txn
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline

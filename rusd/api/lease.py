@@ -13,8 +13,8 @@ from rusd.api.decode import parsed
 from rusd.api.read_scheduler import run_sliced
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.lease.lessor import MAX_TTL, Lessor, NoSuchLeaseError
+from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import signed_varint
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import Reads

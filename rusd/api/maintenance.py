@@ -10,9 +10,9 @@ import rusd
 from rusd.api import errors
 from rusd.api.decode import parsed
 from rusd.api.read_scheduler import run_sliced
+from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.tables import DamagedTableError
 from rusd.node.errors import TransferError
 from rusd.node.headers import Headers
 from rusd.node.pipeline import Pipeline

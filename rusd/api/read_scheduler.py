@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 
 from rusd.api.errors import CANCELED, CORRUPT, INTERNAL, status_of
 from rusd.auth.errors import AuthError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.errors import AnswerTooLargeError, KeyspaceError
-from rusd.mvcc.tables import DamagedTableError
 from rusd.wire.service import Client
 
 T = TypeVar("T")

@@ -6,7 +6,7 @@ from typing import Any, Final
 from sortedcontainers import SortedList
 
 from rusd.api import errors
-from rusd.mvcc.records import varint_at
+from rusd.mvcc.encoding import varint_at
 from rusd.mvcc.txn import DELETE_RANGE, PUT, RANGE, TXN, Operation, Plan
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.wire.grpc import Status

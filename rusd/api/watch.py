@@ -10,10 +10,10 @@ from google.protobuf.message import DecodeError
 from rusd.api import errors
 from rusd.api.authenticator import Identities, StreamUser
 from rusd.auth.errors import AuthError, PermissionDeniedError
-from rusd.mvcc.batches import Piece, Selection, fragments
+from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import signed_varint
 from rusd.mvcc.watch import Watcher, Watchers
+from rusd.mvcc.watch_events import Piece, Selection, fragments
 from rusd.node.headers import Headers
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.statemachine.rights import READ

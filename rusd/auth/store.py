@@ -11,7 +11,7 @@ from rocksdict import Rdict
 
 from rusd.auth import errors
 from rusd.auth.permissions import OPEN, Intervals, is_range
-from rusd.mvcc.tables import rows_under
+from rusd.mvcc.backend import rows_under
 from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 
 M = TypeVar("M", User, Role)

@@ -10,8 +10,8 @@ from time import sleep
 from typing import Final
 
 from rusd.backup.writer import ExportError, export
-from rusd.mvcc.records import U64
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.encoding import U64
 
 SIZE: Final = U64
 """The file's size in bytes, which comes first."""

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 from google.protobuf.message import DecodeError
 
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.records import REVISION, varint_at
+from rusd.mvcc.encoding import REVISION, varint_at
 from rusd.pb.kv_pb2 import KeyValue
 
 Numbers = tuple[int, int, int]
@@ -18,7 +18,7 @@ class Records(NamedTuple):
     """
 
     rows: list[bytes]
-    """Main and sub-revision, 12 bytes, as `rusd.mvcc.records` has them."""
+    """Main and sub-revision, 12 bytes, as `rusd.mvcc.encoding` has them."""
     are_tombstones: list[bool]
     values: list[bytes]
     """Serialized KeyValues."""

@@ -16,9 +16,9 @@ from rusd.backup.reader import Advance, Backup
 from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import Loading
 from rusd.lease.lessor import Lessor
-from rusd.mvcc.marks import LogExtent, Marks
-from rusd.mvcc.records import U64
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, new_batch, rows
+from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, new_batch, rows
+from rusd.mvcc.encoding import U64
+from rusd.mvcc.metadata import LogExtent, Marks
 from rusd.node.identity import Identity, founded_by
 from rusd.node.recovery import FIRST
 from rusd.pb.rpc_pb2 import AlarmResponse

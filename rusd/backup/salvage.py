@@ -27,20 +27,8 @@ from rusd.backup.reader import Advance
 from rusd.backup.wal_replay import quoted, replay_wal
 from rusd.backup.writer import export
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.mvcc import packs
-from rusd.mvcc.marks import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in
-from rusd.mvcc.records import (
-    DELETED,
-    META,
-    META_SIZE,
-    NO_REVISION,
-    REVISION,
-    U64,
-    escape,
-    event_key,
-    item_of,
-)
-from rusd.mvcc.tables import (
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import (
     EVENTS,
     HISTORY,
     LATEST,
@@ -51,7 +39,19 @@ from rusd.mvcc.tables import (
     rows,
     rows_under,
 )
-from rusd.mvcc.views import parse
+from rusd.mvcc.encoding import (
+    DELETED,
+    META,
+    META_SIZE,
+    NO_REVISION,
+    REVISION,
+    U64,
+    escape,
+    event_key,
+    item_of,
+)
+from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in
+from rusd.mvcc.read_view import parse
 from rusd.runtime.feature_levels import LEVEL, release_for
 from rusd.statemachine.level import Level
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
@@ -256,9 +256,11 @@ class _Copy:
     def _rebuilt_latest(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the unverified rows of `latest` that the events prove, and reports the others."""
         tables, losses = self._tables, self._report.losses
-        marks, large_deletes = marks_in(tables.state), packs.places(tables.state)
+        marks, large_deletes = marks_in(tables.state), tombstone_blocks.places(tables.state)
         newest: dict[bytes, tuple[bytes, bool]] = {}
-        for place, row in packs.events_in(tables.events, b"", REVISION.pack(marks.revision + 1, 0)):
+        for place, row in tombstone_blocks.events_in(
+            tables.events, b"", REVISION.pack(marks.revision + 1, 0)
+        ):
             key = event_key(row[REVISION.size :])
             if self._latest.is_unverified(key):
                 newest[key] = place, row[REVISION.size] != DELETED
@@ -289,7 +291,7 @@ class _Copy:
             ]
 
     def _may_be_replaced(
-        self, key: bytes, place: bytes, compacted: int, large_deletes: list[packs.Place]
+        self, key: bytes, place: bytes, compacted: int, large_deletes: list[tombstone_blocks.Place]
     ) -> bool:
         """Whether a lost event may follow the newest readable event of a key."""
         may_be_compacted = self._has_lost_marks or _main(place) <= compacted

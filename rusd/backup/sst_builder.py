@@ -14,8 +14,8 @@ from rusd.backup.reader import Advance, Backup
 from rusd.backup.records import Records, shown
 from rusd.backup.schema import SchemaError
 from rusd.lease.lessor import Lessor
-from rusd.mvcc.records import LARGE, NO_REVISION, U64, delete_event, escape, field, varint
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST
+from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
+from rusd.mvcc.encoding import LARGE, NO_REVISION, U64, delete_event, escape, field, varint
 from rusd.runtime import syscalls
 from rusd.storage.engine import SortedFile
 

@@ -5,9 +5,9 @@ from itertools import chain, count, takewhile
 from pathlib import Path
 
 from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.backend import DamagedTableError, Tables, rows_under
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.marks import extent_in
-from rusd.mvcc.tables import DamagedTableError, Tables, rows_under
+from rusd.mvcc.metadata import extent_in
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.apply import Applier

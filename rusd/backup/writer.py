@@ -12,10 +12,10 @@ from rusd.auth.store import ENABLED_ROW, REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import Buckets, Items, measure, write
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.mvcc.marks import Marks, marks_in
-from rusd.mvcc.packs import events_in
-from rusd.mvcc.records import DELETED, REVISION, U64, event_key, varint
-from rusd.mvcc.tables import Tables, rows_under
+from rusd.mvcc.backend import Tables, rows_under
+from rusd.mvcc.encoding import DELETED, REVISION, U64, event_key, varint
+from rusd.mvcc.metadata import Marks, marks_in
+from rusd.mvcc.tombstone_blocks import events_in
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
 from rusd.statemachine.alarms import Alarms

@@ -5,12 +5,9 @@ from collections.abc import Generator, Iterator
 from heapq import merge
 from typing import Final, NamedTuple
 
-from rusd.mvcc import packs
-from rusd.mvcc.changes import Changed
-from rusd.mvcc.content import Content
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import check_revision
-from rusd.mvcc.records import (
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import backwards, get, row_if_any, row_in
+from rusd.mvcc.encoding import (
     META_SIZE,
     NO_REVISION,
     REVISION,
@@ -18,8 +15,11 @@ from rusd.mvcc.records import (
     delete_event,
     escape,
 )
-from rusd.mvcc.tables import backwards, get, row_if_any, row_in
-from rusd.mvcc.views import parse, past
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.ranges import check_revision
+from rusd.mvcc.read_view import parse, past
+from rusd.mvcc.revision_delta import Changed
+from rusd.mvcc.state import Content
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
 
@@ -88,7 +88,9 @@ def _deleted_together(
     for place in reversed(content.packs):
         if place.first <= key <= place.last:
             row = get(events, place.row)
-            keys, metas = packs.unpack(row) if row is not None else ([], b"")  # just swept
+            keys, metas = (
+                tombstone_blocks.unpack(row) if row is not None else ([], b"")
+            )  # just swept
             at = bisect_left(keys, key)
             if keys[at : at + 1] == [key]:
                 found.append((metas[at * META_SIZE :][: REVISION.size], place.main))

@@ -10,11 +10,11 @@ from itertools import islice
 from random import randrange
 from typing import Final, NamedTuple
 
-from rusd.mvcc import packs
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import Tables, get, get_all, rows
+from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, history_range, range_end, unescape
 from rusd.mvcc.errors import TooManyGroupsError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import META_SIZE, NO_REVISION, REVISION, history_range, range_end, unescape
-from rusd.mvcc.tables import Tables, get, get_all, rows
 from rusd.pb.ranges import prefix_end, prefix_range
 
 _CHUNK: Final = 1000
@@ -132,7 +132,7 @@ def usage(
         pack = get(tables.events, place.row)
         if pack is None:
             continue  # just swept
-        keys, metas = packs.unpack(pack)
+        keys, metas = tombstone_blocks.unpack(pack)
         first = bisect_left(keys, grouping.prefix)
         keys = keys[first : None if end is None else bisect_left(keys, end)]
         places = [first * META_SIZE + META_SIZE * at for at in range(0, len(keys), _PACKED)]

@@ -12,7 +12,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.membership.probe import Urls, urls_of
-from rusd.mvcc.marks import marks_in
+from rusd.mvcc.metadata import marks_in
 from rusd.node.errors import BootstrapError
 from rusd.node.fault_reports import is_damage
 from rusd.node.recovery import FIRST

@@ -10,10 +10,10 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import Final
 
+from rusd.mvcc.backend import new_batch
+from rusd.mvcc.encoding import DELETED, NO_REVISION, REVISION, escape, event_key
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.packs import events_in
-from rusd.mvcc.records import DELETED, NO_REVISION, REVISION, escape, event_key
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc.tombstone_blocks import events_in
 
 SLICE: Final = 500
 """Events a slice: about a millisecond."""

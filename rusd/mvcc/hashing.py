@@ -13,11 +13,11 @@ from zlib import crc32
 
 from rocksdict import Snapshot
 
+from rusd.mvcc.backend import row_in, rows
+from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.packs import events_in
 from rusd.mvcc.ranges import check_revision
-from rusd.mvcc.records import META_SIZE, NO_REVISION, REVISION
-from rusd.mvcc.tables import row_in, rows
+from rusd.mvcc.tombstone_blocks import events_in
 
 _SLICE_BYTES: Final = 1 << 18
 """Bytes that are hashed between two pauses: half a millisecond. A put waits for several of them."""

@@ -22,9 +22,9 @@ from typing import Final, NamedTuple
 import google_crc32c
 from rocksdict import Rdict, WriteBatch
 
-from rusd.mvcc.marks import COMPACTED_ROW
-from rusd.mvcc.records import U64
-from rusd.mvcc.tables import forwards, get
+from rusd.mvcc.backend import forwards, get
+from rusd.mvcc.encoding import U64
+from rusd.mvcc.metadata import COMPACTED_ROW
 
 JOURNAL_PREFIX: Final = b"journal/"
 _KEPT_ENTRIES: Final = 250_000

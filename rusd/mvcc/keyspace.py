@@ -11,24 +11,11 @@ from typing import Final, Protocol
 
 from rocksdict import WriteBatch
 
-from rusd.mvcc import packs
-from rusd.mvcc.content import Change, Content
-from rusd.mvcc.deletion import Deletion
-from rusd.mvcc.journal import Journal
-from rusd.mvcc.keys import Keys
-from rusd.mvcc.marks import (
-    APPLIED,
-    APPLIED_ROW,
-    COMPACTED_ROW,
-    LOGGED,
-    LOGGED_ROW,
-    REVISION_ROW,
-    SWEPT_ROW,
-    LogExtent,
-    Logged,
-)
-from rusd.mvcc.recorder import Recorder
-from rusd.mvcc.records import (
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import DamagedTableError, Tables
+from rusd.mvcc.bulk_delete import Deletion
+from rusd.mvcc.change_capture import Recorder
+from rusd.mvcc.encoding import (
     LARGE,
     META,
     NO_LEASE,
@@ -44,7 +31,20 @@ from rusd.mvcc.records import (
     u64_at,
     varint,
 )
-from rusd.mvcc.tables import DamagedTableError, Tables
+from rusd.mvcc.journal import Journal
+from rusd.mvcc.metadata import (
+    APPLIED,
+    APPLIED_ROW,
+    COMPACTED_ROW,
+    LOGGED,
+    LOGGED_ROW,
+    REVISION_ROW,
+    SWEPT_ROW,
+    LogExtent,
+    Logged,
+)
+from rusd.mvcc.sorted_keys import Keys
+from rusd.mvcc.state import Change, Content
 
 Transaction = tuple[int, Iterable[Change]]
 """A revision and its changes, in the order in which they were made: a list, or for a very large
@@ -59,7 +59,7 @@ class StoredChanges:
 
     def __iter__(self) -> Iterator[Change]:
         bounds = REVISION.pack(self._revision, 0), REVISION.pack(self._revision + 1, 0)
-        for _, value in packs.events_in(self._tables.events, *bounds):
+        for _, value in tombstone_blocks.events_in(self._tables.events, *bounds):
             event = value[12:]
             yield event_key(event), event, value[:12]
 
@@ -287,9 +287,9 @@ class Keyspace:
         content = self.content
         batch.put(SWEPT_ROW, U64.pack(revision))
         # Only reads at older revisions look for packs.
-        old = packs.up_to(content.packs, revision)
+        old = tombstone_blocks.up_to(content.packs, revision)
         for place in content.packs[:old]:
-            packs.forget(batch, place)
+            tombstone_blocks.forget(batch, place)
         content.tables.write(batch)
         del content.packs[:old]
         content.swept = revision

@@ -10,10 +10,10 @@ from collections.abc import Callable, Generator, Iterator
 from itertools import islice
 from typing import Any, Final, TypeVar
 
+from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import AnswerTooLargeError, CompactedError, FutureRevisionError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import range_end, varint
-from rusd.mvcc.views import Present, Transactional, View, parse, past, without_value
+from rusd.mvcc.read_view import Present, Transactional, View, parse, past, without_value
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import RangeRequest
 

@@ -12,7 +12,7 @@ import operator
 from collections.abc import Callable, Iterable
 from typing import Any, Final, NamedTuple
 
-from rusd.mvcc.content import Content, Meta
+from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import (
     AnswerTooLargeError,
     CompactedError,
@@ -21,8 +21,8 @@ from rusd.mvcc.errors import (
 )
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import MOST_BYTES, Slices, check_revision, read_range, run
-from rusd.mvcc.records import range_end, varint
-from rusd.mvcc.views import item_value
+from rusd.mvcc.read_view import item_value
+from rusd.mvcc.state import Content, Meta
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,

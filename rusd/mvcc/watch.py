@@ -23,7 +23,10 @@ from typing import Final, Protocol
 
 from rocksdict import DbClosedError
 
-from rusd.mvcc.batches import (
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.interval_tree import RangeIndex
+from rusd.mvcc.keyspace import Keyspace, Transaction
+from rusd.mvcc.watch_events import (
     OVERHEAD,
     Batch,
     Listed,
@@ -33,9 +36,6 @@ from rusd.mvcc.batches import (
     are_listed,
     read_back,
 )
-from rusd.mvcc.keyspace import Keyspace, Transaction
-from rusd.mvcc.range_index import RangeIndex
-from rusd.mvcc.tables import DamagedTableError
 
 _TURN: Final = 0.002
 """Seconds of delivering before other work gets its turn."""

@@ -1,6 +1,6 @@
 """Makes the header of each response: the ids of cluster and member, the revision and the term."""
 
-from rusd.mvcc.records import varint
+from rusd.mvcc.encoding import varint
 
 
 class Headers:

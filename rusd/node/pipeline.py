@@ -15,8 +15,8 @@ from typing import Any, Final, NamedTuple
 from rusd.auth.store import Identity
 from rusd.config.go_literals import format_duration
 from rusd.environment import REAL, Environment
-from rusd.mvcc.deletion import Steps
-from rusd.mvcc.marks import Logged
+from rusd.mvcc.bulk_delete import Steps
+from rusd.mvcc.metadata import Logged
 from rusd.node.connections import Connections
 from rusd.node.errors import (
     ConnectionLostError,

@@ -7,9 +7,9 @@ from typing import Final, NamedTuple
 
 from rusd.environment import REAL
 from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.marks import LogExtent
-from rusd.mvcc.tables import rows_under
+from rusd.mvcc.metadata import LogExtent
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.node.fault_reports import Defects
 from rusd.node.identity import Identity, founded_by

@@ -10,7 +10,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from rusd.environment import REAL, Environment
-from rusd.mvcc.deletion import Steps
+from rusd.mvcc.bulk_delete import Steps
 from rusd.node.log_writer import Job, LogWriter
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.message import (

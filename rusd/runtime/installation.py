@@ -28,7 +28,7 @@ SHARED: Final = """
     rusd.auth.errors rusd.auth.bcrypt_worker rusd.auth.permissions rusd.auth.store rusd.backup.schema
     rusd.wire.fd_budget rusd.runtime.histogram rusd.runtime.installation rusd.lease.lessor
     rusd.runtime.log.logger rusd.runtime.log.sinks
-    rusd.mvcc.marks rusd.mvcc.packs rusd.mvcc.records rusd.mvcc.tables
+    rusd.mvcc.metadata rusd.mvcc.tombstone_blocks rusd.mvcc.encoding rusd.mvcc.backend
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2
     rusd.raft.confchange rusd.raft.history rusd.raft.message
     rusd.statemachine.alarms rusd.statemachine.identity rusd.statemachine.membership

@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rusd.environment import REAL, Environment
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger

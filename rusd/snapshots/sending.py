@@ -17,8 +17,8 @@ from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from rusd.environment import REAL, Environment
-from rusd.mvcc.marks import extent_in
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.metadata import extent_in
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot

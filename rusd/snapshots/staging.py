@@ -13,9 +13,9 @@ from zlib import crc32
 
 from rusd.environment import REAL, Environment
 from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.backend import new_batch, rows_under
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.marks import LOGGED_ROW, LogExtent
-from rusd.mvcc.tables import new_batch, rows_under
+from rusd.mvcc.metadata import LOGGED_ROW, LogExtent
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
 from rusd.runtime import syscalls

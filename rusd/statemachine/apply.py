@@ -22,18 +22,18 @@ from google.protobuf.message import Message
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthStore, Identity
 from rusd.lease.lessor import Expiry, Lease, LeaseError, Lessor
-from rusd.mvcc import long_txn, txn
-from rusd.mvcc.deletion import LARGE, NotAtOnceError, Steps, erase_ahead, in_order, write_ahead
+from rusd.mvcc import incremental_txn, txn
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.bulk_delete import LARGE, NotAtOnceError, Steps, erase_ahead, in_order, write_ahead
 from rusd.mvcc.errors import (
     AnswerTooLargeError,
     CompactedError,
     FutureRevisionError,
     KeyspaceError,
 )
-from rusd.mvcc.guarded import Txn, known_txn, plain_put
+from rusd.mvcc.fast_path import Txn, known_txn, plain_put
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.marks import LogExtent
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.metadata import LogExtent
 from rusd.mvcc.txn import PlainPut, Plan, Result
 from rusd.pb import rpc_pb2
 from rusd.pb.rpc_pb2 import (
@@ -172,7 +172,7 @@ class Applier:
         """Called after each compaction: the tables have something to sweep."""
         self.handlers: dict[int, Handler] = {
             Kind.PUT: partial(txn.put, keyspace),
-            Kind.DELETE_RANGE: partial(long_txn.delete_range, keyspace),
+            Kind.DELETE_RANGE: partial(incremental_txn.delete_range, keyspace),
             Kind.TXN: self._txn,
             Kind.COMPACT: self._compact,
             Kind.LEASE_GRANT: self._lease_grant,
@@ -363,7 +363,7 @@ class Applier:
 
     def _txn(self, request: Txn) -> Result:
         if isinstance(request, Plan):
-            return long_txn.apply(self.keyspace, request)
+            return incremental_txn.apply(self.keyspace, request)
         return request.apply(self.keyspace)
 
     def _compact(self, request: CompactionRequest) -> Result:

@@ -6,9 +6,9 @@ The values are opaque here; `protos/archive.proto` defines them.
 from collections.abc import Callable
 from typing import Final, NamedTuple
 
+from rusd.mvcc.backend import get
 from rusd.mvcc.journal import Journal, delete_journal, mark_at
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.tables import get
 
 SETTINGS_ROW: Final = b"archive/settings"
 """Exists while the cluster has an archive."""

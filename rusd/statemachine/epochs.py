@@ -6,8 +6,8 @@ from typing import Final
 
 from rocksdict import Rdict
 
-from rusd.mvcc.records import U64
-from rusd.mvcc.tables import rows_under
+from rusd.mvcc.backend import rows_under
+from rusd.mvcc.encoding import U64
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch, decode_epoch
 
 EPOCH_PREFIX: Final = b"epoch/"

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.tables import rows_under
+from rusd.mvcc.backend import rows_under
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import Change, ChangeKind, ConfChange
 from rusd.raft.message import ConfState

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import Access, AuthStore, Identity
 from rusd.lease.lessor import Lease, Lessor
-from rusd.mvcc.guarded import Txn
+from rusd.mvcc.fast_path import Txn
 from rusd.mvcc.txn import DELETE_RANGE, PUT, Need, PlainPut, needs_of
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 

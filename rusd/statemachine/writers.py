@@ -6,9 +6,9 @@ from typing import Final
 
 from rocksdict import Rdict
 
+from rusd.mvcc.backend import backwards
+from rusd.mvcc.encoding import U64
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import U64
-from rusd.mvcc.tables import backwards
 
 ROWS: Final = b"writer/"
 KEPT: Final = 1_000_000

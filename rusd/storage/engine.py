@@ -24,7 +24,7 @@ from rocksdict import (
     SstFileWriter,
 )
 
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, Tables
+from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, Tables
 from rusd.storage.folders import checkpoint_folder, current, make_directory
 from rusd.wire.fd_budget import database_files
 

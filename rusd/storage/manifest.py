@@ -15,8 +15,8 @@ from typing import Final
 
 import google_crc32c
 
-from rusd.mvcc.records import varint_at
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.encoding import varint_at
 
 STATE: Final = "default"
 """RocksDB's name for the column family of the state table."""

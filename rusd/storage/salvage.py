@@ -12,8 +12,8 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from rusd.mvcc.records import REVISION
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, DamagedTableError
+from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, DamagedTableError
+from rusd.mvcc.encoding import REVISION
 from rusd.storage.manifest import KEY_SUFFIX_BYTES, LiveFile
 from rusd.storage.sst import PROPERTIES, RANGE_DELETIONS, Handle, TableFile, entries, open_table
 

@@ -25,8 +25,8 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from rusd.mvcc.records import varint, varint_at
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.encoding import varint, varint_at
 
 RANGE_DELETIONS: Final = b"rocksdb.range_del"
 PROPERTIES: Final = b"rocksdb.properties"

@@ -11,9 +11,9 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
-from rusd.mvcc.tables import DamagedTableError
 from rusd.node.errors import DivergedError
 from rusd.node.pipeline import Pipeline
 from rusd.node.reads import UNCONFIRMED, Reads

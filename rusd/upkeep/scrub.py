@@ -7,7 +7,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.environment import Environment
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.node.fault_reports import Damage
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine

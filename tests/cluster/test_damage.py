@@ -10,7 +10,7 @@ from random import Random
 import grpc
 import pytest
 
-from rusd.mvcc.tables import EVENTS, LATEST
+from rusd.mvcc.backend import EVENTS, LATEST
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import Engine
 from tests.cluster.calls import ask

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.tables import rows
+from rusd.mvcc.backend import rows
 from rusd.storage.engine import Engine
 from tests.cluster.child import ChildError
 from tests.cluster.disk import Disk
@@ -20,7 +20,7 @@ from tests.cluster.disk import Disk
 FLUSHES = """
 import os, sys, time
 from pathlib import Path
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc.backend import new_batch
 from rusd.storage.engine import Engine
 
 engine = Engine(Path(sys.argv[1]))

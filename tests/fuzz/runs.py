@@ -13,7 +13,7 @@ from unittest.mock import patch
 
 import uvloop
 
-from rusd.mvcc import deletion, long_txn, packs
+from rusd.mvcc import bulk_delete, incremental_txn, tombstone_blocks
 from rusd.statemachine import apply
 from rusd.storage import wal
 from tests.compat.side_by_side import RunFailedError, shrink
@@ -86,10 +86,10 @@ def _small_limits() -> Iterator[None]:
     """Lowers the sizes from which data counts as large, so that few keys and calls reach them."""
     with ExitStack() as stack:
         stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
-        for module in (deletion, long_txn, apply):
+        for module in (bulk_delete, incremental_txn, apply):
             stack.enter_context(patch.object(module, "LARGE", 6))
-        stack.enter_context(patch.object(deletion, "_STEP", 4))
-        stack.enter_context(patch.object(packs, "MOST", 3))
+        stack.enter_context(patch.object(bulk_delete, "_STEP", 4))
+        stack.enter_context(patch.object(tombstone_blocks, "MOST", 3))
         yield
 
 

@@ -23,9 +23,9 @@ from unittest.mock import patch
 from rocksdict import Env
 
 from rusd.backup.producer import OpenBackup
-from rusd.mvcc import deletion, long_txn
+from rusd.mvcc import bulk_delete, incremental_txn
+from rusd.mvcc.backend import rows
 from rusd.mvcc.hashing import hash_history
-from rusd.mvcc.tables import rows
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
 from rusd.runtime.feature_levels import LEVEL
@@ -62,9 +62,9 @@ _OVER_QUOTA: Final = 20_000
 """Bytes by which the data may grow over the quota, before and after the alarm."""
 _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (wal, "SEGMENT_BYTES", 4 << 10),
-    (long_txn, "LARGE", 3),
+    (incremental_txn, "LARGE", 3),
     (apply, "LARGE", 3),
-    (deletion, "_STEP", 2),
+    (bulk_delete, "_STEP", 2),
     *FAST_ARCHIVE,
     (truncation, "_MARK_ENTRIES", 3),
     (truncation, "_KEPT_MARKS", 1),

@@ -14,7 +14,7 @@ from contextlib import suppress
 from itertools import combinations
 from typing import Final
 
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from tests.sim.members import SimulatedMember
 from tests.sim.runs import Simulation, main
 from tests.sim.safety import serves

@@ -13,8 +13,8 @@ from collections import defaultdict
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from rusd.mvcc.packs import events_in
-from rusd.mvcc.records import REVISION
+from rusd.mvcc.encoding import REVISION
+from rusd.mvcc.tombstone_blocks import events_in
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.server.member import Member

@@ -36,7 +36,7 @@ from rusd.backup.archive.envelope import seal
 from rusd.backup.archive.restore import RESOLUTION_MS, Chain, Point
 from rusd.backup.producer import OpenBackup
 from rusd.cli import archive as command_line
-from rusd.mvcc import journal, long_txn
+from rusd.mvcc import incremental_txn, journal
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.auth_pb2 import Permission
@@ -116,7 +116,7 @@ class Restores(Site):
             *((journal, "_KEPT_ENTRIES", 60), (journal, "_TRUNCATION_STEP_ENTRIES", 8)),
             *((writer, "_SEGMENT_BYTES", 300), (writer, "_MAX_BLOCK_BYTES", 300)),
             *((writer, "_STEP_BYTES", 100), (writer, "_STEP_ROWS", 5)),
-            *((long_txn, "LARGE", 3), (apply, "LARGE", 3)),
+            *((incremental_txn, "LARGE", 3), (apply, "LARGE", 3)),
         )
         begin = OpenBackup.begin
 

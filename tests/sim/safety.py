@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.records import REVISION
-from rusd.mvcc.tables import DamagedTableError, rows
+from rusd.mvcc.backend import DamagedTableError, rows
+from rusd.mvcc.encoding import REVISION
 from rusd.pb.kv_pb2 import Event
 from rusd.server.member import Member
 from tests.sim.history import _EVENT

@@ -17,13 +17,13 @@ import pytest
 import rusd
 from rusd.auth.store import Identity
 from rusd.lease.lessor import ROW_PREFIX, Expiry, Lessor
-from rusd.mvcc import deletion, long_txn
-from rusd.mvcc.deletion import NotAtOnceError, Steps
+from rusd.mvcc import bulk_delete, incremental_txn
+from rusd.mvcc.backend import rows, rows_under
+from rusd.mvcc.bulk_delete import NotAtOnceError, Steps
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.marks import LogExtent
+from rusd.mvcc.metadata import LogExtent
 from rusd.mvcc.ranges import run
-from rusd.mvcc.tables import rows, rows_under
 from rusd.mvcc.txn import Result
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.rpc_pb2 import (
@@ -266,9 +266,9 @@ def directory() -> Iterator[Path]:
 def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (long_txn, apply):
+    for module in (incremental_txn, apply):
         monkeypatch.setattr(module, "LARGE", large)
-    monkeypatch.setattr(deletion, "_STEP", 2)
+    monkeypatch.setattr(bulk_delete, "_STEP", 2)
     first, second, other = members = [StateMachine(directory / name) for name in "abc"]
     identity = Kind.IDENTITY, encode_identity(Identity("root", 99))
     before, after = (

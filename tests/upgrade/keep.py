@@ -24,7 +24,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import rusd
-from rusd.mvcc.deletion import LARGE
+from rusd.mvcc.bulk_delete import LARGE
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.confchange import ConfChange

@@ -16,7 +16,7 @@ import pytest
 
 from rusd.environment import REAL
 from rusd.membership.local import Disk, Local
-from rusd.mvcc.tables import Tables, rows
+from rusd.mvcc.backend import Tables, rows
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASES as LEVELS

@@ -10,9 +10,9 @@ from typing import Final
 from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.auth.store import REVISION_ROW as AUTH_REVISION_ROW
 from rusd.lease.lessor import ROW_PREFIX
+from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
 from rusd.mvcc.journal import JOURNAL_PREFIX
-from rusd.mvcc.marks import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST
+from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import FrameKind, Method, Purpose, Reason
 from rusd.raft.message import EntryKind, MessageKind

@@ -20,7 +20,7 @@ from rusd.backup.archive.errors import ArchiveError, ConflictError
 from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
 from rusd.backup.archive.status import Status
 from rusd.config import Config, ConfigError
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.node.errors import TransferError
 from rusd.node.reads import UNCONFIRMED
 from rusd.node.transfer import Transfer

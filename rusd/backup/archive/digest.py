@@ -7,10 +7,10 @@ from typing import Final
 
 from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.lease.lessor import ROW_PREFIX
+from rusd.mvcc.backend import get, rows_under
+from rusd.mvcc.encoding import U64
 from rusd.mvcc.hashing import hash_keys
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import U64
-from rusd.mvcc.tables import get, rows_under
 from rusd.pb.archive_pb2 import Digest
 
 _ROWS_PER_STEP: Final = 500

@@ -9,8 +9,8 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
-from rusd.mvcc.recorder import PUT_MARK, piece_of
-from rusd.mvcc.records import REVISION, varint, varint_at
+from rusd.mvcc.change_capture import PUT_MARK, piece_of
+from rusd.mvcc.encoding import REVISION, varint, varint_at
 from rusd.pb.archive_pb2 import Changes
 
 Event = tuple[bytes, bytes]

@@ -23,7 +23,7 @@ from rusd.backup.archive.errors import ArchiveError, GapError, TargetError
 from rusd.backup.archive.layout import list_recent
 from rusd.backup.archive.query_client import KEYS_AT, REQUEST, RESPONSE
 from rusd.backup.archive.restore import NEWEST, READ_ERRORS, Chain, Target, end_of, no_progress
-from rusd.mvcc.records import REVISION, U64
+from rusd.mvcc.encoding import REVISION, U64
 from rusd.objectstore.connect import open_store
 from rusd.objectstore.interface import Store
 from rusd.pb import insight_pb2 as pb

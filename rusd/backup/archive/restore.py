@@ -47,9 +47,9 @@ from rusd.backup.records import Records
 from rusd.backup.schema import SchemaError
 from rusd.backup.writer import leases_in, record_of
 from rusd.lease.lessor import ROW_PREFIX, Lessor
-from rusd.mvcc.marks import COMPACTED_ROW
-from rusd.mvcc.packs import single_events
-from rusd.mvcc.records import U64
+from rusd.mvcc.encoding import U64
+from rusd.mvcc.metadata import COMPACTED_ROW
+from rusd.mvcc.tombstone_blocks import single_events
 from rusd.objectstore.interface import StoreError, Writer
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.lease_pb2 import Lease

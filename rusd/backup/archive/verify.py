@@ -31,9 +31,9 @@ from rusd.backup.archive.restore import (
 from rusd.backup.restore import Bump, restore
 from rusd.config import load
 from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import run
-from rusd.mvcc.tables import rows_under
 from rusd.node.identity import founder
 from rusd.objectstore.connect import open_store
 from rusd.pb.archive_pb2 import Digest, Summary

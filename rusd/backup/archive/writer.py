@@ -20,10 +20,10 @@ from rusd.backup.archive.envelope import MAX_PAYLOAD_BYTES, Segment, seal
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.payload import encode_changes, events_prefix, split_events
 from rusd.backup.archive.spool import Spool, Upload
+from rusd.mvcc.backend import rows
+from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
+from rusd.mvcc.encoding import REVISION
 from rusd.mvcc.journal import Mark, StateChange, mark_at, read_journal
-from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of
-from rusd.mvcc.records import REVISION
-from rusd.mvcc.tables import rows
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.writers import current_row
 

@@ -156,7 +156,7 @@ def salvage(
     written but is incomplete.
     """
     from rusd.backup.salvage import salvage as write_snapshot
-    from rusd.mvcc.tables import DamagedTableError
+    from rusd.mvcc.backend import DamagedTableError
 
     if len(words) != 1 or not data_dir:
         raise bad_arguments("snapshot salvage requires --data-dir and exactly one argument")

@@ -8,8 +8,8 @@ from typing import Any
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc import ranges, views
-from rusd.mvcc.views import View
+from rusd.mvcc import ranges, read_view
+from rusd.mvcc.read_view import View
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -145,7 +145,7 @@ async def test_a_range_stream_is_the_range_at_the_clients_pace(
     tmp_path: Path, monkeypatch: Any
 ) -> None:
     monkeypatch.setattr(ranges, "_SLICE", 10)
-    monkeypatch.setattr(views, "_FROM_MEMORY", 0)
+    monkeypatch.setattr(read_view, "_FROM_MEMORY", 0)
 
     async with running(tmp_path, *LIMITS) as member:
         keys = [b"%03d" % number for number in range(95)]

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from rusd.auth import errors
 from rusd.auth.store import Access, AuthStore, Rows
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc.backend import new_batch
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.storage.engine import Engine
 from tests.unit.mvcc.opened import fresh_directory

@@ -13,7 +13,7 @@ from rusd.lease.lessor import Lessor
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.marks import Marks
+from rusd.mvcc.metadata import Marks
 from rusd.mvcc.ranges import read_range, run
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover

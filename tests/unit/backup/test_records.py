@@ -4,7 +4,7 @@ import random
 
 from rusd.backup.records import Records
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.records import REVISION
+from rusd.mvcc.encoding import REVISION
 from rusd.pb.kv_pb2 import KeyValue
 
 

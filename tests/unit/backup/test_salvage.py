@@ -19,9 +19,9 @@ from rusd.backup.restore import Bump, restore
 from rusd.backup.salvage import Report, salvage
 from rusd.backup.wal_replay import quoted
 from rusd.lease.lessor import ROW_PREFIX, Lessor
+from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, rows_under
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.tables import EVENTS, HISTORY, LATEST, rows_under
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.pb import rpc_pb2 as rpc

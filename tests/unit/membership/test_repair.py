@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rusd.membership import repair
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.protocol import Method
 from tests.unit.running import SECONDS, until

@@ -9,11 +9,11 @@ from typing import Any
 from hypothesis import settings
 
 from rusd.lease.lessor import Lessor
-from rusd.mvcc import long_txn, txn
+from rusd.mvcc import incremental_txn, txn
+from rusd.mvcc.bulk_delete import NotAtOnceError
 from rusd.mvcc.compaction import sweep
-from rusd.mvcc.deletion import NotAtOnceError
 from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.guarded import known_txn
+from rusd.mvcc.fast_path import known_txn
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import read_range, run
@@ -101,7 +101,7 @@ class Opened:
             case PutRequest():
                 return PutResponse.FromString(txn.put(keyspace, request)[1])
             case DeleteRangeRequest():
-                answer = whole(keyspace, lambda: long_txn.delete_range(keyspace, request))
+                answer = whole(keyspace, lambda: incremental_txn.delete_range(keyspace, request))
                 return DeleteRangeResponse.FromString(answer)
             case TxnRequest():
                 known = known_txn(request.SerializeToString())
@@ -112,7 +112,7 @@ class Opened:
                     keyspace.write()
                     return TxnResponse.FromString(run(txn.read_only_txn(keyspace, plan)))
                 return TxnResponse.FromString(
-                    whole(keyspace, lambda: long_txn.apply(keyspace, plan))
+                    whole(keyspace, lambda: incremental_txn.apply(keyspace, plan))
                 )
         raise AssertionError(request)
 

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.views import Present, parse
+from rusd.mvcc.read_view import Present, parse
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from tests.unit.mvcc.opened import Opened
 

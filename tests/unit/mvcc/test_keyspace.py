@@ -11,16 +11,16 @@ from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
 from rusd.console import key_history, key_usage
-from rusd.mvcc import changes as changes_module
-from rusd.mvcc import content as content_module
-from rusd.mvcc import deletion, hashing, long_txn, packs, ranges, views
+from rusd.mvcc import bulk_delete, hashing, incremental_txn, ranges, read_view, tombstone_blocks
 from rusd.mvcc import keyspace as keyspace_module
+from rusd.mvcc import revision_delta as changes_module
+from rusd.mvcc import state as content_module
+from rusd.mvcc.backend import DamagedTableError, values
+from rusd.mvcc.bulk_delete import write_ahead
 from rusd.mvcc.compaction import sweep
-from rusd.mvcc.deletion import write_ahead
+from rusd.mvcc.encoding import META_SIZE
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.ranges import read_range, run, stream_range
-from rusd.mvcc.records import META_SIZE
-from rusd.mvcc.tables import DamagedTableError, values
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -42,21 +42,21 @@ ALL = RangeRequest(key=b"\x00", range_end=b"\x00")
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many pauses in short work. Values that tests change are restored."""
-    monkeypatch.setattr(views, "_EVENTS_AT_LEAST", views._EVENTS_AT_LEAST)
+    monkeypatch.setattr(read_view, "_EVENTS_AT_LEAST", read_view._EVENTS_AT_LEAST)
     monkeypatch.setattr(ranges, "_CHUNK_BYTES", 200)
-    monkeypatch.setattr(views, "_FROM_MEMORY", 3)
+    monkeypatch.setattr(read_view, "_FROM_MEMORY", 3)
     monkeypatch.setattr(key_usage, "_CHUNK", 3)
     monkeypatch.setattr(key_usage, "_PACKED", 1)
-    for module in (ranges, views, changes_module, key_history):
+    for module in (ranges, read_view, changes_module, key_history):
         monkeypatch.setattr(module, "_SLICE", 2)
     monkeypatch.setattr(keyspace_module, "LARGE", 500)
     monkeypatch.setattr(content_module, "_BLOCK", 2)
     monkeypatch.setattr(content_module, "_FEW", 1)
-    monkeypatch.setattr(long_txn, "LARGE", deletion.LARGE)
-    monkeypatch.setattr(deletion, "_STEP", 5)
-    monkeypatch.setattr(packs, "MOST", 2)
-    monkeypatch.setattr(long_txn, "_FEW", 1)
-    monkeypatch.setattr(long_txn, "_READ", 2)
+    monkeypatch.setattr(incremental_txn, "LARGE", bulk_delete.LARGE)
+    monkeypatch.setattr(bulk_delete, "_STEP", 5)
+    monkeypatch.setattr(tombstone_blocks, "MOST", 2)
+    monkeypatch.setattr(incremental_txn, "_FEW", 1)
+    monkeypatch.setattr(incremental_txn, "_READ", 2)
     monkeypatch.setattr(hashing, "_SLICE_BYTES", 800)
 
 
@@ -252,8 +252,8 @@ def test_answers_as_the_model_whatever_happens(
     """Both ways to find the changes since a revision, by events and by keys; and both to carry out
     a request, at once and in steps.
     """
-    vars(views)["_EVENTS_AT_LEAST"] = events_at_least
-    vars(long_txn)["LARGE"] = large
+    vars(read_view)["_EVENTS_AT_LEAST"] = events_at_least
+    vars(incremental_txn)["LARGE"] = large
     with fresh_directory() as directory, closing(Pair(directory)) as pair:
         for step in script:
             carry_out(pair, step)

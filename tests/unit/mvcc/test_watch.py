@@ -9,11 +9,11 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc import batches, long_txn, watch
-from rusd.mvcc.batches import Batch, Piece, Selection
-from rusd.mvcc.deletion import LARGE
-from rusd.mvcc.records import range_end
+from rusd.mvcc import incremental_txn, watch, watch_events
+from rusd.mvcc.bulk_delete import LARGE
+from rusd.mvcc.encoding import range_end
 from rusd.mvcc.watch import Watcher, Watchers
+from rusd.mvcc.watch_events import Batch, Piece, Selection
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
 from tests.unit.mvcc import requests
@@ -26,14 +26,14 @@ from tests.unit.mvcc.test_keyspace import ask_model
 @pytest.fixture(autouse=True)
 def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that short tests meet all of them."""
-    monkeypatch.setattr(batches, "_CHUNK", 4)
-    monkeypatch.setattr(batches, "_CHUNK_BYTES", 500)
-    monkeypatch.setattr(batches, "_CHUNKS_KEPT", 2)
-    monkeypatch.setattr(batches, "_RECENT_BYTES", 2000)
-    monkeypatch.setattr(batches, "_PIECE_BYTES", 60)
-    monkeypatch.setattr(batches, "_FEW", 2)
-    monkeypatch.setattr(batches, "_FEW_AT_FIRST", 4)
-    monkeypatch.setattr(long_txn, "LARGE", 1)
+    monkeypatch.setattr(watch_events, "_CHUNK", 4)
+    monkeypatch.setattr(watch_events, "_CHUNK_BYTES", 500)
+    monkeypatch.setattr(watch_events, "_CHUNKS_KEPT", 2)
+    monkeypatch.setattr(watch_events, "_RECENT_BYTES", 2000)
+    monkeypatch.setattr(watch_events, "_PIECE_BYTES", 60)
+    monkeypatch.setattr(watch_events, "_FEW", 2)
+    monkeypatch.setattr(watch_events, "_FEW_AT_FIRST", 4)
+    monkeypatch.setattr(incremental_txn, "LARGE", 1)
     monkeypatch.setattr(watch, "_RUN", 1)
     monkeypatch.setattr(watch, "_TURN", 0)  # each turn is over after one step
     monkeypatch.setattr(watch, "_WAITING_BYTES", 1000)
@@ -335,8 +335,8 @@ async def test_history_is_read_back_in_pieces_of_bounded_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """However large the values: a chunk ends with the transaction that takes it over its bound."""
-    monkeypatch.setattr(batches, "_CHUNK", 32)
-    monkeypatch.setattr(batches, "_CHUNK_BYTES", 10_000)
+    monkeypatch.setattr(watch_events, "_CHUNK", 32)
+    monkeypatch.setattr(watch_events, "_CHUNK_BYTES", 10_000)
 
     with closing(Opened(tmp_path)) as opened:
         hub, clients = Watchers(opened.keyspace), [Client() for _ in range(3)]
@@ -412,7 +412,7 @@ async def test_a_deletion_of_many_keys_is_cut_in_turns(
     """A message may have a million events, each with the value that it replaced; and if they are
     very many, the keyspace does not hold them in memory.
     """
-    monkeypatch.setattr(long_txn, "LARGE", LARGE)
+    monkeypatch.setattr(incremental_txn, "LARGE", LARGE)
 
     with closing(Opened(tmp_path)) as opened:
         hub, live, late = Watchers(opened.keyspace), Client(), Client()
@@ -431,7 +431,7 @@ async def test_a_deletion_of_many_keys_is_cut_in_turns(
         while not live.seen or not late.seen:
             turns += 1
             await asyncio.sleep(0)
-        assert turns > 2 * count // batches._STEP
+        assert turns > 2 * count // watch_events._STEP
         for client in (live, late):
             (seen,) = client.seen.values()
             assert [event.kv.key for _, event in seen] == [b"k%04d" % n for n in range(count)]
@@ -443,10 +443,10 @@ async def test_no_event_is_missed_between_a_deletion_of_many_keys_and_the_next_w
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_watched: bool
 ) -> None:
     """Nobody watches, or the last watcher has ended while that deletion was read back for it."""
-    monkeypatch.setattr(long_txn, "LARGE", LARGE)
-    monkeypatch.setattr(batches, "_RECENT_BYTES", 1 << 24)
-    monkeypatch.setattr(batches, "_CHUNK_BYTES", 1 << 20)
-    monkeypatch.setattr(batches, "_CHUNK", 512)
+    monkeypatch.setattr(incremental_txn, "LARGE", LARGE)
+    monkeypatch.setattr(watch_events, "_RECENT_BYTES", 1 << 24)
+    monkeypatch.setattr(watch_events, "_CHUNK_BYTES", 1 << 20)
+    monkeypatch.setattr(watch_events, "_CHUNK", 512)
 
     with closing(Opened(tmp_path)) as opened:
         hub, client = Watchers(opened.keyspace), Client()

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.node.fault_reports import ADVICE, MAKE_ROOM, Damage, advice
 from rusd.runtime.log import Logger
 from rusd.storage.errors import DamagedLogError, NoRoomError

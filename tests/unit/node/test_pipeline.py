@@ -9,7 +9,7 @@ from unittest.mock import Mock
 import pytest
 
 from rusd.api import errors
-from rusd.mvcc import deletion, long_txn, ranges, txn
+from rusd.mvcc import bulk_delete, incremental_txn, ranges, txn
 from rusd.mvcc.txn import Plan
 from rusd.node import pipeline
 from rusd.node.pipeline import PipelineLimits
@@ -155,9 +155,9 @@ async def test_an_answer_that_cannot_be_made_costs_nobody_else_anything(tmp_path
 async def test_a_snapshot_in_place_of_a_long_entry_leaves_no_caller_without_an_answer(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (apply, deletion, long_txn):
+    for module in (apply, bulk_delete, incremental_txn):
         monkeypatch.setattr(module, "LARGE", 10)
-    monkeypatch.setattr(deletion, "_STEP", 2)
+    monkeypatch.setattr(bulk_delete, "_STEP", 2)
     async with running(tmp_path) as member:
         caller = Recorder()
         await member.ask_all(*(PutRequest(key=b"%d" % number) for number in range(100)))
@@ -191,9 +191,9 @@ async def test_an_answer_that_is_too_large_undoes_its_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int
 ) -> None:
     """Each member makes the answer of a transaction that writes: without a bound all would end."""
-    for module in (ranges, txn, long_txn):
+    for module in (ranges, txn, incremental_txn):
         monkeypatch.setattr(module, "MOST_BYTES", 5000)
-    monkeypatch.setattr(long_txn, "LARGE", large)
+    monkeypatch.setattr(incremental_txn, "LARGE", large)
 
     async with running(tmp_path) as member:
         puts = [PutRequest(key=b"k%d" % number, value=b"v" * 200) for number in range(10)]

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from rusd.lease.lessor import Lessor
-from rusd.mvcc.marks import LogExtent, Logged
+from rusd.mvcc.metadata import LogExtent, Logged
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.node.identity import Identity

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.tables import EVENTS, LATEST
+from rusd.mvcc.backend import EVENTS, LATEST
 from rusd.snapshots import protocol
 from rusd.storage.manifest import STATE
 from tests.unit.running import until

@@ -14,7 +14,7 @@ from rusd.api import errors
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
 from rusd.auth.store import AuthStore
 from rusd.lease.lessor import Expiry, Lessor
-from rusd.mvcc.guarded import GuardedPut
+from rusd.mvcc.fast_path import GuardedPut
 from rusd.mvcc.txn import Plan
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.tables import Tables, new_batch, rows
+from rusd.mvcc.backend import Tables, new_batch, rows
 from rusd.storage.engine import Engine, destroy, prune, state_table, tables_of
 from tests.members import wait_for
 
@@ -258,7 +258,7 @@ def test_a_scan_has_no_file_written_again(engine: Engine) -> None:
 FAILING_FLUSH = """
 import os, resource, sys
 from pathlib import Path
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc.backend import new_batch
 from rusd.storage.engine import Engine
 
 engine = Engine(Path(sys.argv[1]))
@@ -294,7 +294,7 @@ def test_a_flush_that_fails_is_never_taken_for_one_that_did_not(tmp_path: Path) 
 FAILING_DEFRAGMENTATION = """
 import os, resource, sys
 from pathlib import Path
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc.backend import new_batch
 from rusd.storage.engine import Engine
 
 engine = Engine(Path(sys.argv[1]))
@@ -321,7 +321,7 @@ def test_a_defragmentation_that_finds_no_room_says_so(tmp_path: Path) -> None:
 FAILING_CLOSE = """
 import os, resource, sys
 from pathlib import Path
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc.backend import new_batch
 from rusd.storage.engine import Engine
 
 def write(number):

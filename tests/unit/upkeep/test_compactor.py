@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from rusd.mvcc.tables import Tables
+from rusd.mvcc.backend import Tables
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import Kind
 from tests.unit.running import running, until

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.tables import rows
+from rusd.mvcc.backend import rows
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError

@@ -11,7 +11,7 @@ import pytest
 from rusd.auth.store import AuthStore
 from rusd.config import load
 from rusd.config.url import parse_urls
-from rusd.mvcc.tables import DamagedTableError
+from rusd.mvcc.backend import DamagedTableError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from rusd.upkeep import member_checks
 from rusd.upkeep.diagnostics import Check, Finding, Severity

@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from rusd.environment import REAL, Environment
-from rusd.mvcc.tables import EVENTS, DamagedTableError
+from rusd.mvcc.backend import EVENTS, DamagedTableError
 from rusd.node.fault_reports import Damage
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.log import Logger

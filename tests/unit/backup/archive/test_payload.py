@@ -9,8 +9,8 @@ from hypothesis import strategies as st
 from rusd.backup.archive import payload
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
 from rusd.backup.archive.payload import decode_changes, decode_events, encode_changes, events_prefix
-from rusd.mvcc.recorder import piece_of
-from rusd.mvcc.records import NO_REVISION, REVISION, item_of
+from rusd.mvcc.change_capture import piece_of
+from rusd.mvcc.encoding import NO_REVISION, REVISION, item_of
 from rusd.pb.archive_pb2 import Changes, Object, Row
 
 PUT = NO_REVISION + item_of(b"k", 2, 2, 1, b"v", 0)

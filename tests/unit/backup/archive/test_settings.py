@@ -7,8 +7,8 @@ import pytest
 
 from rusd.backup.archive.settings import agreed_settings
 from rusd.config import ConfigError
+from rusd.mvcc.backend import rows_under
 from rusd.mvcc.journal import JOURNAL_PREFIX
-from rusd.mvcc.tables import rows_under
 from rusd.pb.archive_pb2 import Settings
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.unit.backup.archive.harness import Archive

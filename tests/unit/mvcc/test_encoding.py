@@ -1,9 +1,9 @@
-"""rusd/mvcc/records.py against protobuf's own encoding."""
+"""rusd/mvcc/encoding.py against protobuf's own encoding."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc.records import (
+from rusd.mvcc.encoding import (
     DELETED,
     delete_event,
     escape,
@@ -12,7 +12,7 @@ from rusd.mvcc.records import (
     signed_varint,
     varint,
 )
-from rusd.mvcc.views import item_value, without_value
+from rusd.mvcc.read_view import item_value, without_value
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
 

@@ -1,9 +1,9 @@
-"""rusd/mvcc/keys.py: to remove a slice is to remove each of its keys."""
+"""rusd/mvcc/sorted_keys.py: to remove a slice is to remove each of its keys."""
 
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc.keys import Keys
+from rusd.mvcc.sorted_keys import Keys
 
 POSITIONS = st.integers(0, 6000)
 

@@ -1,6 +1,6 @@
 """The index grows in small parts."""
 
-from rusd.mvcc.index import Index
+from rusd.mvcc.key_index import Index
 
 
 def test_no_dictionary_has_a_twentieth_of_keys_that_are_nearly_alike() -> None:

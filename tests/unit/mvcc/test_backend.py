@@ -1,4 +1,4 @@
-"""rusd/mvcc/tables.py on a database in a directory."""
+"""rusd/mvcc/backend.py on a database in a directory."""
 
 import os
 import random
@@ -11,12 +11,12 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from rusd.mvcc.tables import DamagedTableError, get, rows, values
+from rusd.mvcc.backend import DamagedTableError, get, rows, values
 
 FIRST_READ = """
 import sys
 from rocksdict import Options, Rdict
-from rusd.mvcc.tables import rows, values
+from rusd.mvcc.backend import rows, values
 
 table = Rdict(sys.argv[1], Options(raw_mode=True))
 for i in range(30):

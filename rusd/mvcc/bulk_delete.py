@@ -11,11 +11,11 @@ from collections.abc import Generator, Iterable
 from itertools import count, islice
 from typing import Final, TypeVar
 
-from rusd.mvcc import packs
-from rusd.mvcc.content import Content
-from rusd.mvcc.keys import merged
-from rusd.mvcc.records import META_SIZE
-from rusd.mvcc.tables import new_batch
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import new_batch
+from rusd.mvcc.encoding import META_SIZE
+from rusd.mvcc.sorted_keys import merged
+from rusd.mvcc.state import Content
 
 T = TypeVar("T")
 
@@ -58,7 +58,7 @@ class Deletion:
         """The keys that are in no span."""
         self.again: list[bytes] = []
         """Keys that the same transaction has put before, and that are deleted one by one."""
-        self.packs: list[packs.Place] = []
+        self.packs: list[tombstone_blocks.Place] = []
         self.leased: dict[bytes, list[bytes]] = {}
         """Keys that have a lease, by its id in 8 bytes."""
 
@@ -105,12 +105,16 @@ def write_ahead(content: Content, keys: Iterable[bytes], sub: int) -> Steps[Dele
     while step := list(islice(left, _STEP)):
         deletion.add(step, live.bisect_left(step[0]), live.bisect_right(step[-1]))
         batch = new_batch()
-        most = max(1, min(packs.MOST, len(step) * _PACK_BYTES // (sum(map(len, step)) + 1)))
+        most = max(
+            1, min(tombstone_blocks.MOST, len(step) * _PACK_BYTES // (sum(map(len, step)) + 1))
+        )
         for first in range(0, len(step), most):
             packed = step[first : first + most]
             metas = b"".join(index.metas(packed))
             sub += len(packed)
-            place = packs.add(batch, tables, content.revision + 1, sub - 1, packed, metas)
+            place = tombstone_blocks.add(
+                batch, tables, content.revision + 1, sub - 1, packed, metas
+            )
             deletion.packs.append(place)
             deletion.detach(packed, metas)
         tables.write(batch)
@@ -121,11 +125,11 @@ def write_ahead(content: Content, keys: Iterable[bytes], sub: int) -> Steps[Dele
 def erase_ahead(content: Content) -> None:
     """Removes the packs that an abandoned delete has written ahead."""
     tables = content.tables
-    written = packs.places(tables.state)
+    written = tombstone_blocks.places(tables.state)
     batch = new_batch()
-    for place in written[packs.up_to(written, content.revision) :]:
+    for place in written[tombstone_blocks.up_to(written, content.revision) :]:
         batch.delete(place.row, tables.events_family)
-        packs.forget(batch, place)
+        tombstone_blocks.forget(batch, place)
     tables.write(batch)
 
 

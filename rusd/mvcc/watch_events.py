@@ -8,12 +8,12 @@ from collections.abc import Generator, Iterator
 from itertools import pairwise
 from typing import Final, NamedTuple, TypeGuard
 
-from rusd.mvcc.content import Change
+from rusd.mvcc.backend import get
+from rusd.mvcc.encoding import DELETED, NO_REVISION, REVISION, U64, event_key, varint
 from rusd.mvcc.keyspace import Keyspace, Transaction
-from rusd.mvcc.packs import events_in
 from rusd.mvcc.ranges import run
-from rusd.mvcc.records import DELETED, NO_REVISION, REVISION, U64, event_key, varint
-from rusd.mvcc.tables import get
+from rusd.mvcc.state import Change
+from rusd.mvcc.tombstone_blocks import events_in
 
 _PIECE_BYTES: Final = 512 << 10
 """A piece ends with the transaction that makes it larger than this."""

@@ -9,10 +9,10 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rusd.backup.archive.payload import decode_events, events_prefix
-from rusd.mvcc import deletion, long_txn, packs
-from rusd.mvcc import recorder as recorder_module
-from rusd.mvcc.recorder import Packs, Piece, Recorder, piece_of
-from rusd.mvcc.tables import rows
+from rusd.mvcc import bulk_delete, incremental_txn, tombstone_blocks
+from rusd.mvcc import change_capture as recorder_module
+from rusd.mvcc.backend import rows
+from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
 from tests.unit.mvcc.opened import Opened, fresh_directory
 from tests.unit.mvcc.requests import KEYS, LEASES, changes
@@ -21,10 +21,10 @@ from tests.unit.mvcc.requests import KEYS, LEASES, changes
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recorder_module, "_FULL", 300)
-    monkeypatch.setattr(deletion, "_STEP", 5)
-    monkeypatch.setattr(packs, "MOST", 2)
-    monkeypatch.setattr(long_txn, "LARGE", 2)
-    monkeypatch.setattr(long_txn, "_FEW", 1)
+    monkeypatch.setattr(bulk_delete, "_STEP", 5)
+    monkeypatch.setattr(tombstone_blocks, "MOST", 2)
+    monkeypatch.setattr(incremental_txn, "LARGE", 2)
+    monkeypatch.setattr(incremental_txn, "_FEW", 1)
 
 
 def recorded(taken: list[Piece | Packs]) -> Iterator[tuple[bytes, bytes]]:
@@ -64,7 +64,7 @@ def test_all_events_that_were_written_are_there_once_and_in_order(script: list[A
                     keyspace.write()
                 case "undo":
                     keyspace.undo()
-                    deletion.erase_ahead(keyspace.content)
+                    bulk_delete.erase_ahead(keyspace.content)
                 case "cut":
                     keyspace.write()
                     recorder.cut()

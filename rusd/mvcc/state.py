@@ -8,13 +8,13 @@ from typing import Final, NamedTuple, cast
 
 from rocksdict import ColumnFamily
 
-from rusd.mvcc import packs
-from rusd.mvcc.changes import Pasts
-from rusd.mvcc.index import Index
-from rusd.mvcc.keys import Keys
-from rusd.mvcc.marks import logged_in, marks_in
-from rusd.mvcc.records import META, META_SIZE, NO_LEASE, REVISION, varint
-from rusd.mvcc.tables import DamagedTableError, Tables, get, new_batch, rows
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import DamagedTableError, Tables, get, new_batch, rows
+from rusd.mvcc.encoding import META, META_SIZE, NO_LEASE, REVISION, varint
+from rusd.mvcc.key_index import Index
+from rusd.mvcc.metadata import logged_in, marks_in
+from rusd.mvcc.revision_delta import Pasts
+from rusd.mvcc.sorted_keys import Keys
 
 
 class Meta(NamedTuple):
@@ -114,8 +114,8 @@ class Content:
         self.revision, self.compacted, self.swept, self.log_extent = marks_in(state)
         self.unwritten = Unwritten(self.revision + 1)
         # A delete that did not finish has written packs ahead, with the revision after this one.
-        found = packs.places(state)
-        self.packs = found[: packs.up_to(found, self.revision)]
+        found = tombstone_blocks.places(state)
+        self.packs = found[: tombstone_blocks.up_to(found, self.revision)]
         """The packs with deletes after the compacted revision, in the order of revisions."""
 
     def __len__(self) -> int:

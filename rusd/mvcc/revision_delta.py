@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.keys import merged
-from rusd.mvcc.packs import events_in
-from rusd.mvcc.records import DELETED, REVISION, event_key
+from rusd.mvcc.encoding import DELETED, REVISION, event_key
+from rusd.mvcc.sorted_keys import merged
+from rusd.mvcc.tombstone_blocks import events_in
 
 _SLICE: Final = 1000
 """Events between two yields: about half a millisecond."""

@@ -15,11 +15,9 @@ from typing import Final, cast
 
 from rocksdict import Snapshot
 
-from rusd.mvcc import packs
-from rusd.mvcc.changes import Changed
-from rusd.mvcc.content import Content
-from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import (
+from rusd.mvcc import tombstone_blocks
+from rusd.mvcc.backend import row_in, rows, values
+from rusd.mvcc.encoding import (
     META,
     META_SIZE,
     NO_REVISION,
@@ -30,7 +28,9 @@ from rusd.mvcc.records import (
     item_of,
     unescape,
 )
-from rusd.mvcc.tables import row_in, rows, values
+from rusd.mvcc.keyspace import Keyspace
+from rusd.mvcc.revision_delta import Changed
+from rusd.mvcc.state import Content
 from rusd.pb.kv_pb2 import KeyValue
 
 _SLICE: Final = 1000
@@ -223,7 +223,7 @@ def _replaced_since(
 ) -> Generator[None, None, tuple[Changed, int]]:
     """The changed keys of [start, end), and how many live, found by the range's keys."""
     latest = rows(content.tables.latest, start, end, again=True)
-    later = content.packs[packs.up_to(content.packs, revision) :]
+    later = content.packs[tombstone_blocks.up_to(content.packs, revision) :]
     replaced = rows(content.tables.history, *history_range(start, end), again=True)
     bound, now = U64.pack(revision), U64.pack(content.revision)
     changed: dict[bytes, bytes] = {}
@@ -242,7 +242,7 @@ def _replaced_since(
     for place in later:
         if place.last < start or (end is not None and place.first >= end):
             continue
-        keys, metas = packs.unpack(row_in(events, place.row))
+        keys, metas = tombstone_blocks.unpack(row_in(events, place.row))
         first = bisect_left(keys, start)
         for number in range(first, len(keys) if end is None else bisect_left(keys, end, first)):
             mod = metas[number * META_SIZE : number * META_SIZE + REVISION.size]

@@ -5,9 +5,9 @@ without protobuf.
 
 from typing import Final
 
+from rusd.mvcc.encoding import u64_at, varint, varint_at
 from rusd.mvcc.errors import LeaseNotFoundError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.records import u64_at, varint, varint_at
 from rusd.mvcc.txn import PUT, RANGE, Need, PlainPut, Plan, Result, response
 
 

@@ -6,9 +6,9 @@ from typing import Final, NamedTuple
 
 from rocksdict import Snapshot
 
-from rusd.mvcc.packs import Place
-from rusd.mvcc.records import varint
-from rusd.mvcc.tables import row_in
+from rusd.mvcc.backend import row_in
+from rusd.mvcc.encoding import varint
+from rusd.mvcc.tombstone_blocks import Place
 
 PUT_MARK: Final = 0x12
 """Follows the first 12 bytes of a put's value. No value has this size, so in a piece it shows that

@@ -7,12 +7,12 @@ from functools import partial
 from typing import Final
 
 from rusd.mvcc import txn
-from rusd.mvcc.content import Content
-from rusd.mvcc.deletion import LARGE, Deletion, NotAtOnceError, Steps, write_ahead
+from rusd.mvcc.bulk_delete import LARGE, Deletion, NotAtOnceError, Steps, write_ahead
+from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import AnswerTooLargeError, TooManyKeysError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import MOST_BYTES, read_range, run
-from rusd.mvcc.records import range_end, varint
+from rusd.mvcc.state import Content
 from rusd.mvcc.txn import DELETE_RANGE, PUT, TXN, Operation, Path, Plan, Prepared, Result, count
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
 

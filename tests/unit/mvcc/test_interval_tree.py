@@ -8,8 +8,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc import range_index
-from rusd.mvcc.range_index import RangeIndex
+from rusd.mvcc import interval_tree
+from rusd.mvcc.interval_tree import RangeIndex
 
 Range = tuple[bytes, bytes | None]
 
@@ -23,8 +23,8 @@ ranges = st.one_of(
 @pytest.fixture(autouse=True)
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """So that short tests meet trees of many levels."""
-    monkeypatch.setattr(range_index, "_WIDTH", 3)
-    monkeypatch.setattr(range_index, "_MOST_APART", 4)
+    monkeypatch.setattr(interval_tree, "_WIDTH", 3)
+    monkeypatch.setattr(interval_tree, "_MOST_APART", 4)
 
 
 def holding(present: set[Range], key: bytes) -> list[Range]:

@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.records import U64
+from rusd.mvcc.encoding import U64
 
 APPLIED: Final = Struct(">QQQ")
 LOGGED: Final = Struct(">QQ")

@@ -1,4 +1,4 @@
-"""rusd/mvcc/guarded.py: a write recognized by its bytes is the one that protobuf reads."""
+"""rusd/mvcc/fast_path.py: a write recognized by its bytes is the one that protobuf reads."""
 
 import random
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc.guarded import GuardedPut, ManyPuts, known_txn, plain_put
+from rusd.mvcc.fast_path import GuardedPut, ManyPuts, known_txn, plain_put
 from rusd.mvcc.txn import Plan
 from rusd.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from tests.unit.mvcc.requests import plain_puts, puts, txns

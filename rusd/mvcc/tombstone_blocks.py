@@ -21,8 +21,8 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict, WriteBatch
 
-from rusd.mvcc.records import META_SIZE, NO_REVISION, REVISION, delete_event
-from rusd.mvcc.tables import Tables, rows, rows_under
+from rusd.mvcc.backend import Tables, rows, rows_under
+from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, delete_event
 
 MOST: Final = 1000
 """Keys in a pack."""
