@@ -22,9 +22,9 @@ from rusd.auth.password_hasher import Passwords, check_length
 from rusd.auth.simple_tokens import Login, digest, new_secret
 from rusd.auth.store import Identity
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.headers import Headers
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import Reads
+from rusd.node.linearizable_read import Reads
+from rusd.node.proposer import Pipeline
+from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks

@@ -6,9 +6,9 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
 from rusd.api.decode import parsed
-from rusd.node.headers import Headers
-from rusd.node.reads import Done
+from rusd.node.linearizable_read import Done
 from rusd.node.reconfiguration import JOINS, Reconfiguration
+from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.tasks import Tasks
 from rusd.wire.service import Call, Caller, UnaryMethod
@@ -27,7 +27,7 @@ class Response(Protocol):
 
 
 class Reads(Protocol):
-    """Confirms reads; `rusd.node.reads.Reads` is this."""
+    """Confirms reads; `rusd.node.linearizable_read.Reads` is this."""
 
     def wait(self, done: Done) -> None: ...
 

@@ -13,7 +13,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.authenticator import Identities
-from rusd.node.reads import Reads
+from rusd.node.linearizable_read import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.statemachine.membership import Membership

@@ -30,10 +30,10 @@ from rusd.mvcc.incremental_txn import compares_many
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import Slices, read_range, stream_range
 from rusd.mvcc.txn import PlainPut, Plan, read_only_txn
-from rusd.node.headers import Headers
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import Reads
+from rusd.node.linearizable_read import Reads
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
+from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,

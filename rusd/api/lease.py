@@ -15,10 +15,12 @@ from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.lease.lessor import MAX_TTL, Lessor, NoSuchLeaseError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.headers import Headers
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import Reads
+from rusd.node.lease_expiry import LeaseExpiry
+from rusd.node.lease_renewal import Renewals, time_to_live
+from rusd.node.linearizable_read import Reads
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
+from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -30,8 +32,6 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from rusd.statemachine.entry import Kind
-from rusd.upkeep.lease_expiry import LeaseExpiry
-from rusd.upkeep.renewals import Renewals, time_to_live
 from rusd.wire.grpc import Status
 from rusd.wire.service import Call, Client, ServerStream, StreamMethod, UnaryMethod
 

@@ -13,11 +13,12 @@ from rusd.api.read_scheduler import run_sliced
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
+from rusd.node.divergence import reason
 from rusd.node.errors import TransferError
-from rusd.node.headers import Headers
-from rusd.node.pipeline import Pipeline
+from rusd.node.leader_transfer import Transfer
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
-from rusd.node.transfer import Transfer
+from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.tasks import Tasks
@@ -26,7 +27,6 @@ from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
 from rusd.upkeep.compactor import Compactor
 from rusd.upkeep.defragmentation import Defragmentation
-from rusd.upkeep.divergence import reason
 from rusd.upkeep.quota import DEFAULT
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, UnaryMethod

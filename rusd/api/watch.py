@@ -14,7 +14,7 @@ from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.watch import Watcher, Watchers
 from rusd.mvcc.watch_events import Piece, Selection, fragments
-from rusd.node.headers import Headers
+from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.statemachine.rights import READ
 from rusd.wire.grpc import Status

@@ -9,7 +9,7 @@ from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
 from rusd.backup.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.headers import Headers
+from rusd.node.response_header import Headers
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import KeyRange, key_range
 from rusd.runtime.tasks import Tasks

@@ -12,7 +12,8 @@ from rusd.api.maintenance import Maintenance
 from rusd.api.snapshot import BackupService
 from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest, steps
-from rusd.node.headers import Headers
+from rusd.node.remediation_log import Acts
+from rusd.node.response_header import Headers
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -21,7 +22,6 @@ from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.level import Level
 from rusd.statemachine.membership import Membership
-from rusd.upkeep.acts import Acts
 from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.upkeep.finalization import Finalization, FinalizationError
 from rusd.wire.grpc import Code, Status

@@ -24,10 +24,10 @@ from rusd.console.key_usage import Grouping, Usage, usage
 from rusd.console.request_sampler import Kind, Sample, Sampler
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.headers import Headers
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import Reads
+from rusd.node.linearizable_read import Reads
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
+from rusd.node.response_header import Headers
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range

@@ -18,7 +18,7 @@ from rusd.config.flag_types import InitialMember, parse_initial_cluster
 from rusd.config.go_literals import parse_int
 from rusd.config.srv import look_up
 from rusd.config.url import in_order, parse_url, same_address
-from rusd.environment import silence_grpc
+from rusd.node.environment import silence_grpc
 from rusd.node.errors import BootstrapError
 from rusd.runtime.log import Logger
 from rusd.statemachine.identity import member_id

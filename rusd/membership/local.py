@@ -13,8 +13,8 @@ from typing import Final
 from rusd.config import Config
 from rusd.membership.probe import Urls, urls_of
 from rusd.mvcc.metadata import marks_in
+from rusd.node.error_reporter import is_damage
 from rusd.node.errors import BootstrapError
-from rusd.node.fault_reports import is_damage
 from rusd.node.recovery import FIRST
 from rusd.pb import membership_pb2 as pb
 from rusd.raft.history import History, Position, Relation, decode_epoch

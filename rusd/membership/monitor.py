@@ -16,7 +16,6 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
-from rusd.environment import Environment
 from rusd.membership import conflicts, control
 from rusd.membership.conflicts import Verdict, View
 from rusd.membership.decision import is_generated
@@ -30,7 +29,8 @@ from rusd.membership.probe import (
     probe,
     urls_of,
 )
-from rusd.node.fault_reports import Damage
+from rusd.node.environment import Environment
+from rusd.node.error_reporter import Damage
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError

@@ -5,15 +5,15 @@ from collections.abc import Callable
 from typing import Final
 
 from rusd.membership.rejoin import RETRYABLE
-from rusd.node.pipeline import Pipeline
+from rusd.node.proposer import Pipeline
 from rusd.node.reconfiguration import Reconfiguration
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.transport import Peers
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.identity import Origin
 from rusd.statemachine.membership import Membership
-from rusd.upkeep.acts import Acts
 
 _POLL_S: Final = 0.5
 

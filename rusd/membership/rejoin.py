@@ -12,8 +12,9 @@ from google.protobuf.message import DecodeError
 
 from rusd.membership.probe import Ask, Urls, urls_of
 from rusd.node.errors import DivergedError, ReconfigurationError, StoppedError, TimedOutError
-from rusd.node.reads import UNCONFIRMED, Reads
+from rusd.node.linearizable_read import UNCONFIRMED, Reads
 from rusd.node.reconfiguration import Reconfiguration
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
@@ -22,7 +23,6 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.raft.confchange import ConfChangeError
 from rusd.statemachine.membership import Membership, MembershipError
-from rusd.upkeep.acts import Acts
 
 _CONFIRM_TIMEOUT_S: Final = 3.0
 """Timeout of the quorum confirmation, and of the request for the token."""

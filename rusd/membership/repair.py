@@ -15,13 +15,14 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
-from rusd.environment import Environment
 from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, Health, HistoryMonitor
 from rusd.membership.rejoin import RETRYABLE
+from rusd.node.environment import Environment
 from rusd.node.errors import TransferError
+from rusd.node.leader_transfer import Transfer
 from rusd.node.reconfiguration import HEALTH_INTERVAL, Reconfiguration
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
-from rusd.node.transfer import Transfer
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
@@ -30,7 +31,6 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.identity import Origin
 from rusd.statemachine.membership import Membership
 from rusd.storage.divergence import blocking_aside
-from rusd.upkeep.acts import Acts
 
 _POLL_S: Final = 1.0
 _REPLACE_TIMEOUT_S: Final = 20.0

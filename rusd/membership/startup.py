@@ -15,7 +15,6 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.config.validate import check_bootstrap
-from rusd.environment import Environment
 from rusd.membership import decision
 from rusd.membership.decision import (
     AddMember,
@@ -39,6 +38,7 @@ from rusd.membership.probe import (
     probe,
     urls_of,
 )
+from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
 from rusd.node.identity import Identity
 from rusd.pb import membership_pb2 as pb

@@ -9,10 +9,10 @@ from random import Random
 from typing import Final
 
 from rusd.config.url import parse_url
-from rusd.environment import REAL
 from rusd.node import errors
-from rusd.node.leadership import by_leader
-from rusd.node.pipeline import Pipeline
+from rusd.node.environment import REAL
+from rusd.node.leader_forward import by_leader
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError

@@ -5,13 +5,13 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
-from rusd.environment import REAL
 from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import LogExtent
+from rusd.node.environment import REAL
+from rusd.node.error_reporter import Defects
 from rusd.node.errors import BootstrapError, DamagedDataError
-from rusd.node.fault_reports import Defects
 from rusd.node.identity import Identity, founded_by
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, changed, is_joint

@@ -9,9 +9,10 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Final, Protocol
 
-from rusd.environment import REAL, Environment
 from rusd.mvcc.bulk_delete import Steps
-from rusd.node.log_writer import Job, LogWriter
+from rusd.node.environment import REAL, Environment
+from rusd.node.snapshot.staging import Staged
+from rusd.node.wal_writer import Job, LogWriter
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.message import (
     NOBODY,
@@ -27,7 +28,6 @@ from rusd.raft.message import (
 from rusd.raft.raw_node import RawNode
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.log import Logger
-from rusd.snapshots.staging import Staged
 from rusd.statemachine.alarms import Raised
 from rusd.statemachine.entry import batch_of
 from rusd.storage.errors import NoRoomError

@@ -15,7 +15,6 @@ from rusd.backup.archive.clock import CommitTimes
 from rusd.backup.archive.context import Context, Counters
 from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
-from rusd.environment import REAL, Environment
 from rusd.lease.lessor import Lessor
 from rusd.membership.discovery import discovered
 from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
@@ -25,16 +24,24 @@ from rusd.membership.rejoin import RejoinServer
 from rusd.membership.repair import CorruptionRepair
 from rusd.membership.startup import Startup, StartupHooks
 from rusd.mvcc.watch import Watchers
-from rusd.node.connections import Connections
+from rusd.node.divergence import report_divergence
+from rusd.node.environment import REAL, Environment
+from rusd.node.error_reporter import Damage
 from rusd.node.errors import DivergedError
-from rusd.node.fault_reports import Damage
-from rusd.node.headers import Headers
-from rusd.node.pipeline import Pipeline, PipelineLimits
-from rusd.node.reads import Reads
+from rusd.node.leader_transfer import Transfer
+from rusd.node.lease_expiry import LeaseExpiry
+from rusd.node.lease_renewal import Renewals
+from rusd.node.linearizable_read import Reads
+from rusd.node.log_truncation import Truncation
+from rusd.node.proposer import Pipeline, PipelineLimits
+from rusd.node.raft_transport import Connections
 from rusd.node.reconfiguration import Reconfiguration
 from rusd.node.recovery import Recovered, recover
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
-from rusd.node.transfer import Transfer
+from rusd.node.response_header import Headers
+from rusd.node.snapshot.receiver import SnapshotReceiver
+from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import Purpose
 from rusd.peers.transport import Peers
@@ -45,8 +52,6 @@ from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import later_than
 from rusd.runtime.log import Logger
-from rusd.snapshots.receiving import SnapshotReceiver
-from rusd.snapshots.sending import SnapshotSender
 from rusd.storage import divergence
 from rusd.storage.engine import SMALL, Engine
 from rusd.storage.folders import keep_private, lock_directory, replace_file
@@ -54,24 +59,19 @@ from rusd.storage.format import claim, set_format
 from rusd.storage.log_place import find_log, pair_log
 from rusd.storage.wal import Wal
 from rusd.upkeep import member_checks
-from rusd.upkeep.acts import Acts
 from rusd.upkeep.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
 from rusd.upkeep.compactor import Compactor
 from rusd.upkeep.defragmentation import Defragmentation
 from rusd.upkeep.diagnostics import Source
 from rusd.upkeep.disk_space import DiskSpace
-from rusd.upkeep.divergence import report_divergence
 from rusd.upkeep.finalization import Finalization
 from rusd.upkeep.hash_comparison import HashComparison
-from rusd.upkeep.lease_expiry import LeaseExpiry
 from rusd.upkeep.publication import publish
 from rusd.upkeep.quota import Quota
 from rusd.upkeep.reclaiming import Reclaiming
-from rusd.upkeep.renewals import Renewals
 from rusd.upkeep.revision_times import RevisionTimes
 from rusd.upkeep.scrub import Scrubber
 from rusd.upkeep.slow_disk import SlowDisk
-from rusd.upkeep.truncation import Truncation
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:

@@ -20,8 +20,8 @@ from rusd.auth.token_provider import TokenOptionsError, provider
 from rusd.config import Config, ConfigError
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
+from rusd.node.error_reporter import advice
 from rusd.node.errors import BootstrapError, DamagedDataError, DivergedError
-from rusd.node.fault_reports import advice
 from rusd.runtime import installation
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings

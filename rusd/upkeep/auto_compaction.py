@@ -6,8 +6,8 @@ from functools import partial
 from typing import Final, Protocol
 
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.pipeline import Pipeline
 from rusd.node.proposal import Proposal
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CompactionRequest
 from rusd.runtime.log import Logger

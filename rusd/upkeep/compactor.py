@@ -3,10 +3,10 @@
 import asyncio
 from collections.abc import Callable, Iterator
 
-from rusd.environment import REAL, Environment
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.compaction import SLICE, sweep
 from rusd.mvcc.keyspace import Keyspace
+from rusd.node.environment import REAL, Environment
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.log import Logger
 

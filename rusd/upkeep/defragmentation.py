@@ -3,7 +3,7 @@
 import asyncio
 from concurrent.futures import Executor
 
-from rusd.node.fault_reports import Damage
+from rusd.node.error_reporter import Damage
 from rusd.runtime.histogram import LONG_SECONDS, Histogram
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine

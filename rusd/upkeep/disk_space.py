@@ -8,9 +8,9 @@ member shows the alarm NOSPACE to its own clients.
 import asyncio
 from typing import Final
 
-from rusd.node.pipeline import Pipeline
+from rusd.node.leader_transfer import Transfer
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
-from rusd.node.transfer import Transfer
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import DiskFullError
 

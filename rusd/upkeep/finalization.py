@@ -14,8 +14,8 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from rusd.node.pipeline import Pipeline
 from rusd.node.proposal import Proposal
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method

@@ -15,8 +15,8 @@ from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
 from rusd.node.errors import DivergedError
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import UNCONFIRMED, Reads
+from rusd.node.linearizable_read import UNCONFIRMED, Reads
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT
 from rusd.peers.errors import PeerCallError, PeerUnreachableError

@@ -13,15 +13,15 @@ from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.fault_reports import ADVICE, Damage
+from rusd.node.divergence import reason
+from rusd.node.divergence import remedy as divergence_remedy
+from rusd.node.error_reporter import ADVICE, Damage
 from rusd.peers.transport import Peers
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
 from rusd.upkeep.diagnostics import Check, Finding, Severity, display_name
-from rusd.upkeep.divergence import reason
-from rusd.upkeep.divergence import remedy as divergence_remedy
 from rusd.upkeep.quota import NEAR, Quota
 from rusd.upkeep.revision_times import RevisionTimes
 

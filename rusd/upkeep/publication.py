@@ -5,8 +5,8 @@ from collections.abc import Sequence
 from typing import Final
 
 from rusd.node.errors import DivergedError
-from rusd.node.pipeline import Pipeline
 from rusd.node.proposal import Proposal
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.statemachine.entry import Kind

@@ -13,14 +13,14 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from rusd.node.connections import Connections
-from rusd.node.pipeline import Pipeline
+from rusd.node.proposer import Pipeline
+from rusd.node.raft_transport import Connections
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import SMALL
-from rusd.upkeep.acts import Acts
 from rusd.upkeep.auto_compaction import AutoCompaction
 from rusd.upkeep.defragmentation import Defragmentation
 from rusd.upkeep.quota import NEAR, Quota

@@ -6,9 +6,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from rusd.environment import Environment
 from rusd.mvcc.backend import DamagedTableError
-from rusd.node.fault_reports import Damage
+from rusd.node.environment import Environment
+from rusd.node.error_reporter import Damage
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 from rusd.storage.folders import checkpoint_folder

@@ -7,10 +7,10 @@ entry needs the disks of all others: one more slow disk would stop the cluster.
 import asyncio
 from typing import Final
 
+from rusd.node.leader_transfer import Transfer
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
-from rusd.node.transfer import Transfer
 from rusd.runtime.log import Logger
-from rusd.upkeep.acts import Acts
 
 _LOOK: Final = 0.2
 """Seconds between two looks at the log's write."""

@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.auth.simple_tokens import SimpleTokens
-from rusd.environment import Environment
 from rusd.mvcc.hashing import hash_history
+from rusd.node.environment import Environment
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger

@@ -453,11 +453,11 @@ MUTATIONS: Final = {
         ),
     ),
     "divergence-forgotten": Mutation(
-        "upkeep/divergence.py",
+        "node/divergence.py",
         "            keep_divergence(data, divergence)\n",
         "            pass\n",
         (
-            "tests/unit/upkeep/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",
+            "tests/unit/node/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",
         ),
     ),
     "diverged-streams": Mutation(
@@ -465,7 +465,7 @@ MUTATIONS: Final = {
         "if self._replica.divergence is not None and method.path not in _OF_DIVERGED:",
         "if False:",
         (
-            "tests/unit/upkeep/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",
+            "tests/unit/node/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",
         ),
     ),
     # The archive.
@@ -764,35 +764,35 @@ MUTATIONS: Final = {
     ),
     # Log truncation.
     "truncate-after-failed-flush": Mutation(
-        "upkeep/truncation.py",
+        "node/log_truncation.py",
         "error=error)\n            return\n",
         "error=error)\n",
         (
-            "tests/unit/upkeep/test_truncation.py::test_a_member_alone_keeps_next_to_nothing_but_all_that_is_not_flushed",
+            "tests/unit/node/test_log_truncation.py::test_a_member_alone_keeps_next_to_nothing_but_all_that_is_not_flushed",
         ),
     ),
     "truncate-unflushed": Mutation(
-        "upkeep/truncation.py",
+        "node/log_truncation.py",
         "kept = flushed + 1",
         "kept = self._replica.raw.last_index + 1",
         (
-            "tests/unit/upkeep/test_truncation.py::test_truncation_keeps_the_entries_applied_during_a_flush",
+            "tests/unit/node/test_log_truncation.py::test_truncation_keeps_the_entries_applied_during_a_flush",
         ),
     ),
     "truncate-followers-entries": Mutation(
-        "upkeep/truncation.py",
+        "node/log_truncation.py",
         "kept = min(kept, self._replica.raw.first_index)",
         "pass",
         (
-            "tests/unit/upkeep/test_truncation.py::test_what_is_in_memory_for_followers_stays_on_disk_too",
+            "tests/unit/node/test_log_truncation.py::test_what_is_in_memory_for_followers_stays_on_disk_too",
         ),
     ),
     "truncate-during-snapshot": Mutation(
-        "upkeep/truncation.py",
+        "node/log_truncation.py",
         "if needed is not None:",
         "if False:",
         (
-            "tests/unit/upkeep/test_truncation.py::test_more_is_kept_for_who_is_being_sent_a_snapshot_but_not_all",
+            "tests/unit/node/test_log_truncation.py::test_more_is_kept_for_who_is_being_sent_a_snapshot_but_not_all",
         ),
     ),
     # Requests.
@@ -803,28 +803,28 @@ MUTATIONS: Final = {
         ("tests/unit/api/test_interceptors.py",),
     ),
     "stale-read": Mutation(
-        "node/reads.py",
+        "node/linearizable_read.py",
         "self._unapplied, self._replica.applied_index",
         "self._unapplied, self._replica.raw.applied",
-        ("tests/unit/node/test_reads.py",),
+        ("tests/unit/node/test_linearizable_read.py",),
     ),
     "applied-twice": Mutation(
-        "node/pipeline.py",
+        "node/proposer.py",
         "self._pending[number] = batch._replace(term=_UNCERTAIN)",
         "pass",
         ("tests/unit/node/test_forwarding.py",),
     ),
     "old-expiries": Mutation(
-        "node/pipeline.py",
+        "node/proposer.py",
         "kept = [not _leaders_alone(request) for",
         "kept = [True for",
-        ("tests/unit/upkeep/test_renewals.py",),
+        ("tests/unit/node/test_lease_renewal.py",),
     ),
     "early-renewal": Mutation(
-        "upkeep/renewals.py",
+        "node/lease_renewal.py",
         "if found.logged_in_full:",
         "if True:",
-        ("tests/unit/upkeep/test_renewals.py",),
+        ("tests/unit/node/test_lease_renewal.py",),
     ),
     "stale-permissions": Mutation(
         "auth/store.py",

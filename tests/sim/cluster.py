@@ -26,6 +26,7 @@ from rusd.backup.producer import OpenBackup
 from rusd.mvcc import bulk_delete, incremental_txn
 from rusd.mvcc.backend import rows
 from rusd.mvcc.hashing import hash_history
+from rusd.node import log_truncation
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
 from rusd.runtime.feature_levels import LEVEL
@@ -34,7 +35,6 @@ from rusd.statemachine import apply
 from rusd.storage import engine, wal
 from rusd.storage.engine import Engine
 from rusd.storage.format import claim
-from rusd.upkeep import truncation
 from rusd.upkeep.archive_status import recovery_point_age
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
@@ -66,9 +66,9 @@ _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (apply, "LARGE", 3),
     (bulk_delete, "_STEP", 2),
     *FAST_ARCHIVE,
-    (truncation, "_MARK_ENTRIES", 3),
-    (truncation, "_KEPT_MARKS", 1),
-    (truncation, "_KEPT_MARKS_AT_MOST", 10),
+    (log_truncation, "_MARK_ENTRIES", 3),
+    (log_truncation, "_KEPT_MARKS", 1),
+    (log_truncation, "_KEPT_MARKS_AT_MOST", 10),
 )
 """Limits, and what they are in place of thousands. So the log has several files, a delete takes
 steps, and a member that was away for a while needs a snapshot."""

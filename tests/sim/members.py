@@ -16,10 +16,10 @@ from typing import Any, Final, cast
 from rusd.api.errors import status_of
 from rusd.client.errors import StatusError
 from rusd.config import load
-from rusd.environment import Environment, Thread
 from rusd.membership.decision import Wait
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
+from rusd.node.environment import Environment, Thread
 from rusd.node.errors import DivergedError
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger

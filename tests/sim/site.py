@@ -25,11 +25,11 @@ from rusd.backup.restore import Bump, restore
 from rusd.backup.writer import export
 from rusd.config import load
 from rusd.membership import control
+from rusd.node import log_truncation
 from rusd.node.identity import founder
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.storage import divergence, engine, wal
 from rusd.storage.engine import Engine
-from rusd.upkeep import truncation
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
 from tests.sim.archive import START
@@ -43,9 +43,9 @@ from tests.sim.violation import ViolationError, require
 
 _LIMITS: Final = (
     (wal, "SEGMENT_BYTES", 4 << 10),
-    (truncation, "_MARK_ENTRIES", 3),
-    (truncation, "_KEPT_MARKS", 1),
-    (truncation, "_KEPT_MARKS_AT_MOST", 10),
+    (log_truncation, "_MARK_ENTRIES", 3),
+    (log_truncation, "_KEPT_MARKS", 1),
+    (log_truncation, "_KEPT_MARKS_AT_MOST", 10),
     (engine, "_modest_threads", Env),
     (Engine, "size", lambda _: 0),
     (Forks, "start", lambda _, work: work()),  # a worker of a process pool cannot fork

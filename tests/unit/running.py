@@ -11,8 +11,8 @@ from typing import Any, Self
 
 from rusd.api.errors import status_of
 from rusd.config import Config, load
-from rusd.environment import REAL, Environment
 from rusd.mvcc.backend import Tables
+from rusd.node.environment import REAL, Environment
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger

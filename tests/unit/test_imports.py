@@ -1,5 +1,5 @@
 """The rooms of rusd/: each uses those below it, and none above. What depends on clocks, chance or
-threads gets them from `rusd/environment.py`.
+threads gets them from `rusd/node/environment.py`.
 """
 
 import ast
@@ -133,4 +133,4 @@ def test_what_is_simulated_has_clocks_chance_and_threads_from_its_caller() -> No
         if module != "rusd" and room(module) in SIMULATED
         for name in taken_from_outside(tree)
     }
-    assert found == set(), "take it from rusd/environment.py"
+    assert found == set(), "take it from rusd/node/environment.py"

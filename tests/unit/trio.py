@@ -18,10 +18,10 @@ from unittest.mock import AsyncMock, patch
 
 import uvloop
 
-from rusd.environment import Environment
 from rusd.membership.startup import Startup, StartupHooks
+from rusd.node.environment import Environment
 from rusd.node.identity import Identity
-from rusd.node.pipeline import PipelineLimits
+from rusd.node.proposer import PipelineLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
 from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError

@@ -14,9 +14,9 @@ from typing import Any, Final
 
 import pytest
 
-from rusd.environment import REAL
 from rusd.membership.local import Disk, Local
 from rusd.mvcc.backend import Tables, rows
+from rusd.node.environment import REAL
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASES as LEVELS

@@ -49,7 +49,7 @@ CHANGES: Final = {
                 "            Kind.TAG: lambda tag: (keyspace.revision, tag),\n",
             ),
             (
-                "rusd/upkeep/lease_expiry.py",
+                "rusd/node/lease_expiry.py",
                 "        self._go_round()\n",
                 "        self._go_round()\n"
                 "        self._pipeline.propose(Kind.TAG, b'x', b'x', None, 0)\n",

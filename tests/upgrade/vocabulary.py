@@ -13,10 +13,10 @@ from rusd.lease.lessor import ROW_PREFIX
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
 from rusd.mvcc.journal import JOURNAL_PREFIX
 from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
+from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import FrameKind, Method, Purpose, Reason
 from rusd.raft.message import EntryKind, MessageKind
-from rusd.snapshots.protocol import RefusalCode, SnapshotFrame
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.epochs import EPOCH_PREFIX

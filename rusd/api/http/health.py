@@ -9,8 +9,8 @@ from urllib.parse import parse_qs
 
 from rusd.api import errors
 from rusd.api.http.router import get_only
-from rusd.node.fault_reports import Damage
-from rusd.node.reads import Reads
+from rusd.node.error_reporter import Damage
+from rusd.node.linearizable_read import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.statemachine.apply import Applier

@@ -22,8 +22,8 @@ from rusd.backup.archive.status import Status
 from rusd.config import Config, ConfigError
 from rusd.mvcc.backend import DamagedTableError
 from rusd.node.errors import TransferError
-from rusd.node.reads import UNCONFIRMED
-from rusd.node.transfer import Transfer
+from rusd.node.leader_transfer import Transfer
+from rusd.node.linearizable_read import UNCONFIRMED
 from rusd.objectstore.connect import INSTALL_HINT, check_settings
 from rusd.objectstore.interface import StoreError
 from rusd.pb import archive_pb2 as pb

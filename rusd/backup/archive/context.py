@@ -10,10 +10,11 @@ from typing import Final, TypeVar
 
 from rusd.backup.archive.clock import CommitTimes
 from rusd.backup.archive.errors import ArchiveError
-from rusd.environment import Environment
-from rusd.node.pipeline import Pipeline
+from rusd.node.environment import Environment
+from rusd.node.linearizable_read import Reads
 from rusd.node.proposal import Proposal
-from rusd.node.reads import Reads
+from rusd.node.proposer import Pipeline
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.objectstore.interface import Store, StoreError
 from rusd.runtime.log import Logger
@@ -21,7 +22,6 @@ from rusd.statemachine.apply import Applier
 from rusd.statemachine.archive import Update
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
-from rusd.upkeep.acts import Acts
 
 T = TypeVar("T")
 

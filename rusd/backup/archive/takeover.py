@@ -78,7 +78,7 @@ async def take_over(
 ) -> tuple[pb.Timeline, TimelineEnd]:
     """Returns the timeline to write, and its end.
 
-    Raises StoreError, ArchiveError and `rusd.node.reads.UNCONFIRMED`.
+    Raises StoreError, ArchiveError and `rusd.node.linearizable_read.UNCONFIRMED`.
     """
     timeline = current_timeline(context)
     end = await client.run(partial(read_end, keyring, timeline))

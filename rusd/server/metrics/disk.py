@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from rusd.api.snapshot import BackupService
-from rusd.node.fault_reports import Damage
+from rusd.node.error_reporter import Damage
 from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine

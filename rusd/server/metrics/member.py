@@ -7,15 +7,15 @@ import rusd
 from rusd.config.feature_gates import MEANINGFUL
 from rusd.membership.conflicts import Verdict
 from rusd.membership.monitor import HistoryMonitor
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import Reads
+from rusd.node.linearizable_read import Reads
+from rusd.node.proposer import Pipeline
 from rusd.node.reconfiguration import Reconfiguration
+from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
 from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.level import Level
-from rusd.upkeep.acts import Acts
 from rusd.upkeep.quota import DEFAULT
 
 _STAGE: Final = "ALPHA"

@@ -2,10 +2,10 @@
 
 from collections.abc import Callable, Mapping
 
+from rusd.node.snapshot.stats import Transfers
 from rusd.peers.traffic import Traffic
 from rusd.peers.transport import Peers
 from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
-from rusd.snapshots.transfers import Transfers
 
 
 def peer_families(peers: Peers, local: int) -> list[Family]:

@@ -14,7 +14,7 @@ from rusd.auth.bcrypt_worker import THREADS
 from rusd.auth.errors import VerifyOnlyError
 from rusd.auth.simple_tokens import NoTokens, SimpleTokens
 from rusd.auth.store import Identity
-from rusd.node.pipeline import PipelineLimits
+from rusd.node.proposer import PipelineLimits
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (
     AuthEnableRequest,

@@ -8,7 +8,7 @@ from typing import Any, cast
 import pytest
 
 from rusd.api import errors
-from rusd.node import log_writer
+from rusd.node import wal_writer
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
     NOSPACE,
@@ -21,7 +21,7 @@ from rusd.server.metrics.member import member_families
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.unit.api.http.test_gateway import Exchange
 from tests.unit.api.test_maintenance import Service, serving
-from tests.unit.node.test_log_writer import no_room
+from tests.unit.node.test_wal_writer import no_room
 from tests.unit.running import MEMBER_ID, Running, until
 
 PROBES = (
@@ -75,7 +75,7 @@ class Looks:
 async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(log_writer, "_RETRY", 0.02)
+    monkeypatch.setattr(wal_writer, "_RETRY", 0.02)
 
     async with serving(tmp_path) as service:
         member, looks = service.member, Looks(service)

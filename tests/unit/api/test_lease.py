@@ -7,7 +7,7 @@ import pytest
 
 from rusd.api import errors
 from rusd.api.lease import KeepAlive
-from rusd.node.pipeline import PipelineLimits
+from rusd.node.proposer import PipelineLimits
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,

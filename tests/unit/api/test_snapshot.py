@@ -17,8 +17,8 @@ from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.log import Logger
 from rusd.wire.service import StreamHandler
 from tests.unit.api.fakes import RecordedStream
+from tests.unit.node.snapshot.transferring import SENDER, site
 from tests.unit.running import until
-from tests.unit.snapshots.transferring import SENDER, site
 
 
 @asynccontextmanager

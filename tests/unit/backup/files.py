@@ -38,7 +38,7 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.unit.backup.bbolt.files import written
 from tests.unit.mvcc.opened import finished
-from tests.unit.snapshots.transferring import Site
+from tests.unit.node.snapshot.transferring import Site
 
 Items = dict[bytes, bytes]
 IDENTITY = Identity(77, Member(ID=7, name="new", peerURLs=["http://n:2380"]))

@@ -27,7 +27,7 @@ from tests.cluster.calls import ask
 from tests.members import Member, rusd_command
 from tests.unit.backup.files import content, exported, fill, made, record, serving
 from tests.unit.crashing import crashes
-from tests.unit.snapshots.transferring import SENDER, site
+from tests.unit.node.snapshot.transferring import SENDER, site
 
 FIRST = f"wal/{0:016x}-{0:016x}.wal"
 QUIET = Logger(outputs=())

@@ -9,7 +9,7 @@ from rusd.backup import schema
 from rusd.backup.bbolt.reader import Database
 from rusd.backup.export_worker import SIZE
 from tests.unit.backup.files import exported, fill
-from tests.unit.snapshots.transferring import SENDER, site
+from tests.unit.node.snapshot.transferring import SENDER, site
 
 
 async def test_the_program_ends_with_the_member_that_started_it(tmp_path: Path) -> None:

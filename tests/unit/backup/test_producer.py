@@ -10,8 +10,8 @@ import pytest
 
 from rusd.backup import producer
 from rusd.backup.producer import BackupError, Backups, TooManyBackupsError
+from tests.unit.node.snapshot.transferring import SENDER, Site, site
 from tests.unit.running import SECONDS, until
-from tests.unit.snapshots.transferring import SENDER, Site, site
 
 
 @asynccontextmanager

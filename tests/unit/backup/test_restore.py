@@ -25,7 +25,7 @@ from tests.unit.backup.files import (
     serving,
     swept,
 )
-from tests.unit.snapshots.transferring import SENDER, site
+from tests.unit.node.snapshot.transferring import SENDER, site
 
 
 @pytest.mark.parametrize("round_", range(2))

@@ -7,10 +7,10 @@ from pathlib import Path
 import pytest
 
 from rusd.config import load
-from rusd.environment import REAL
 from rusd.membership import startup
 from rusd.membership.local import Disk, Local, Restart, inspect, restart_after
 from rusd.membership.startup import Startup, StartupHooks
+from rusd.node.environment import REAL
 from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.log import Logger

@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.node import pipeline
-from rusd.node.pipeline import PipelineLimits
+from rusd.node import proposer as pipeline
+from rusd.node.proposer import PipelineLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder, until
 from tests.unit.trio import Trio, revision, three

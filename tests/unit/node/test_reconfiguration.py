@@ -15,7 +15,7 @@ from rusd.node.errors import (
     TimedOutError,
     UnhealthyError,
 )
-from rusd.node.pipeline import Pipeline
+from rusd.node.proposer import Pipeline
 from rusd.node.reconfiguration import HEALTH_INTERVAL, Reconfiguration
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member

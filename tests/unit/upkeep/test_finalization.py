@@ -7,7 +7,7 @@ from pathlib import Path
 from unittest.mock import patch
 
 from rusd.api.errors import LEASE_NOT_FOUND, NOT_FINALIZED
-from rusd.environment import REAL
+from rusd.node.environment import REAL
 from rusd.pb.rpc_pb2 import CompactionRequest, CompactionResponse, PutRequest, PutResponse
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime import feature_levels

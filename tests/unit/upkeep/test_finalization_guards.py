@@ -8,7 +8,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.environment import REAL
+from rusd.node.environment import REAL
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import Method
 from rusd.runtime.feature_levels import LEVEL

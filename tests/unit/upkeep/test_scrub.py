@@ -8,14 +8,14 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
-from rusd.environment import REAL, Environment
 from rusd.mvcc.backend import EVENTS, DamagedTableError
-from rusd.node.fault_reports import Damage
+from rusd.node.environment import REAL, Environment
+from rusd.node.error_reporter import Damage
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.log import Logger
 from rusd.upkeep.scrub import Scrubber
+from tests.unit.node.snapshot.transferring import Site, pair
 from tests.unit.running import SECONDS, until
-from tests.unit.snapshots.transferring import Site, pair
 from tests.unit.storage.corrupting import flip, largest_file
 from tests.unit.trio import Trio
 

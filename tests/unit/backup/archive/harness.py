@@ -16,7 +16,7 @@ from click.testing import CliRunner, Result
 
 from rusd.backup.archive import archiver, leader, spool
 from rusd.cli.archive import archive as archive_command
-from rusd.environment import REAL
+from rusd.node.environment import REAL
 from rusd.objectstore.directory import DirectoryStore
 from rusd.objectstore.interface import ObjectInfo, StoreError, Writer
 from rusd.pb.overview_pb2 import Archive as Report

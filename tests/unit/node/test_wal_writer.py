@@ -10,8 +10,8 @@ from typing import Any, cast
 
 import pytest
 
-from rusd.node import log_writer
-from rusd.node.log_writer import LogWriter
+from rusd.node import wal_writer
+from rusd.node.wal_writer import LogWriter
 from rusd.raft.message import Entry
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
@@ -169,7 +169,7 @@ async def test_what_finds_no_room_waits_for_it_and_is_done_in_order(
     """On the loop and on the thread. Jobs that write nothing are done meanwhile, for they may make
     room.
     """
-    monkeypatch.setattr(log_writer, "_RETRY", 0.02)
+    monkeypatch.setattr(wal_writer, "_RETRY", 0.02)
 
     async with opened(tmp_path) as log:
         told: list[NoRoomError | None] = []

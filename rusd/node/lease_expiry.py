@@ -15,7 +15,7 @@ from math import inf
 from typing import Any, Final
 
 from rusd.lease.lessor import Lease
-from rusd.node.pipeline import Pipeline
+from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
 from rusd.statemachine.apply import Applier

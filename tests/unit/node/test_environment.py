@@ -3,7 +3,7 @@
 import threading
 from queue import SimpleQueue
 
-from rusd.environment import REAL
+from rusd.node.environment import REAL
 
 
 def test_a_thread_that_waits_takes_at_once_what_is_handed_over() -> None:

@@ -7,7 +7,7 @@ from pathlib import Path
 import pytest
 
 from rusd.mvcc.backend import DamagedTableError
-from rusd.node.fault_reports import ADVICE, MAKE_ROOM, Damage, advice
+from rusd.node.error_reporter import ADVICE, MAKE_ROOM, Damage, advice
 from rusd.runtime.log import Logger
 from rusd.storage.errors import DamagedLogError, NoRoomError
 

@@ -1,4 +1,4 @@
-"""rusd/upkeep/lease_expiry.py: revocations and checkpoints through a real log."""
+"""rusd/node/lease_expiry.py: revocations and checkpoints through a real log."""
 
 import asyncio
 import time
@@ -6,9 +6,9 @@ from pathlib import Path
 
 from rusd.api import errors
 from rusd.lease.lessor import MAX_DEFERRAL_S, Lease
+from rusd.node.lease_expiry import TICK
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import Kind
-from rusd.upkeep.lease_expiry import TICK
 from tests.unit.running import Recorder, Running, running, until
 from tests.unit.trio import Disk
 

@@ -10,8 +10,8 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from rusd.environment import REAL
 from rusd.mvcc.backend import DamagedTableError
+from rusd.node.environment import REAL
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest

@@ -7,10 +7,10 @@ from typing import Any
 import pytest
 
 from rusd.node.errors import FailedReadError, StoppedError, TimedOutReadError
-from rusd.node.pipeline import PipelineLimits
+from rusd.node.proposer import PipelineLimits
 from rusd.node.replica import Replica
+from rusd.node.snapshot.staging import Staged
 from rusd.raft.message import Message, MessageKind
-from rusd.snapshots.staging import Staged
 from tests.unit.running import SECONDS, Recorder, until
 from tests.unit.trio import Trio, revision, three
 

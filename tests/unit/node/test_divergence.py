@@ -1,4 +1,4 @@
-"""rusd/upkeep/divergence.py: a member whose disk, or whose cluster, has lost what was acknowledged
+"""rusd/node/divergence.py: a member whose disk, or whose cluster, has lost what was acknowledged
 takes no part, serves no clients and says why; also after a restart.
 """
 
@@ -7,12 +7,12 @@ from pathlib import Path
 from unittest.mock import ANY
 
 from rusd.api import errors
+from rusd.node.divergence import reason
 from rusd.node.errors import DivergedError
 from rusd.pb.health_pb2 import HealthCheckResponse
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest, RangeRequest, StatusRequest
 from rusd.raft.message import Divergence
 from rusd.statemachine.entry import Kind
-from rusd.upkeep.divergence import reason
 from tests.unit.api.fakes import RecordedStream
 from tests.unit.api.gated import PUT, RANGE, SERVED, STATUS, WATCH, WITHOUT, Gated
 from tests.unit.api.test_full_disk import get

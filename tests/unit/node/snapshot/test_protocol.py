@@ -7,9 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.peers.errors import PeerProtocolError
-from rusd.raft.message import ConfState, Message, MessageKind, Snapshot
-from rusd.snapshots.protocol import (
+from rusd.node.snapshot.protocol import (
     HEAD,
     MAX_FILES,
     FileInfo,
@@ -26,6 +24,8 @@ from rusd.snapshots.protocol import (
     piece_head,
     read_frame,
 )
+from rusd.peers.errors import PeerProtocolError
+from rusd.raft.message import ConfState, Message, MessageKind, Snapshot
 
 SNAPSHOT = Snapshot(77, 3, ConfState((1, 2), (3,), (1,), (4,), True))
 MESSAGE = Message(MessageKind.SNAPSHOT, 2, 1, 5, snapshot=SNAPSHOT)

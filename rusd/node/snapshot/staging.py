@@ -11,16 +11,16 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rusd.environment import REAL, Environment
 from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import new_batch, rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import LOGGED_ROW, LogExtent
+from rusd.node.environment import REAL, Environment
+from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import release_for
-from rusd.snapshots.protocol import FileInfo, SnapshotError
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.level import Level
 from rusd.storage.engine import Engine, destroy

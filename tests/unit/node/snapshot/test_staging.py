@@ -5,9 +5,9 @@ from zlib import crc32
 
 import pytest
 
+from rusd.node.snapshot.protocol import FileInfo, SnapshotError
+from rusd.node.snapshot.staging import Staging
 from rusd.peers.errors import PeerProtocolError
-from rusd.snapshots.protocol import FileInfo, SnapshotError
-from rusd.snapshots.staging import Staging
 
 FILES = [FileInfo("000012.sst", 10), FileInfo("CURRENT", 4), FileInfo("MANIFEST-000011", 0)]
 CONTENT = [b"0123456789", b"name", b""]

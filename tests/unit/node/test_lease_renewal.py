@@ -1,10 +1,10 @@
-"""rusd/upkeep/renewals.py: under any leader, a lease lasts as long as its holder was told."""
+"""rusd/node/lease_renewal.py: under any leader, a lease lasts as long as its holder was told."""
 
 import asyncio
 from pathlib import Path
 
 from rusd.node.errors import NoLeaderError
-from rusd.node.pipeline import PipelineLimits
+from rusd.node.proposer import PipelineLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder, until
 from tests.unit.trio import Member, Trio, three

@@ -7,8 +7,8 @@ from collections.abc import Iterable
 from typing import Final, Protocol, TypeVar, cast, runtime_checkable
 from zlib import crc32
 
+from rusd.node.snapshot.protocol import HEAD, PIECE_BYTES, checked_head, head
 from rusd.peers.errors import PeerProtocolError, PeerUnreachableError
-from rusd.snapshots.protocol import HEAD, PIECE_BYTES, checked_head, head
 
 T = TypeVar("T")
 

@@ -11,8 +11,8 @@ import pytest
 from rusd.api import errors
 from rusd.mvcc import bulk_delete, incremental_txn, ranges, txn
 from rusd.mvcc.txn import Plan
-from rusd.node import pipeline
-from rusd.node.pipeline import PipelineLimits
+from rusd.node import proposer
+from rusd.node.proposer import PipelineLimits
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -98,7 +98,7 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request that has just arrived is not as old as the queue."""
-    monkeypatch.setattr(pipeline, "_LOOK", 0.002)
+    monkeypatch.setattr(proposer, "_LOOK", 0.002)
     limits = PipelineLimits(request_timeout=0.4, entry_requests=2, next_batch=0)
     async with running(tmp_path, limits=limits) as member:
         caller, tag = Recorder(), 0

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import Final
 
 from rusd.node.errors import DivergedError
-from rusd.node.pipeline import Pipeline
-from rusd.node.reads import Reads
+from rusd.node.linearizable_read import Reads
+from rusd.node.proposer import Pipeline
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.storage.divergence import keep_divergence

@@ -1,4 +1,4 @@
-"""rusd/upkeep/truncation.py: a log of bounded length, with the entries that followers may need."""
+"""rusd/node/log_truncation.py: a log of bounded length, with the entries that followers may need."""
 
 import asyncio
 from collections.abc import Callable
@@ -9,11 +9,11 @@ from unittest.mock import patch
 
 import pytest
 
+from rusd.node import log_truncation as truncation
+from rusd.node.log_truncation import Truncation
 from rusd.node.recovery import FIRST
 from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal
-from rusd.upkeep import truncation
-from rusd.upkeep.truncation import Truncation
 from tests.unit.running import SECONDS, Recorder, Running, running, until
 from tests.unit.trio import revision, three
 

@@ -5,10 +5,10 @@ from pathlib import Path
 import pytest
 
 from rusd.mvcc.backend import EVENTS, LATEST
-from rusd.snapshots import protocol
+from rusd.node.snapshot import protocol
 from rusd.storage.manifest import STATE
+from tests.unit.node.snapshot.transferring import pair
 from tests.unit.running import until
-from tests.unit.snapshots.transferring import pair
 from tests.unit.storage.corrupting import flip, largest_file
 
 

@@ -14,10 +14,9 @@ from typing import Any, Final, NamedTuple
 
 from rusd.auth.store import Identity
 from rusd.config.go_literals import format_duration
-from rusd.environment import REAL, Environment
 from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.metadata import Logged
-from rusd.node.connections import Connections
+from rusd.node.environment import REAL, Environment
 from rusd.node.errors import (
     ConnectionLostError,
     LaterLevelError,
@@ -26,9 +25,10 @@ from rusd.node.errors import (
     StoppedError,
     TimedOutError,
 )
-from rusd.node.headers import Headers
 from rusd.node.proposal import Proposal
+from rusd.node.raft_transport import Connections
 from rusd.node.replica import Replica
+from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChange, ConfChangeError
 from rusd.raft.history import decode_epoch

@@ -10,13 +10,13 @@ from random import Random
 from rusd.lease.lessor import Lessor
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover
+from rusd.node.snapshot.limits import SnapshotLimits
+from rusd.node.snapshot.receiver import SnapshotReceiver
+from rusd.node.snapshot.sender import SnapshotSender
+from rusd.node.snapshot.staging import Staged
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
-from rusd.snapshots.limits import SnapshotLimits
-from rusd.snapshots.receiving import SnapshotReceiver
-from rusd.snapshots.sending import SnapshotSender
-from rusd.snapshots.staging import Staged
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind, encode
 from rusd.storage.engine import Engine

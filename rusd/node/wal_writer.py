@@ -4,7 +4,7 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 
-from rusd.environment import REAL, Environment
+from rusd.node.environment import REAL, Environment
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
 

@@ -16,18 +16,18 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from rusd.environment import REAL, Environment
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.metadata import extent_in
+from rusd.node.environment import REAL, Environment
+from rusd.node.snapshot import protocol
+from rusd.node.snapshot.channel import CUT_OFF, Channel
+from rusd.node.snapshot.limits import Pace, SnapshotLimits
+from rusd.node.snapshot.stats import Transfers
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
-from rusd.snapshots import protocol
-from rusd.snapshots.channel import CUT_OFF, Channel
-from rusd.snapshots.limits import Pace, SnapshotLimits
-from rusd.snapshots.transfers import Transfers
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership

@@ -4,9 +4,9 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from rusd.node.replica import Replica
+from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.transport import Peers
 from rusd.raft.message import Message
-from rusd.snapshots.sending import SnapshotSender
 
 _BACKOFF: Final = 1.0, 1.6, 1.2
 """How clients with gRPC reconnect: they wait for a second, then each time 1.6 times as long, and up

@@ -15,23 +15,23 @@ import pytest
 
 from rusd.lease.lessor import Lessor
 from rusd.node.recovery import recover
+from rusd.node.snapshot import channel, protocol
+from rusd.node.snapshot.channel import Channel
+from rusd.node.snapshot.limits import Pace, SnapshotLimits
+from rusd.node.snapshot.protocol import SnapshotFrame, head
+from rusd.node.snapshot.staging import Staged, Staging
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from rusd.raft.message import Entry, Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
-from rusd.snapshots import channel, protocol
-from rusd.snapshots.channel import Channel
-from rusd.snapshots.limits import Pace, SnapshotLimits
-from rusd.snapshots.protocol import SnapshotFrame, head
-from rusd.snapshots.staging import Staged, Staging
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.files import copy_at_one_moment
 from tests.unit.collecting import uncollected
 from tests.unit.crashing import crashes
+from tests.unit.node.snapshot.transferring import SENDER, Site, pair, site
 from tests.unit.running import SECONDS, until
-from tests.unit.snapshots.transferring import SENDER, Site, pair, site
 
 
 async def transferred(sender: Site, receiver: Site) -> Staged:

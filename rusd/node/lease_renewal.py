@@ -13,16 +13,16 @@ from typing import Final
 
 from rusd.lease.lessor import Lessor, NoSuchLeaseError
 from rusd.node.errors import DivergedError, LeaderChangedError, NoLeaderError, TimedOutError
-from rusd.node.leadership import by_leader
+from rusd.node.leader_forward import by_leader
+from rusd.node.lease_expiry import LeaseExpiry
+from rusd.node.linearizable_read import UNCONFIRMED, Reads
 from rusd.node.proposal import Proposal
-from rusd.node.reads import UNCONFIRMED, Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
-from rusd.upkeep.lease_expiry import LeaseExpiry
 
 _LEASE: Final = struct.Struct(">q")
 _MOST_AT_ONCE: Final = 10_000

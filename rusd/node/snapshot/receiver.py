@@ -8,17 +8,17 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from rusd.environment import REAL, Environment
 from rusd.mvcc.backend import DamagedTableError
+from rusd.node.environment import REAL, Environment
+from rusd.node.snapshot import protocol
+from rusd.node.snapshot.channel import CUT_OFF, Channel
+from rusd.node.snapshot.limits import SnapshotLimits
+from rusd.node.snapshot.staging import Prepared, Staged, Staging, remove_database
+from rusd.node.snapshot.stats import Transfers
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
-from rusd.snapshots import protocol
-from rusd.snapshots.channel import CUT_OFF, Channel
-from rusd.snapshots.limits import SnapshotLimits
-from rusd.snapshots.staging import Prepared, Staged, Staging, remove_database
-from rusd.snapshots.transfers import Transfers
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
 from rusd.storage.folders import remove_leftovers

@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Final
 
-from rusd.environment import REAL, Environment
+from rusd.node.environment import REAL, Environment
 from rusd.node.errors import (
     DivergedError,
     FailedReadError,

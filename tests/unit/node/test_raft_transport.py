@@ -5,7 +5,7 @@ from functools import partial
 from pathlib import Path
 
 from rusd.api import errors
-from rusd.node.pipeline import PipelineLimits
+from rusd.node.proposer import PipelineLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import SECONDS, Recorder, until
 from tests.unit.trio import three

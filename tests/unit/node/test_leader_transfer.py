@@ -4,9 +4,9 @@ import asyncio
 
 import pytest
 
-from rusd.node import transfer
+from rusd.node import leader_transfer
 from rusd.node.errors import BadTransfereeError, NotLeaderError, TransferTimedOutError
-from rusd.node.transfer import Transfer
+from rusd.node.leader_transfer import Transfer
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder
 from tests.unit.trio import Trio, revision
@@ -67,7 +67,7 @@ async def test_a_leader_that_stops_is_succeeded_by_who_has_most_of_the_log(trio:
 async def test_a_leader_that_cannot_be_succeeded_stops_all_the_same(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(transfer, "_FAREWELL", 0.1)
+    monkeypatch.setattr(leader_transfer, "_FAREWELL", 0.1)
 
     leader = trio[1]
     trio.cut_off(1)
