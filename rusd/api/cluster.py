@@ -6,8 +6,8 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
 from rusd.api.decode import parsed
+from rusd.membership.reconfiguration import JOINS, Reconfiguration
 from rusd.node.linearizable_read import Done
-from rusd.node.reconfiguration import JOINS, Reconfiguration
 from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.tasks import Tasks

@@ -20,8 +20,8 @@ from rusd.config import Config, ConfigError
 from rusd.config.url import Url, parse_url
 from rusd.membership.decision import Join, Refuse, Wait, slot_identity
 from rusd.membership.probe import PROBE_TIMEOUT_S, Outcome, Reply, Urls, listed, urls_of
+from rusd.membership.reconfiguration import JOINS
 from rusd.node.environment import Environment
-from rusd.node.reconfiguration import JOINS
 from rusd.pb import rpc_pb2 as rpc
 from rusd.tls.trust import trust
 

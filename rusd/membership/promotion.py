@@ -4,9 +4,9 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
+from rusd.membership.reconfiguration import Reconfiguration
 from rusd.membership.rejoin import RETRYABLE
 from rusd.node.proposer import Pipeline
-from rusd.node.reconfiguration import Reconfiguration
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member

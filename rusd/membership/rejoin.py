@@ -11,9 +11,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.membership.probe import Ask, Urls, urls_of
+from rusd.membership.reconfiguration import Reconfiguration
 from rusd.node.errors import DivergedError, ReconfigurationError, StoppedError, TimedOutError
 from rusd.node.linearizable_read import UNCONFIRMED, Reads
-from rusd.node.reconfiguration import Reconfiguration
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb

@@ -16,11 +16,11 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, Health, HistoryMonitor
+from rusd.membership.reconfiguration import HEALTH_INTERVAL, Reconfiguration
 from rusd.membership.rejoin import RETRYABLE
 from rusd.node.environment import Environment
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
-from rusd.node.reconfiguration import HEALTH_INTERVAL, Reconfiguration
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb

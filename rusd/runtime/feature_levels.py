@@ -3,7 +3,7 @@
 A cluster has one feature level, a number in its replicated state. A release knows all levels up to
 its own, `LEVEL`. What has come with a higher level than the cluster's is not written: so an older
 release never meets it, and can be started again on the same data. The level is raised, by an entry
-of the log, when all members know the higher one (`rusd.upkeep.finalization`).
+of the log, when all members know the higher one (`rusd.membership.upgrade_finalizer`).
 
 `SINCE` has a line for all that is new since the first release. The line is enough for entries, for
 fields of clients' requests and for messages between members: below its level an entry is refused, a

@@ -20,9 +20,12 @@ from rusd.membership.discovery import discovered
 from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
 from rusd.membership.monitor import Health, HistoryMonitor
 from rusd.membership.promotion import Promoter
+from rusd.membership.publish import publish
+from rusd.membership.reconfiguration import Reconfiguration
 from rusd.membership.rejoin import RejoinServer
 from rusd.membership.repair import CorruptionRepair
 from rusd.membership.startup import Startup, StartupHooks
+from rusd.membership.upgrade_finalizer import Finalization
 from rusd.mvcc.watch import Watchers
 from rusd.node.divergence import report_divergence
 from rusd.node.environment import REAL, Environment
@@ -35,7 +38,6 @@ from rusd.node.linearizable_read import Reads
 from rusd.node.log_truncation import Truncation
 from rusd.node.proposer import Pipeline, PipelineLimits
 from rusd.node.raft_transport import Connections
-from rusd.node.reconfiguration import Reconfiguration
 from rusd.node.recovery import Recovered, recover
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
@@ -64,9 +66,7 @@ from rusd.upkeep.compactor import Compactor
 from rusd.upkeep.defragmentation import Defragmentation
 from rusd.upkeep.diagnostics import Source
 from rusd.upkeep.disk_space import DiskSpace
-from rusd.upkeep.finalization import Finalization
 from rusd.upkeep.hash_comparison import HashComparison
-from rusd.upkeep.publication import publish
 from rusd.upkeep.quota import Quota
 from rusd.upkeep.reclaiming import Reclaiming
 from rusd.upkeep.revision_times import RevisionTimes

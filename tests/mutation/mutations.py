@@ -279,7 +279,7 @@ MUTATIONS: Final = {
         ("tests/unit/membership/test_promotion.py",),
     ),
     "evicts-learner-at-once": Mutation(
-        "node/reconfiguration.py",
+        "membership/reconfiguration.py",
         "if now - since >= _DEAD_LEARNER_S:",
         "if True:",
         ("tests/unit/membership/test_rejoin.py",),
@@ -615,7 +615,7 @@ MUTATIONS: Final = {
     ),
     # Finalization.
     "manual-finalize": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "elif self.left == 0 and",
         "elif not self.left and",
         (
@@ -623,7 +623,7 @@ MUTATIONS: Final = {
         ),
     ),
     "finalize-when-disabled": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "if self._able_since is None or not self._wait:",
         "if self._able_since is None:",
         (
@@ -631,7 +631,7 @@ MUTATIONS: Final = {
         ),
     ),
     "finalize-before-delay": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "self._able_since + self._wait -",
         "self._able_since -",
         (
@@ -639,25 +639,25 @@ MUTATIONS: Final = {
         ),
     ),
     "finalize-by-follower": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "if not self._replica.in_charge or ",
         "if ",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-countdown-continues": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         " or self._attainable() <= self._level.number:",
         ":",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-with-member-down": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "self._peers.level_of(member) or 0",
         "self._peers.level_of(member) or self.known",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-with-old-member": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "min([self.known, *known])",
         "max([self.known, *known])",
         (
@@ -665,7 +665,7 @@ MUTATIONS: Final = {
         ),
     ),
     "finalize-unknown-level": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "if number > self.known:",
         "if False:",
         (
@@ -673,13 +673,13 @@ MUTATIONS: Final = {
         ),
     ),
     "finalize-unprepared": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         'raise FinalizationError(f"not all members are prepared: {reason}") from None',
         "pass",
         (f"{_FINALIZATION}::test_level_is_not_raised_unless_every_data_directory_is_marked",),
     ),
     "finalize-race": Mutation(
-        "upkeep/finalization.py",
+        "membership/upgrade_finalizer.py",
         "if self._others() != others:",
         "if False:",
         (f"{_FINALIZATION}::test_level_is_not_raised_if_a_member_is_added_meanwhile",),

@@ -7,9 +7,9 @@ import rusd
 from rusd.config.feature_gates import MEANINGFUL
 from rusd.membership.conflicts import Verdict
 from rusd.membership.monitor import HistoryMonitor
+from rusd.membership.reconfiguration import Reconfiguration
 from rusd.node.linearizable_read import Reads
 from rusd.node.proposer import Pipeline
-from rusd.node.reconfiguration import Reconfiguration
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType

@@ -6,8 +6,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.membership import rejoin
-from rusd.node import reconfiguration
+from rusd.membership import reconfiguration, rejoin
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest
 from rusd.peers.asking import ask

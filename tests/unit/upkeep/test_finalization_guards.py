@@ -8,12 +8,12 @@ from unittest.mock import patch
 
 import pytest
 
+from rusd.membership.upgrade_finalizer import FinalizationError
 from rusd.node.environment import REAL
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import Method
 from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.format import claim
-from rusd.upkeep.finalization import FinalizationError
 from tests.unit.running import Running, running, until
 from tests.unit.trio import IDS, Trio, stop, three
 

@@ -8,6 +8,7 @@ from typing import Any, cast
 
 import pytest
 
+from rusd.membership.reconfiguration import HEALTH_INTERVAL, Reconfiguration
 from rusd.node.errors import (
     LearnerNotReadyError,
     NoLeaderError,
@@ -16,7 +17,6 @@ from rusd.node.errors import (
     UnhealthyError,
 )
 from rusd.node.proposer import Pipeline
-from rusd.node.reconfiguration import HEALTH_INTERVAL, Reconfiguration
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.errors import PeerCallError

@@ -1,4 +1,4 @@
-"""rusd/upkeep/publication.py: when it returns, the cluster knows this member as it is.
+"""rusd/membership/publish.py: when it returns, the cluster knows this member as it is.
 
 The simulation has members that publish while leaders come and go.
 """
@@ -6,7 +6,7 @@ The simulation has members that publish while leaders come and go.
 import asyncio
 from collections.abc import Sequence
 
-from rusd.upkeep.publication import publish
+from rusd.membership.publish import publish
 from tests.unit.trio import Member, Trio
 
 
