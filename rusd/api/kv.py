@@ -22,6 +22,7 @@ from rusd.api.validate import (
 )
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
+from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.encoding import varint
 from rusd.mvcc.errors import AnswerTooLargeError, KeyspaceError
@@ -43,7 +44,6 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine.apply import parse_put
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.rights import READ
-from rusd.upkeep.compactor import Compactor
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, ServerStream, StreamMethod, UnaryMethod
 

@@ -10,6 +10,9 @@ import rusd
 from rusd.api import errors
 from rusd.api.decode import parsed
 from rusd.api.read_scheduler import run_sliced
+from rusd.maintenance.compactor import Compactor
+from rusd.maintenance.defrag import Defragmentation
+from rusd.maintenance.quota import DEFAULT
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
@@ -25,9 +28,6 @@ from rusd.runtime.tasks import Tasks
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
-from rusd.upkeep.compactor import Compactor
-from rusd.upkeep.defragmentation import Defragmentation
-from rusd.upkeep.quota import DEFAULT
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, UnaryMethod
 

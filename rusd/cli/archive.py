@@ -22,8 +22,8 @@ from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.snapshot import OF_NEW_MEMBER, founding, progress
 from rusd.cli.ctl.time_spec import moment
 from rusd.cli.table import human
+from rusd.maintenance.archive_status import describe_recovery_point
 from rusd.objectstore.connect import INSTALL_HINT, open_store
-from rusd.upkeep.archive_status import describe_recovery_point
 
 if TYPE_CHECKING:
     from rusd.backup.archive.catalog import Catalog

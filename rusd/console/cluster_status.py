@@ -12,6 +12,7 @@ from rusd.api.maintenance import Maintenance
 from rusd.api.snapshot import BackupService
 from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest, steps
+from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.membership.upgrade_finalizer import Finalization, FinalizationError
 from rusd.node.remediation_log import Acts
 from rusd.node.response_header import Headers
@@ -23,7 +24,6 @@ from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.level import Level
 from rusd.statemachine.membership import Membership
-from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 

@@ -22,6 +22,7 @@ from rusd.console.key_history import differences, history
 from rusd.console.key_search import search
 from rusd.console.key_usage import Grouping, Usage, usage
 from rusd.console.request_sampler import Kind, Sample, Sampler
+from rusd.maintenance.revision_times import RevisionTimes
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.linearizable_read import Reads
@@ -33,7 +34,6 @@ from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
 from rusd.statemachine.rights import READ
 from rusd.statemachine.writers import writer_of
-from rusd.upkeep.revision_times import RevisionTimes
 from rusd.wire.service import Call, Client, UnaryMethod
 
 _SERVICE: Final = "/rusd.Insight/"

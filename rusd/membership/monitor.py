@@ -16,6 +16,9 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
+from rusd.maintenance.diagnostics import Check, Finding, Severity
+from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.scrub import Scrubber
 from rusd.membership import conflicts, control
 from rusd.membership.conflicts import Verdict, View
 from rusd.membership.decision import is_generated
@@ -40,9 +43,6 @@ from rusd.raft.history import Relation
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
-from rusd.upkeep.diagnostics import Check, Finding, Severity
-from rusd.upkeep.revision_times import RevisionTimes
-from rusd.upkeep.scrub import Scrubber
 
 MAX_VERIFICATION_AGE_S: Final = 300.0
 """How recently a copy must have been verified to replace another member's data."""

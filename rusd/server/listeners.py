@@ -17,6 +17,7 @@ from rusd.api.method_permissions import NEEDS
 from rusd.auth.token_provider import Provider
 from rusd.config import Config, ConfigError
 from rusd.config.listen_addresses import Place, places
+from rusd.maintenance.member_checks import check_certificates
 from rusd.membership.decision import Wait
 from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
@@ -36,7 +37,6 @@ from rusd.server.metrics.peers import peer_families, snapshot_families
 from rusd.server.metrics.process import process_families
 from rusd.server.services import Services
 from rusd.tls.listeners import Tls
-from rusd.upkeep.member_checks import check_certificates
 from rusd.wire.address import is_path
 from rusd.wire.fd_budget import Descriptors
 from rusd.wire.grpc import Code, Status

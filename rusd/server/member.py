@@ -16,6 +16,18 @@ from rusd.backup.archive.context import Context, Counters
 from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
 from rusd.lease.lessor import Lessor
+from rusd.maintenance import member_checks
+from rusd.maintenance.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
+from rusd.maintenance.compactor import Compactor
+from rusd.maintenance.corruption_check import HashComparison
+from rusd.maintenance.defrag import Defragmentation
+from rusd.maintenance.diagnostics import Source
+from rusd.maintenance.disk_full import DiskSpace
+from rusd.maintenance.disk_stall import SlowDisk
+from rusd.maintenance.quota import Quota
+from rusd.maintenance.quota_recovery import Reclaiming
+from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.scrub import Scrubber
 from rusd.membership.discovery import discovered
 from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
 from rusd.membership.monitor import Health, HistoryMonitor
@@ -60,18 +72,6 @@ from rusd.storage.folders import keep_private, lock_directory, replace_file
 from rusd.storage.format import claim, set_format
 from rusd.storage.log_place import find_log, pair_log
 from rusd.storage.wal import Wal
-from rusd.upkeep import member_checks
-from rusd.upkeep.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
-from rusd.upkeep.compactor import Compactor
-from rusd.upkeep.defragmentation import Defragmentation
-from rusd.upkeep.diagnostics import Source
-from rusd.upkeep.disk_space import DiskSpace
-from rusd.upkeep.hash_comparison import HashComparison
-from rusd.upkeep.quota import Quota
-from rusd.upkeep.reclaiming import Reclaiming
-from rusd.upkeep.revision_times import RevisionTimes
-from rusd.upkeep.scrub import Scrubber
-from rusd.upkeep.slow_disk import SlowDisk
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:

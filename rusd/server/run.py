@@ -18,6 +18,7 @@ import rusd
 from rusd.api.errors import status_of
 from rusd.auth.token_provider import TokenOptionsError, provider
 from rusd.config import Config, ConfigError
+from rusd.maintenance.corruption_check import CorruptDataError
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
 from rusd.node.error_reporter import advice
@@ -34,7 +35,6 @@ from rusd.storage.errors import DamagedLogError
 from rusd.storage.format import is_etcds
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import open_tls
-from rusd.upkeep.hash_comparison import CorruptDataError
 from rusd.wire.fd_budget import raise_limit
 
 _SOON: Final = 1.0

@@ -6,11 +6,11 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
+from rusd.maintenance.diagnostics import Check
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.divergence import keep_divergence
 from rusd.storage.engine import Engine
-from rusd.upkeep.diagnostics import Check
 from tests.cluster.calls import ask, status
 from tests.cluster.guards import rusd
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for

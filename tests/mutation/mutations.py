@@ -37,8 +37,8 @@ _TAKEOVER: Final = "tests/unit/backup/archive/test_takeover.py"
 _CATALOG: Final = "tests/unit/backup/archive/test_catalog.py"
 _LEADER: Final = "tests/unit/backup/archive/test_leader.py"
 _RESTORE: Final = "tests/unit/backup/archive/test_restore.py"
-_FINALIZATION: Final = "tests/unit/upkeep/test_finalization_guards.py"
-_ALARMS: Final = "tests/unit/upkeep/test_alarm_guards.py"
+_FINALIZATION: Final = "tests/unit/maintenance/test_finalization_guards.py"
+_ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
 _DIRECTORY: Final = "tests/unit/objectstore/test_directory.py"
 
@@ -686,26 +686,26 @@ MUTATIONS: Final = {
     ),
     # Alarms and automatic compaction.
     "foreign-alarm": Mutation(
-        "upkeep/reclaiming.py",
+        "maintenance/quota_recovery.py",
         "if self._quota.raised and self._has_alarm():",
         "if self._has_alarm():",
         (f"{_ALARMS}::test_alarms_raised_by_an_operator_are_not_cleared",),
     ),
     "disarm-when-full": Mutation(
-        "upkeep/reclaiming.py",
+        "maintenance/quota_recovery.py",
         "if self._quota.excess():\n            if self._owes:",
         "if self._quota.excess() and self._owes:\n            if self._owes:",
         (
             f"{_ALARMS}::test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases",
-            "tests/unit/upkeep/test_reclaiming.py::test_the_log_says_how_much_must_go_for_the_alarm_to_end",
+            "tests/unit/maintenance/test_quota_recovery.py::test_the_log_says_how_much_must_go_for_the_alarm_to_end",
         ),
     ),
     "disarm-without-margin": Mutation(
-        "upkeep/quota.py",
+        "maintenance/quota.py",
         "int(_ROOM * self.most)",
         "self.most",
         (
-            "tests/unit/upkeep/test_reclaiming.py::test_the_log_says_how_much_must_go_for_the_alarm_to_end",
+            "tests/unit/maintenance/test_quota_recovery.py::test_the_log_says_how_much_must_go_for_the_alarm_to_end",
         ),
     ),
     "disarm-when-disabled": Mutation(
@@ -715,7 +715,7 @@ MUTATIONS: Final = {
         (f"{_ALARMS}::test_alarm_is_not_cleared_with_reclaim_space_disabled",),
     ),
     "disarm-connected-member": Mutation(
-        "upkeep/reclaiming.py",
+        "maintenance/quota_recovery.py",
         "alarm == NOSPACE and is_lost and",
         "alarm == NOSPACE and",
         (
@@ -723,7 +723,7 @@ MUTATIONS: Final = {
         ),
     ),
     "disarm-restarting-member": Mutation(
-        "upkeep/reclaiming.py",
+        "maintenance/quota_recovery.py",
         "has_lost(member, _PATIENCE)",
         "has_lost(member, 0)",
         (
@@ -731,7 +731,7 @@ MUTATIONS: Final = {
         ),
     ),
     "disarm-by-follower": Mutation(
-        "upkeep/reclaiming.py",
+        "maintenance/quota_recovery.py",
         " and is_lost and self._replica.in_charge:",
         " and is_lost:",
         (
@@ -745,19 +745,19 @@ MUTATIONS: Final = {
         (f"{_ALARMS}::test_alarms_raised_by_an_operator_are_not_cleared",),
     ),
     "full-disk-accepts-writes": Mutation(
-        "upkeep/disk_space.py",
+        "maintenance/disk_full.py",
         "self._pipeline.refuse(DiskFullError)",
         "pass",
         ("tests/unit/api/test_full_disk.py",),
     ),
     "quota-compacts-past-retention": Mutation(
-        "upkeep/auto_compaction.py",
+        "maintenance/auto_compaction.py",
         "self._policy.allowed(now, keyspace.revision)",
         "keyspace.revision",
         (f"{_ALARMS}::test_exceeded_quota_compacts_no_further_than_the_retention",),
     ),
     "quota-compacts-within-period": Mutation(
-        "upkeep/auto_compaction.py",
+        "maintenance/auto_compaction.py",
         " in self._samples if at <= now - self._period]",
         " in self._samples]",
         (f"{_ALARMS}::test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases",),

@@ -23,6 +23,7 @@ from unittest.mock import patch
 from rocksdict import Env
 
 from rusd.backup.producer import OpenBackup
+from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc import bulk_delete, incremental_txn
 from rusd.mvcc.backend import rows
 from rusd.mvcc.hashing import hash_history
@@ -35,7 +36,6 @@ from rusd.statemachine import apply
 from rusd.storage import engine, wal
 from rusd.storage.engine import Engine
 from rusd.storage.format import claim
-from rusd.upkeep.archive_status import recovery_point_age
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
 from tests.sim.archive import FAST_ARCHIVE, URL, judge

@@ -8,6 +8,8 @@ from typing import Final
 
 from rusd.auth.store import AuthStore
 from rusd.lease.lessor import Lessor
+from rusd.maintenance.disk_full import DiskSpace
+from rusd.maintenance.quota import Quota
 from rusd.membership.upgrade_finalizer import Finalization
 from rusd.mvcc.watch import Watchers
 from rusd.node.lease_expiry import LeaseExpiry
@@ -21,8 +23,6 @@ from rusd.node.snapshot.staging import Staging
 from rusd.node.wal_writer import LogWriter
 from rusd.raft.core import Core
 from rusd.server.member import Member
-from rusd.upkeep.disk_space import DiskSpace
-from rusd.upkeep.quota import Quota
 from tests.sim.cluster import Cluster
 from tests.sim.runs import Mutation, Simulation
 from tests.sim.scenarios import SCENARIOS

@@ -36,6 +36,7 @@ from rusd.backup.archive.envelope import seal
 from rusd.backup.archive.restore import RESOLUTION_MS, Chain, Point
 from rusd.backup.producer import OpenBackup
 from rusd.cli import archive as command_line
+from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc import incremental_txn, journal
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.archive_pb2 import Header
@@ -43,7 +44,6 @@ from rusd.pb.auth_pb2 import Permission
 from rusd.raft.history import Epoch, History
 from rusd.server.member import Member
 from rusd.statemachine import apply
-from rusd.upkeep.archive_status import recovery_point_age
 from tests.methods import UNARY
 from tests.sim.archive import FAST_ARCHIVE, FIVE_MINUTES_S, START, URL, StoredObject
 from tests.sim.machines import Machine

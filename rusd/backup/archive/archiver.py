@@ -20,6 +20,7 @@ from rusd.backup.archive.errors import ArchiveError, ConflictError
 from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
 from rusd.backup.archive.status import Status
 from rusd.config import Config, ConfigError
+from rusd.maintenance.diagnostics import Check, Finding, Severity
 from rusd.mvcc.backend import DamagedTableError
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
@@ -33,7 +34,6 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
-from rusd.upkeep.diagnostics import Check, Finding, Severity
 
 if TYPE_CHECKING:
     from rusd.backup.archive.codec import Keyring

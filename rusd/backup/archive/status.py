@@ -4,9 +4,9 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final
 
+from rusd.maintenance.archive_status import recovery_point_age
 from rusd.pb.archive_pb2 import Header
 from rusd.pb.overview_pb2 import Archive
-from rusd.upkeep.archive_status import recovery_point_age
 
 MAX_RECOVERY_POINT_AGE_S: Final = 300.0
 """An archive whose newest restorable point is older is failing."""

@@ -8,14 +8,14 @@ from rusd.cli.ctl.session import Session
 from rusd.cli.ctl.time_spec import shown
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.cli.table import human
-from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
-from rusd.upkeep.archive_status import (
+from rusd.maintenance.archive_status import (
     cluster_archive,
     describe_recovery_point,
     format_span,
     recovery_point_age,
 )
-from rusd.upkeep.diagnostics import Check, Finding, display_name
+from rusd.maintenance.diagnostics import Check, Finding, display_name
+from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
 
 
 @dataclass(frozen=True, slots=True)

@@ -16,11 +16,15 @@ from rusd.cli.ctl.session import Session, connected, credentials
 from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.client.methods import HASH_KV, STATUS
+from rusd.maintenance.archive_status import (
+    cluster_archive,
+    describe_recovery_point,
+    recovery_point_age,
+)
+from rusd.maintenance.cluster_checks import Diagnosis, Outcome, best_view, diagnose
+from rusd.maintenance.diagnostics import Check, Finding
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
-from rusd.upkeep.archive_status import cluster_archive, describe_recovery_point, recovery_point_age
-from rusd.upkeep.cluster_checks import Diagnosis, Outcome, best_view, diagnose
-from rusd.upkeep.diagnostics import Check, Finding
 
 K = TypeVar("K")
 T = TypeVar("T")

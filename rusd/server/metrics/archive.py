@@ -3,9 +3,9 @@
 from collections.abc import Callable
 
 from rusd.backup.archive.archiver import Archiver
+from rusd.maintenance.archive_status import recovery_point_age
 from rusd.pb.overview_pb2 import Archive
 from rusd.server.metrics.family import Family, counter, gauge
-from rusd.upkeep.archive_status import recovery_point_age
 
 
 def archive_families(archiver: Archiver) -> list[Family]:

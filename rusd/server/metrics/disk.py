@@ -5,13 +5,13 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from rusd.api.snapshot import BackupService
+from rusd.maintenance.defrag import Defragmentation
+from rusd.maintenance.scrub import Scrubber
 from rusd.node.error_reporter import Damage
 from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from rusd.upkeep.defragmentation import Defragmentation
-from rusd.upkeep.scrub import Scrubber
 
 _PROPERTIES: Final = {
     "rocksdb.estimate-num-keys": ("rusd_rocksdb_keys", "Rows, about."),

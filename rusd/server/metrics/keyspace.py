@@ -3,10 +3,10 @@
 from rusd.api.maintenance import Maintenance
 from rusd.api.watch import Watch
 from rusd.lease.lessor import Lessor
+from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.watch import Watchers
 from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
-from rusd.upkeep.compactor import Compactor
 
 
 def keyspace_families(

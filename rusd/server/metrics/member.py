@@ -5,6 +5,7 @@ from typing import Final
 
 import rusd
 from rusd.config.feature_gates import MEANINGFUL
+from rusd.maintenance.quota import DEFAULT
 from rusd.membership.conflicts import Verdict
 from rusd.membership.monitor import HistoryMonitor
 from rusd.membership.reconfiguration import Reconfiguration
@@ -16,7 +17,6 @@ from rusd.pb.rpc_pb2 import AlarmType
 from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.level import Level
-from rusd.upkeep.quota import DEFAULT
 
 _STAGE: Final = "ALPHA"
 """etcd's stage of the features in `MEANINGFUL`."""

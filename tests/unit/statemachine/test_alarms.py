@@ -7,6 +7,7 @@ from random import Random
 import pytest
 
 from rusd.api import errors
+from rusd.maintenance.quota import Quota
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
     NOSPACE,
@@ -19,7 +20,6 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.alarms import Alarms, CorruptError, NoSpaceError
 from rusd.statemachine.entry import Kind
-from rusd.upkeep.quota import Quota
 from rusd.wire.grpc import Status
 from tests.unit.running import MEMBER_ID, running
 

@@ -1,7 +1,7 @@
 """rusd/tls/expiry.py: a member tells in time when a certificate ends."""
 
+from rusd.maintenance.member_checks import check_certificates
 from rusd.tls.expiry import Expiry
-from rusd.upkeep.member_checks import check_certificates
 from tests.unit.tls.site import Lines, Site
 
 

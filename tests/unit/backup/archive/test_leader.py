@@ -12,9 +12,9 @@ import pytest
 
 from rusd.backup.archive import archiver, leader
 from rusd.backup.archive.layout import segments_name
+from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc import journal
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
-from rusd.upkeep.archive_status import recovery_point_age
 from tests.unit.backup.archive.harness import Archive, _Store, findings_of, report_of
 from tests.unit.running import SECONDS, Running, until
 

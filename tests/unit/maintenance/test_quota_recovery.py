@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 
 from rusd.api.errors import NO_SPACE
+from rusd.maintenance import quota_recovery
 from rusd.pb.rpc_pb2 import (
     NOSPACE,
     CompactionRequest,
@@ -18,7 +19,6 @@ from rusd.pb.rpc_pb2 import (
     PutResponse,
 )
 from rusd.runtime.log import Logger
-from rusd.upkeep import reclaiming
 from tests.unit.running import Running, running, until
 from tests.unit.trio import joined, stop, three
 
@@ -132,7 +132,7 @@ async def test_the_log_says_how_much_must_go_for_the_alarm_to_end(tmp_path: Path
 async def test_the_alarm_of_a_member_that_is_down_ends_when_the_leader_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(reclaiming, "_PATIENCE", 0.0)
+    monkeypatch.setattr(quota_recovery, "_PATIENCE", 0.0)
     async with three(tmp_path) as trio:
         leader = trio[1]
         leader.pipeline.raise_alarm(NOSPACE, 3)

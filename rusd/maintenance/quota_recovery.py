@@ -13,6 +13,9 @@ import asyncio
 from functools import partial
 from typing import Final
 
+from rusd.maintenance.auto_compaction import AutoCompaction
+from rusd.maintenance.defrag import Defragmentation
+from rusd.maintenance.quota import NEAR, Quota
 from rusd.node.proposer import Pipeline
 from rusd.node.raft_transport import Connections
 from rusd.node.remediation_log import Acts
@@ -21,9 +24,6 @@ from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import SMALL
-from rusd.upkeep.auto_compaction import AutoCompaction
-from rusd.upkeep.defragmentation import Defragmentation
-from rusd.upkeep.quota import NEAR, Quota
 
 _LOOK: Final = 0.5
 """Seconds between two looks at the alarms."""

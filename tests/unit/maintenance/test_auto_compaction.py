@@ -1,11 +1,11 @@
-"""rusd/upkeep/auto_compaction.py: when each mode compacts, and where, on a clock that is set."""
+"""rusd/maintenance/auto_compaction.py: when each mode compacts, and where, on a clock that is set."""
 
 from itertools import pairwise
 from pathlib import Path
 
+from rusd.maintenance.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import Kind
-from rusd.upkeep.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
 from tests.unit.running import running, until
 from tests.unit.users import Users
 

@@ -1,4 +1,4 @@
-"""rusd/upkeep/hash_comparison.py with three members: one that differs is found, and changes end.
+"""rusd/maintenance/corruption_check.py with three members: one that differs is found, and changes end.
 
 Each test has members of its own: spoiled data stays spoiled.
 """
@@ -7,12 +7,12 @@ from pathlib import Path
 
 import pytest
 
+from rusd.maintenance.corruption_check import UNKNOWN, CorruptDataError, HashComparison, corrupt
 from rusd.mvcc.backend import rows
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import Kind
-from rusd.upkeep.hash_comparison import UNKNOWN, CorruptDataError, HashComparison, corrupt
 from tests.unit.running import Recorder, until
 from tests.unit.runtime.log.lines import events
 from tests.unit.trio import Member, Trio, three

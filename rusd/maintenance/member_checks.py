@@ -11,6 +11,9 @@ from rusd.auth.store import AuthStore
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
+from rusd.maintenance.diagnostics import Check, Finding, Severity, display_name
+from rusd.maintenance.quota import NEAR, Quota
+from rusd.maintenance.revision_times import RevisionTimes
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import reason
@@ -21,9 +24,6 @@ from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.histogram import Histogram
 from rusd.statemachine.membership import Membership
-from rusd.upkeep.diagnostics import Check, Finding, Severity, display_name
-from rusd.upkeep.quota import NEAR, Quota
-from rusd.upkeep.revision_times import RevisionTimes
 
 _SLOW_FSYNC_S: Final = 0.016
 _MAX_SLOW_FSYNC_FRACTION: Final = 0.01

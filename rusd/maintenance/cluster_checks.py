@@ -8,11 +8,15 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from rusd.maintenance.archive_status import (
+    cluster_archive,
+    describe_recovery_point,
+    recovery_point_age,
+)
+from rusd.maintenance.corruption_check import UNKNOWN, corrupt
+from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity, display_name
 from rusd.pb.overview_pb2 import MembersResponse, MemberState
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, HashKVResponse
-from rusd.upkeep.archive_status import cluster_archive, describe_recovery_point, recovery_point_age
-from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity, display_name
-from rusd.upkeep.hash_comparison import UNKNOWN, corrupt
 
 _MAX_CLOCK_SKEW_S: Final = 1.0
 _MAX_BACKUP_AGE_S: Final = 24 * 3600

@@ -1,11 +1,11 @@
-"""rusd/upkeep/cluster_checks.py: a check passes only with evidence from every member."""
+"""rusd/maintenance/cluster_checks.py: a check passes only with evidence from every member."""
 
 import pytest
 
+from rusd.maintenance.cluster_checks import Diagnosis, Outcome, diagnose
+from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmMember, HashKVResponse, Member
-from rusd.upkeep.cluster_checks import Diagnosis, Outcome, diagnose
-from rusd.upkeep.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity
 
 NOW = 1_800_000_000
 

@@ -7,10 +7,10 @@ from pathlib import Path
 
 import pytest
 
+from rusd.maintenance import revision_times
+from rusd.maintenance.revision_times import RevisionTimes
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.pb.rpc_pb2 import PutRequest
-from rusd.upkeep import revision_times
-from rusd.upkeep.revision_times import RevisionTimes
 from tests.unit.mvcc.opened import Opened
 from tests.unit.running import Clock
 

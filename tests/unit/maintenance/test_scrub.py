@@ -8,12 +8,12 @@ from dataclasses import replace
 from itertools import count
 from pathlib import Path
 
+from rusd.maintenance.scrub import Scrubber
 from rusd.mvcc.backend import EVENTS, DamagedTableError
 from rusd.node.environment import REAL, Environment
 from rusd.node.error_reporter import Damage
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.log import Logger
-from rusd.upkeep.scrub import Scrubber
 from tests.unit.node.snapshot.transferring import Site, pair
 from tests.unit.running import SECONDS, until
 from tests.unit.storage.corrupting import flip, largest_file

@@ -1,4 +1,4 @@
-"""rusd/upkeep/member_checks.py: each check of a member fires, and only when it should."""
+"""rusd/maintenance/member_checks.py: each check of a member fires, and only when it should."""
 
 import time
 from pathlib import Path
@@ -11,10 +11,10 @@ import pytest
 from rusd.auth.store import AuthStore
 from rusd.config import load
 from rusd.config.url import parse_urls
+from rusd.maintenance import member_checks
+from rusd.maintenance.diagnostics import Check, Finding, Severity
 from rusd.mvcc.backend import DamagedTableError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
-from rusd.upkeep import member_checks
-from rusd.upkeep.diagnostics import Check, Finding, Severity
 from tests.unit.running import Running, running
 
 

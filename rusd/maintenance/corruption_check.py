@@ -11,6 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Mapping
 from typing import Any, Final
 
+from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
@@ -24,7 +25,6 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
-from rusd.upkeep.compactor import Compactor
 
 UNKNOWN: Final = 0
 """The member's id in an alarm when no majority agrees, as in etcd."""
