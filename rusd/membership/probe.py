@@ -16,7 +16,7 @@ from rusd.raft.history import Position, Relation
 Urls = tuple[str, ...]
 """The peer URLs of one member, sorted."""
 Ask = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
-"""`rusd.peers.asking.ask`, with this member's certificate."""
+"""`rusd.peers.bootstrap_client.ask`, with this member's certificate."""
 
 PROBE_TIMEOUT_S: Final = 2.0
 MAX_PROBED: Final = 32

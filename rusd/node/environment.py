@@ -16,7 +16,7 @@ from typing import Any, Final, Protocol
 from rusd.client.options import Options
 from rusd.objectstore.connect import open_store
 from rusd.objectstore.interface import Store
-from rusd.peers.asking import ask
+from rusd.peers.bootstrap_client import ask
 from rusd.peers.transport import Peers
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import LEVEL

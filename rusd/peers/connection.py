@@ -21,6 +21,7 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final, Protocol, cast
 
+from rusd.peers.budgets import Arrivals, TimeShare, Turns
 from rusd.peers.errors import PeerProtocolError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
@@ -32,8 +33,7 @@ from rusd.peers.protocol import (
     Frames,
     Hello,
 )
-from rusd.peers.shares import Arrivals, TimeShare, Turns
-from rusd.peers.traffic import Traffic
+from rusd.peers.stats import Traffic
 from rusd.raft.history import Position
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger

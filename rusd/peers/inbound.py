@@ -9,7 +9,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from rusd.peers.answering import Answering, Handler
+from rusd.peers.budgets import Arrivals, Rate, TimeShare
 from rusd.peers.connection import Connection, Local
 from rusd.peers.errors import PeerProtocolError, RefusedError
 from rusd.peers.protocol import (
@@ -30,7 +30,7 @@ from rusd.peers.protocol import (
     encode_refusal,
     encode_welcome,
 )
-from rusd.peers.shares import Arrivals, Rate, TimeShare
+from rusd.peers.rpc_server import Answering, Handler
 from rusd.raft.message import Message
 from rusd.runtime.feature_levels import SINCE
 

@@ -19,14 +19,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 
 import rusd
-from rusd.peers.answering import Handler
 from rusd.peers.connection import Connection, Local, Secure
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.inbound import Acceptor, StreamHandler
 from rusd.peers.limits import PeerLimits
 from rusd.peers.outbound import Peer
 from rusd.peers.protocol import BULK_KINDS, CommittedHistory, encode_message
-from rusd.peers.traffic import Traffic
+from rusd.peers.rpc_server import Handler
+from rusd.peers.stats import Traffic
 from rusd.raft.message import Message
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger

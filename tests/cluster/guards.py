@@ -16,7 +16,7 @@ from typing import Final
 import grpc
 
 from rusd.pb import rpc_pb2 as rpc
-from rusd.peers import asking
+from rusd.peers import bootstrap_client
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from tests.cluster.calls import ask, ask_until, await_agreement, status
@@ -135,7 +135,9 @@ def assert_not_bootstrapped(*members: Member) -> None:
     """Asserts that no process reports a cluster to a joining member, or serves a read."""
     for member in members:
         with suppress(PeerCallError, PeerUnreachableError):
-            response = asyncio.run(asking.ask([member.peer_url], Method.MEMBERS, b"", TIMEOUT_S))
+            response = asyncio.run(
+                bootstrap_client.ask([member.peer_url], Method.MEMBERS, b"", TIMEOUT_S)
+            )
             raise AssertionError(f"{member.name} is a member of a cluster: {response!r}")
     assert_not_serving(*members)
 

@@ -22,7 +22,7 @@ from rusd.peers.protocol import (
     decode_message,
     encode_message,
 )
-from rusd.peers.traffic import Traffic
+from rusd.peers.stats import Traffic
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
@@ -186,7 +186,7 @@ class Network:
         timeout: float,
         **_: Any,
     ) -> bytes:
-        """As `rusd.peers.asking.ask`, for a machine whose member has no id yet."""
+        """As `rusd.peers.bootstrap_client.ask`, for a machine whose member has no id yet."""
         for url in urls:
             member = self.hosts.get(url.rstrip("/"))
             if member in self.members and url not in self.undialed:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Mapping
 
 from rusd.node.snapshot.stats import Transfers
-from rusd.peers.traffic import Traffic
+from rusd.peers.stats import Traffic
 from rusd.peers.transport import Peers
 from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
 

@@ -9,7 +9,7 @@ import pytest
 from rusd.membership import reconfiguration, rejoin
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest
-from rusd.peers.asking import ask
+from rusd.peers.bootstrap_client import ask
 from rusd.peers.protocol import Method
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.membership import TooManyLearnersError

@@ -6,7 +6,7 @@ import random
 from dataclasses import replace
 
 from rusd.pb import peer_pb2 as pb
-from rusd.peers.asking import ask
+from rusd.peers.bootstrap_client import ask
 from rusd.peers.protocol import (
     PING,
     Call,

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
-from rusd.peers.asking import ask
+from rusd.peers.bootstrap_client import ask
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PING, Call, Hello, Method, Purpose, encode_call, encode_hello, frame
 from tests.unit.collecting import uncollected

@@ -11,7 +11,7 @@ from typing import Any
 import pytest
 
 from cluster.tls.authority import LOCAL, Authority
-from rusd.peers.asking import ask
+from rusd.peers.bootstrap_client import ask
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import Method

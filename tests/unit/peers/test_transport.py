@@ -7,7 +7,7 @@ from dataclasses import replace
 
 import pytest
 
-from rusd.peers.asking import ask
+from rusd.peers.bootstrap_client import ask
 from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (

@@ -6,10 +6,10 @@ import asyncio
 from dataclasses import replace
 from time import monotonic
 
+from rusd.peers.budgets import Rate, TimeShare
 from rusd.peers.connection import Connection
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import Hello, Purpose, encode_hello, encode_message
-from rusd.peers.shares import Rate, TimeShare
 from rusd.raft.message import Entry, Message, MessageKind
 from tests.unit.peers.peering import CLUSTER, DEADLINE, QUICK, Node, eventually, expecting
 
