@@ -28,7 +28,7 @@ from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
-from rusd.statemachine.authority import PARSE, Authority
+from rusd.statemachine.apply_auth import PARSE, Authority
 from rusd.statemachine.entry import Kind
 from rusd.wire.address import network
 from rusd.wire.grpc import Code, Status

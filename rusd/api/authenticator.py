@@ -12,7 +12,7 @@ from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import Identity
 from rusd.node.replica import Replica
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.rights import Rights
+from rusd.statemachine.authorizer import Rights
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, Named, RequestHead, ServerStream
 

@@ -4,12 +4,12 @@ from typing import Final
 
 from rusd.auth import errors as auth
 from rusd.auth.password_hasher import BusyError
-from rusd.lease.lessor import LeaseExistsError, NoSuchLeaseError
 from rusd.mvcc import errors as mvcc
 from rusd.node import errors as node
 from rusd.statemachine import membership
 from rusd.statemachine.alarms import CorruptError, DiskFullError, NoSpaceError
 from rusd.statemachine.apply import DefectError
+from rusd.statemachine.lessor import LeaseExistsError, NoSuchLeaseError
 from rusd.wire.grpc import Code, Status
 
 EMPTY_KEY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: key is not provided")

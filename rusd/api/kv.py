@@ -42,8 +42,8 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.statemachine.apply import parse_put
+from rusd.statemachine.authorizer import READ
 from rusd.statemachine.entry import Kind
-from rusd.statemachine.rights import READ
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, ServerStream, StreamMethod, UnaryMethod
 

@@ -12,7 +12,6 @@ from rusd.api.authenticator import Identities, StreamUser, identity_of
 from rusd.api.decode import parsed
 from rusd.api.read_scheduler import run_sliced
 from rusd.auth.errors import AuthError, PermissionDeniedError
-from rusd.lease.lessor import MAX_TTL, Lessor, NoSuchLeaseError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.lease_expiry import LeaseExpiry
@@ -32,6 +31,7 @@ from rusd.pb.rpc_pb2 import (
     LeaseTimeToLiveResponse,
 )
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.lessor import MAX_TTL, Lessor, NoSuchLeaseError
 from rusd.wire.grpc import Status
 from rusd.wire.service import Call, Client, ServerStream, StreamMethod, UnaryMethod
 

@@ -4,7 +4,7 @@ from enum import Enum, auto
 from typing import Final
 
 from rusd.auth.store import Identity
-from rusd.statemachine.rights import Rights
+from rusd.statemachine.authorizer import Rights
 
 
 class Need(Enum):

@@ -16,7 +16,7 @@ from rusd.mvcc.watch import Watcher, Watchers
 from rusd.mvcc.watch_events import Piece, Selection, fragments
 from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
-from rusd.statemachine.rights import READ
+from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
 from rusd.wire.service import ServerStream, StreamMethod
 

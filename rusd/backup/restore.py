@@ -15,7 +15,6 @@ from rusd.backup import schema
 from rusd.backup.reader import Advance, Backup
 from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import Loading
-from rusd.lease.lessor import Lessor
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, new_batch, rows
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import LogExtent, Marks
@@ -27,7 +26,8 @@ from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.syscalls import private_files
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.epochs import epoch_row, initial_epoch
-from rusd.statemachine.level import level_row
+from rusd.statemachine.feature_level import level_row
+from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Rows
 from rusd.storage import folders
 from rusd.storage.engine import Engine

@@ -26,7 +26,6 @@ from rusd.backup.download import whole_file
 from rusd.backup.reader import Advance
 from rusd.backup.wal_replay import quoted, replay_wal
 from rusd.backup.writer import export
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import (
     EVENTS,
@@ -53,7 +52,8 @@ from rusd.mvcc.encoding import (
 from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in
 from rusd.mvcc.read_view import parse
 from rusd.runtime.feature_levels import LEVEL, release_for
-from rusd.statemachine.level import Level
+from rusd.statemachine.feature_level import Level
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
 from rusd.storage.engine import Engine
 from rusd.storage.folders import current

@@ -13,10 +13,10 @@ from rusd.backup.process_pool import Forks
 from rusd.backup.reader import Advance, Backup
 from rusd.backup.records import Records, shown
 from rusd.backup.schema import SchemaError
-from rusd.lease.lessor import Lessor
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
 from rusd.mvcc.encoding import LARGE, NO_REVISION, U64, delete_event, escape, field, varint
 from rusd.runtime import syscalls
+from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import SortedFile
 
 _RUN_BYTES: Final = 64 << 20

@@ -4,7 +4,6 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, count, takewhile
 from pathlib import Path
 
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import DamagedTableError, Tables, rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import extent_in
@@ -12,6 +11,7 @@ from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind, decode
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.wal import ReadableLog, read_past_corruption
 

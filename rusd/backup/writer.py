@@ -11,7 +11,6 @@ import rusd
 from rusd.auth.store import ENABLED_ROW, REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import Buckets, Items, measure, write
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import Tables, rows_under
 from rusd.mvcc.encoding import DELETED, REVISION, U64, event_key, varint
 from rusd.mvcc.metadata import Marks, marks_in
@@ -19,6 +18,7 @@ from rusd.mvcc.tombstone_blocks import events_in
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
 from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import tables_of
 from rusd.storage.manifest import live_files

@@ -194,7 +194,7 @@ def restore(
     """
     from rusd.backup.restore import RestoreError, must_be_free
     from rusd.backup.restore import restore as create_data_directory
-    from rusd.statemachine.identity import cluster_id
+    from rusd.statemachine.ids import cluster_id
 
     data, identity = founding(**of_member)
     try:

@@ -13,7 +13,7 @@ from rusd.node.response_header import Headers
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import KeyRange, key_range
 from rusd.runtime.tasks import Tasks
-from rusd.statemachine.rights import READ
+from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 

@@ -22,7 +22,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
-from rusd.statemachine.level import Level
+from rusd.statemachine.feature_level import Level
 from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod

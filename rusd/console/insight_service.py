@@ -32,8 +32,8 @@ from rusd.node.response_header import Headers
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
-from rusd.statemachine.rights import READ
-from rusd.statemachine.writers import writer_of
+from rusd.statemachine.authorizer import READ
+from rusd.statemachine.revision_authors import writer_of
 from rusd.wire.service import Call, Client, UnaryMethod
 
 _SERVICE: Final = "/rusd.Insight/"

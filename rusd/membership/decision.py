@@ -28,7 +28,7 @@ from rusd.membership.probe import Comparison, Outcome, Reply, Urls, urls_of
 from rusd.node.identity import Identity, founder
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse
-from rusd.statemachine.identity import origin_of
+from rusd.statemachine.ids import origin_of
 
 _MEMBER_ADD_LAG_S: Final = 3.0
 """How long a member may take to apply the `member add` of the local member."""

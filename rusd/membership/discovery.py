@@ -21,7 +21,7 @@ from rusd.config.url import in_order, parse_url, same_address
 from rusd.node.environment import silence_grpc
 from rusd.node.errors import BootstrapError
 from rusd.runtime.log import Logger
-from rusd.statemachine.identity import member_id
+from rusd.statemachine.ids import member_id
 from rusd.tls.trust import trust
 
 if TYPE_CHECKING:

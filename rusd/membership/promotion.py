@@ -12,7 +12,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.transport import Peers
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.identity import Origin
+from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
 
 _POLL_S: Final = 0.5

@@ -18,7 +18,7 @@ from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
-from rusd.statemachine.identity import Origin, generated_id, member_id
+from rusd.statemachine.ids import Origin, generated_id, member_id
 from rusd.statemachine.membership import (
     Action,
     LastVoterError,

@@ -28,7 +28,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
-from rusd.statemachine.identity import Origin
+from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
 from rusd.storage.divergence import blocking_aside
 

@@ -5,7 +5,7 @@ from typing import NamedTuple
 from rusd.config import Config
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.message import ConfState
-from rusd.statemachine.identity import cluster_id, member_id
+from rusd.statemachine.ids import cluster_id, member_id
 from rusd.statemachine.membership import Membership
 
 

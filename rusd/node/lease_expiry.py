@@ -14,12 +14,12 @@ from itertools import islice
 from math import inf
 from typing import Any, Final
 
-from rusd.lease.lessor import Lease
 from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.lessor import Lease
 
 TICK: Final = 0.2
 """Seconds between two looks at the leases; a lease is revoked late by up to as much."""

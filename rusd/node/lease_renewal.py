@@ -11,7 +11,6 @@ from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import Final
 
-from rusd.lease.lessor import Lessor, NoSuchLeaseError
 from rusd.node.errors import DivergedError, LeaderChangedError, NoLeaderError, TimedOutError
 from rusd.node.leader_forward import by_leader
 from rusd.node.lease_expiry import LeaseExpiry
@@ -23,6 +22,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
+from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 
 _LEASE: Final = struct.Struct(">q")
 _MOST_AT_ONCE: Final = 10_000

@@ -5,7 +5,6 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import LogExtent
@@ -21,7 +20,8 @@ from rusd.runtime.feature_levels import LEVEL, SINCE
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
-from rusd.statemachine.level import level_row
+from rusd.statemachine.feature_level import level_row
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import Action, MemberChange, Membership, MembershipError
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal

@@ -26,12 +26,12 @@ SHARED: Final = """
     bcrypt google._upb google.protobuf google.protobuf.internal google.protobuf.pyext
     google_crc32c rocksdict
     rusd.auth.errors rusd.auth.bcrypt_worker rusd.auth.permissions rusd.auth.store rusd.backup.schema
-    rusd.wire.fd_budget rusd.runtime.histogram rusd.runtime.installation rusd.lease.lessor
+    rusd.wire.fd_budget rusd.runtime.histogram rusd.runtime.installation rusd.statemachine.lessor
     rusd.runtime.log.logger rusd.runtime.log.sinks
     rusd.mvcc.metadata rusd.mvcc.tombstone_blocks rusd.mvcc.encoding rusd.mvcc.backend
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2
     rusd.raft.confchange rusd.raft.history rusd.raft.message
-    rusd.statemachine.alarms rusd.statemachine.identity rusd.statemachine.membership
+    rusd.statemachine.alarms rusd.statemachine.ids rusd.statemachine.membership
     rusd.storage.engine rusd.storage.folders rusd.storage.manifest
     rusd.runtime.syscalls rusd.wire.address rusd.wire.listener
 """

@@ -15,7 +15,6 @@ from rusd.backup.archive.clock import CommitTimes
 from rusd.backup.archive.context import Context, Counters
 from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
-from rusd.lease.lessor import Lessor
 from rusd.maintenance import member_checks
 from rusd.maintenance.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
 from rusd.maintenance.compactor import Compactor
@@ -66,6 +65,7 @@ from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import later_than
 from rusd.runtime.log import Logger
+from rusd.statemachine.lessor import Lessor
 from rusd.storage import divergence
 from rusd.storage.engine import SMALL, Engine
 from rusd.storage.folders import keep_private, lock_directory, replace_file

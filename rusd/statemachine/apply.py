@@ -21,7 +21,6 @@ from google.protobuf.message import Message
 
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthStore, Identity
-from rusd.lease.lessor import Expiry, Lease, LeaseError, Lessor
 from rusd.mvcc import incremental_txn, txn
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.bulk_delete import LARGE, NotAtOnceError, Steps, erase_ahead, in_order, write_ahead
@@ -50,15 +49,16 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.raft.message import ConfState
 from rusd.runtime.histogram import DISK_SECONDS, Histogram
-from rusd.statemachine import authority
+from rusd.statemachine import apply_auth
 from rusd.statemachine.alarms import AlarmError, Alarms, CorruptError
+from rusd.statemachine.apply_auth import ADMIN_KINDS, Authority
 from rusd.statemachine.archive import ArchiveRows, Update
-from rusd.statemachine.authority import ADMIN_KINDS, Authority
+from rusd.statemachine.authorizer import Rights
 from rusd.statemachine.entry import MEMBER, Kind, decode, decode_identity
-from rusd.statemachine.level import Level, level_row
+from rusd.statemachine.feature_level import Level, level_row
+from rusd.statemachine.lessor import Expiry, Lease, LeaseError, Lessor
 from rusd.statemachine.membership import MemberChange, Membership, MembershipError, Rows
-from rusd.statemachine.rights import Rights
-from rusd.statemachine.writers import Writers
+from rusd.statemachine.revision_authors import Writers
 
 REFUSALS: Final = (KeyspaceError, LeaseError, AlarmError, AuthError)
 """Errors that a request may raise when it is applied: only that request fails."""
@@ -126,7 +126,7 @@ PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
     Kind.IDENTITY: decode_identity,
     Kind.LEVEL: ord,
     Kind.ARCHIVE: Update.decode,
-    **authority.PARSE,
+    **apply_auth.PARSE,
 }
 
 

@@ -33,7 +33,7 @@ class Kind(IntEnum):
     MEMBER = 9
     """A member's name and client URLs from now on (etcdserverpb.Member)."""
     LEASE_EXPIRE = 10
-    """Revokes a lease that has run out (rusd.lease.lessor.Expiry)."""
+    """Revokes a lease that has run out (rusd.statemachine.lessor.Expiry)."""
     AUTH_ENABLE = 11
     AUTH_DISABLE = 12
     AUTHENTICATE = 13

@@ -15,7 +15,7 @@ from rusd.mvcc.backend import rows_under
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import Change, ChangeKind, ConfChange
 from rusd.raft.message import ConfState
-from rusd.statemachine.identity import Origin, origin_of
+from rusd.statemachine.ids import Origin, origin_of
 
 CLUSTER_ROW: Final = b"cluster"
 _CONF_STATE_ROW: Final = b"conf_state"

@@ -6,11 +6,11 @@ from itertools import count
 import pytest
 from google.protobuf.message import Message
 
-from rusd.lease.lessor import Lessor
 from rusd.mvcc import txn
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import Result
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
+from rusd.statemachine.lessor import Lessor
 from tests.compat.side_by_side import RunFailedError
 from tests.fuzz.calls import METHODS, Call, Generator, World, fields
 from tests.fuzz.runs import run_seed, shrunk

@@ -13,10 +13,10 @@ from collections.abc import Iterable, Iterator
 from pathlib import Path
 from typing import Any
 
-from rusd.lease.lessor import Expiry
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.entry import Kind, decode
+from rusd.statemachine.lessor import Expiry
 from rusd.storage.wal import Wal
 
 _Json = dict[str, Any]

@@ -7,7 +7,6 @@ members. Unit tests with a hand-written order of events miss such faults.
 from typing import Final
 
 from rusd.auth.store import AuthStore
-from rusd.lease.lessor import Lessor
 from rusd.maintenance.disk_full import DiskSpace
 from rusd.maintenance.quota import Quota
 from rusd.membership.upgrade_finalizer import Finalization
@@ -23,6 +22,7 @@ from rusd.node.snapshot.staging import Staging
 from rusd.node.wal_writer import LogWriter
 from rusd.raft.core import Core
 from rusd.server.member import Member
+from rusd.statemachine.lessor import Lessor
 from tests.sim.cluster import Cluster
 from tests.sim.runs import Mutation, Simulation
 from tests.sim.scenarios import SCENARIOS

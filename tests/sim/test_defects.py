@@ -16,7 +16,6 @@ import pytest
 
 import rusd
 from rusd.auth.store import Identity
-from rusd.lease.lessor import ROW_PREFIX, Expiry, Lessor
 from rusd.mvcc import bulk_delete, incremental_txn
 from rusd.mvcc.backend import rows, rows_under
 from rusd.mvcc.bulk_delete import NotAtOnceError, Steps
@@ -53,6 +52,7 @@ from rusd.statemachine import apply
 from rusd.statemachine.alarms import NoSpaceError
 from rusd.statemachine.apply import Applier, DefectError, Handler
 from rusd.statemachine.entry import Kind, encode, encode_identity
+from rusd.statemachine.lessor import ROW_PREFIX, Expiry, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from tests.unit.mvcc.opened import fresh_directory

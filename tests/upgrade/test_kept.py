@@ -20,7 +20,7 @@ from rusd.node.environment import REAL
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASES as LEVELS
-from rusd.statemachine.level import Level, level_row
+from rusd.statemachine.feature_level import Level, level_row
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import tables_of
 from rusd.storage.folders import current

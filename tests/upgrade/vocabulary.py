@@ -9,7 +9,6 @@ from typing import Final
 
 from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.auth.store import REVISION_ROW as AUTH_REVISION_ROW
-from rusd.lease.lessor import ROW_PREFIX
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
 from rusd.mvcc.journal import JOURNAL_PREFIX
 from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
@@ -20,7 +19,8 @@ from rusd.raft.message import EntryKind, MessageKind
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.epochs import EPOCH_PREFIX
-from rusd.statemachine.level import Level
+from rusd.statemachine.feature_level import Level
+from rusd.statemachine.lessor import ROW_PREFIX
 from rusd.statemachine.membership import CLUSTER_ROW, Action
 
 NUMBERED: Final = {

@@ -6,12 +6,12 @@ from itertools import chain
 from typing import Final
 
 from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
-from rusd.lease.lessor import ROW_PREFIX
 from rusd.mvcc.backend import get, rows_under
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.hashing import hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.archive_pb2 import Digest
+from rusd.statemachine.lessor import ROW_PREFIX
 
 _ROWS_PER_STEP: Final = 500
 

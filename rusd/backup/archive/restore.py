@@ -46,7 +46,6 @@ from rusd.backup.reader import Advance, Backup
 from rusd.backup.records import Records
 from rusd.backup.schema import SchemaError
 from rusd.backup.writer import leases_in, record_of
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import COMPACTED_ROW
 from rusd.mvcc.tombstone_blocks import single_events
@@ -55,7 +54,8 @@ from rusd.pb import archive_pb2 as pb
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
 from rusd.statemachine.archive import TIMELINE_ROW
-from rusd.statemachine.writers import ROWS as WRITER_PREFIX
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
+from rusd.statemachine.revision_authors import ROWS as WRITER_PREFIX
 
 RESOLUTION_MS: Final = 2000
 """A restore to a time has no later change, and every change that is at least this much older."""
@@ -570,7 +570,7 @@ class PointInTimeBackup(Backup):
         return [*self.writers(), (TIMELINE_ROW, pb.Timeline(parent=parent).SerializeToString())]
 
     def writers(self) -> list[Item]:
-        """Returns the rows of `rusd.statemachine.writers`."""
+        """Returns the rows of `rusd.statemachine.revision_authors`."""
         return self._present(WRITER_PREFIX)
 
     def _present(self, prefix: bytes) -> list[Item]:

@@ -30,13 +30,13 @@ from rusd.backup.archive.restore import (
 )
 from rusd.backup.restore import Bump, restore
 from rusd.config import load
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import run
 from rusd.node.identity import founder
 from rusd.objectstore.connect import open_store
 from rusd.pb.archive_pb2 import Digest, Summary
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.engine import tables_of
 from rusd.storage.folders import current
 

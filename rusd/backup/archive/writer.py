@@ -25,7 +25,7 @@ from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
 from rusd.mvcc.encoding import REVISION
 from rusd.mvcc.journal import Mark, StateChange, mark_at, read_journal
 from rusd.pb import archive_pb2 as pb
-from rusd.statemachine.writers import current_row
+from rusd.statemachine.revision_authors import current_row
 
 T = TypeVar("T")
 

@@ -11,7 +11,6 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import new_batch, rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import LOGGED_ROW, LogExtent
@@ -22,7 +21,8 @@ from rusd.raft.message import Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import release_for
 from rusd.statemachine.epochs import load_epochs
-from rusd.statemachine.level import Level
+from rusd.statemachine.feature_level import Level
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.engine import Engine, destroy
 from rusd.storage.folders import KEYSPACE, make_current, sync_directory
 from rusd.storage.format import raise_format

@@ -2,11 +2,11 @@
 
 from rusd.api.maintenance import Maintenance
 from rusd.api.watch import Watch
-from rusd.lease.lessor import Lessor
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.watch import Watchers
 from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
+from rusd.statemachine.lessor import Lessor
 
 
 def keyspace_families(

@@ -16,7 +16,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
 from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.level import Level
+from rusd.statemachine.feature_level import Level
 
 _STAGE: Final = "ALPHA"
 """etcd's stage of the features in `MEANINGFUL`."""

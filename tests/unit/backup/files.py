@@ -9,7 +9,6 @@ from rusd.backup import schema
 from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, restore
 from rusd.backup.writer import export
-from rusd.lease.lessor import Lessor
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
@@ -34,6 +33,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.unit.backup.bbolt.files import written

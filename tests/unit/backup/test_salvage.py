@@ -18,7 +18,6 @@ from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, restore
 from rusd.backup.salvage import Report, salvage
 from rusd.backup.wal_replay import quoted
-from rusd.lease.lessor import ROW_PREFIX, Lessor
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, rows_under
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.keyspace import Keyspace
@@ -29,6 +28,7 @@ from rusd.pb.auth_pb2 import User
 from rusd.raft.message import Entry, HardState
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind, encode
+from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.divergence import put_aside
 from rusd.storage.engine import Engine
 from rusd.storage.folders import current, lock_directory

@@ -4,7 +4,7 @@ import pytest
 
 from rusd.membership.promotion import next_promotions
 from rusd.pb.rpc_pb2 import Member
-from rusd.statemachine.identity import Origin, generated_id
+from rusd.statemachine.ids import Origin, generated_id
 from rusd.statemachine.membership import Membership
 
 _ORIGINS = {"j": Origin.JOINS, "r": Origin.REPLACES}

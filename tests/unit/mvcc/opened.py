@@ -8,7 +8,6 @@ from typing import Any
 
 from hypothesis import settings
 
-from rusd.lease.lessor import Lessor
 from rusd.mvcc import incremental_txn, txn
 from rusd.mvcc.bulk_delete import NotAtOnceError
 from rusd.mvcc.compaction import sweep
@@ -28,6 +27,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
     TxnResponse,
 )
+from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 
 FEWER = settings(max_examples=settings().max_examples // 3)

@@ -5,10 +5,10 @@ import time
 from pathlib import Path
 
 from rusd.api import errors
-from rusd.lease.lessor import MAX_DEFERRAL_S, Lease
 from rusd.node.lease_expiry import TICK
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.lessor import MAX_DEFERRAL_S, Lease
 from tests.unit.running import Recorder, Running, running, until
 from tests.unit.trio import Disk
 

@@ -8,7 +8,6 @@ from pathlib import Path
 
 import pytest
 
-from rusd.lease.lessor import Lessor
 from rusd.mvcc.metadata import LogExtent, Logged
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, DamagedDataError
@@ -21,6 +20,7 @@ from rusd.runtime.log import SILENT
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind, encode
 from rusd.statemachine.epochs import EMPTY_EPOCH
+from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Action, MemberChange
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal

@@ -13,7 +13,6 @@ from typing import Any
 
 import pytest
 
-from rusd.lease.lessor import Lessor
 from rusd.node.recovery import recover
 from rusd.node.snapshot import channel, protocol
 from rusd.node.snapshot.channel import Channel
@@ -25,6 +24,7 @@ from rusd.raft.message import Entry, Snapshot
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.files import copy_at_one_moment

@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from rusd.lease.lessor import Lessor
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.node.snapshot.limits import SnapshotLimits
@@ -19,6 +18,7 @@ from rusd.raft.message import Entry, Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind, encode
+from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.unit.running import CLUSTER_ID, SECONDS, Clock

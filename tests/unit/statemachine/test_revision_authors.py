@@ -1,14 +1,14 @@
-"""rusd/statemachine/writers.py: who wrote which revision, in a member's state table."""
+"""rusd/statemachine/revision_authors.py: who wrote which revision, in a member's state table."""
 
 from pathlib import Path
 
 import pytest
 
 from rusd.api import errors
-from rusd.lease.lessor import Expiry
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from rusd.statemachine.entry import Kind
-from rusd.statemachine.writers import KEPT, Writers, writer_of
+from rusd.statemachine.lessor import Expiry
+from rusd.statemachine.revision_authors import KEPT, Writers, writer_of
 from tests.unit.mvcc.opened import Opened
 from tests.unit.running import Running, running
 from tests.unit.users import Users

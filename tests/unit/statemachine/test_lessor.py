@@ -1,4 +1,4 @@
-"""rusd/lease/lessor.py against a plain model, on a clock that the test sets."""
+"""rusd/statemachine/lessor.py against a plain model, on a clock that the test sets."""
 
 from dataclasses import dataclass, field
 
@@ -7,7 +7,7 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
-from rusd.lease.lessor import (
+from rusd.statemachine.lessor import (
     MAX_DEFERRAL_S,
     MAX_OUTAGE_GRACE_S,
     Expiry,

@@ -1,4 +1,4 @@
-"""rusd/statemachine/authority.py: logins from the log, and the changes that end them."""
+"""rusd/statemachine/apply_auth.py: logins from the log, and the changes that end them."""
 
 from hashlib import sha256
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""rusd/statemachine/rights.py: rights are judged where a request is applied, on all members."""
+"""rusd/statemachine/authorizer.py: rights are judged where a request is applied, on all members."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -13,7 +13,6 @@ from hypothesis import strategies as st
 from rusd.api import errors
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
 from rusd.auth.store import AuthStore
-from rusd.lease.lessor import Expiry, Lessor
 from rusd.mvcc.fast_path import GuardedPut
 from rusd.mvcc.txn import Plan
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
@@ -32,8 +31,9 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.statemachine.apply import parse_txn
+from rusd.statemachine.authorizer import Rights
 from rusd.statemachine.entry import MEMBER, Kind, decode, encode, encode_identity
-from rusd.statemachine.rights import Rights
+from rusd.statemachine.lessor import Expiry, Lessor
 from rusd.wire.grpc import Status
 from tests.unit.running import running
 from tests.unit.users import RIGHTS, Users

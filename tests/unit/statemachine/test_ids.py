@@ -1,8 +1,8 @@
-"""rusd/statemachine/identity.py against ids that real etcd gave."""
+"""rusd/statemachine/ids.py against ids that real etcd gave."""
 
 import pytest
 
-from rusd.statemachine.identity import cluster_id, member_id
+from rusd.statemachine.ids import cluster_id, member_id
 
 THREE = (0xEDB0277624D6BA4F, 0xD6EC61671709C39B, 0x8A51962776471D9A)
 """Members of a cluster with the token `my-token`."""

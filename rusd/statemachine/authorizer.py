@@ -7,10 +7,10 @@ from typing import Final, Protocol
 
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import Access, AuthStore, Identity
-from rusd.lease.lessor import Lease, Lessor
 from rusd.mvcc.fast_path import Txn
 from rusd.mvcc.txn import DELETE_RANGE, PUT, Need, PlainPut, needs_of
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
+from rusd.statemachine.lessor import Lease, Lessor
 
 _SLICE: Final = 2000
 """Keys checked in a slice: about two milliseconds."""

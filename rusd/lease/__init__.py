@@ -1,1 +1,0 @@
-"""Leases: which exist, which keys are attached to them, and when they expire."""
