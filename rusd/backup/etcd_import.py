@@ -16,8 +16,8 @@ from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, fill
 from rusd.backup.schema import SchemaError
 from rusd.runtime.log import Logger
-from rusd.storage.folders import lock_directory, sync_directory, wal_directory
-from rusd.storage.format import EtcdDataError, claim
+from rusd.storage.datadir import lock_directory, sync_directory, wal_directory
+from rusd.storage.format_version import EtcdDataError, claim
 
 _KEPT: Final = "snap.etcd"
 

@@ -15,8 +15,8 @@ from threading import Lock
 from typing import IO, Final, TypeVar
 
 from rusd.runtime import installation
+from rusd.storage.datadir import checkpoint_folder
 from rusd.storage.engine import Engine
-from rusd.storage.folders import checkpoint_folder
 
 T = TypeVar("T")
 

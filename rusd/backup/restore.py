@@ -29,9 +29,9 @@ from rusd.statemachine.epochs import epoch_row, initial_epoch
 from rusd.statemachine.feature_level import level_row
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Rows
-from rusd.storage import folders
+from rusd.storage import datadir
 from rusd.storage.engine import Engine
-from rusd.storage.format import claim
+from rusd.storage.format_version import claim
 from rusd.storage.wal import Wal
 
 
@@ -58,11 +58,11 @@ def restore(
     """
     must_be_free(data, "data-dir")
     unfinished = data.with_name(f"{data.name}.{secrets.token_hex(4)}.part")
-    log = folders.wal_directory(unfinished, wal)
+    log = datadir.wal_directory(unfinished, wal)
     if wal:
         must_be_free(log, "wal-dir")
     try:
-        folders.make_directory(unfinished)
+        datadir.make_directory(unfinished)
         claim(unfinished)
         marks = fill(unfinished / "member", log, backup, identity, bump, advance)
         if data.exists():
@@ -73,7 +73,7 @@ def restore(
         if wal:
             shutil.rmtree(log, ignore_errors=True)
         raise
-    folders.sync_directory(data.parent)
+    datadir.sync_directory(data.parent)
     return marks
 
 
@@ -99,9 +99,9 @@ def fill(
     """Makes a new keyspace in the directory `member`, and begins the log in the directory `log`,
     which has none. Returns the keyspace's marks. Raises BboltError, SchemaError and OSError.
     """
-    folder = member / f"{folders.KEYSPACE}-{secrets.token_hex(4)}"
+    folder = member / f"{datadir.KEYSPACE}-{secrets.token_hex(4)}"
     lessor, files = _leases(backup), folder.with_name(f"{folder.name}-sorted")
-    folders.make_directory(files)
+    datadir.make_directory(files)
     loading = Loading(files, lessor)
     last = loading.load(backup, advance)
     # Opened after the loading, which forks processes: RocksDB has threads.
@@ -127,7 +127,7 @@ def fill(
         engine.flush()
     finally:
         engine.close()
-    folders.make_current(folder)
+    datadir.make_current(folder)
     _begin_log(log)
     return marks
 

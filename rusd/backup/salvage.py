@@ -55,11 +55,11 @@ from rusd.runtime.feature_levels import LEVEL, release_for
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
+from rusd.storage.datadir import current
 from rusd.storage.engine import Engine
-from rusd.storage.folders import current
-from rusd.storage.log_place import last_log
 from rusd.storage.manifest import STATE, LiveFile, live_files
 from rusd.storage.salvage import TableReader, describe_file
+from rusd.storage.wal_dir import last_log
 
 Progress = Callable[[str, int], AbstractContextManager[Advance]]
 """Begins a step with a label and a size in bytes, and gives the function that advances it."""

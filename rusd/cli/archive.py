@@ -23,7 +23,7 @@ from rusd.cli.ctl.snapshot import OF_NEW_MEMBER, founding, progress
 from rusd.cli.ctl.time_spec import moment
 from rusd.cli.table import human
 from rusd.maintenance.archive_status import describe_recovery_point
-from rusd.objectstore.connect import INSTALL_HINT, open_store
+from rusd.storage.objectstore.connect import INSTALL_HINT, open_store
 
 if TYPE_CHECKING:
     from rusd.backup.archive.catalog import Catalog
@@ -336,7 +336,7 @@ def _export(data: Path, output: Path) -> None:
     """Writes a data directory as a backup file with a checksum."""
     from rusd.backup.writer import export
     from rusd.runtime.syscalls import private_files
-    from rusd.storage.folders import current
+    from rusd.storage.datadir import current
 
     with private_files(), output.open("xb") as file:
         export(current(data / "member"), file, int)

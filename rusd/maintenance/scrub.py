@@ -10,8 +10,8 @@ from rusd.mvcc.backend import DamagedTableError
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import Damage
 from rusd.runtime.log import Logger
+from rusd.storage.datadir import checkpoint_folder
 from rusd.storage.engine import Engine
-from rusd.storage.folders import checkpoint_folder
 from rusd.storage.verification import verify_database
 
 _MIN_INTERVAL_S: Final = 60.0

@@ -22,11 +22,11 @@ from rusd.raft.message import EntryKind
 from rusd.runtime.log import Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH, load_epochs
 from rusd.statemachine.membership import Membership
-from rusd.storage import divergence
+from rusd.storage import quarantine
+from rusd.storage.datadir import current, replace_file, wal_directory
 from rusd.storage.engine import has_database, state_table
-from rusd.storage.folders import current, replace_file, wal_directory
-from rusd.storage.log_place import is_foreign_log
 from rusd.storage.wal import is_unused, read_intact
+from rusd.storage.wal_dir import is_foreign_log
 
 
 class Disk(Enum):
@@ -146,7 +146,7 @@ def inspect(config: Config, restart: Restart, now: float) -> Local:
     if disk is not Disk.CORRUPT:
         return Local(disk, summary or Summary())
     # Without tables only the log is left to move, as after a crash during a quarantine.
-    blocking = divergence.blocking_aside(data, now) if (data / "member").exists() else None
+    blocking = quarantine.blocking_aside(data, now) if (data / "member").exists() else None
     return Local(disk, summary or _summary_of_corrupt(config), error, blocking)
 
 
@@ -180,7 +180,7 @@ def _classify(config: Config) -> tuple[Disk, Summary | None, str]:
     if tables is None:
         if _has_voted_or_logged(log):
             return Disk.CORRUPT, None, f"there is a log in {log}, and no database in {data}"
-        return Disk.QUARANTINED if divergence.was_put_aside(data) else Disk.EMPTY, None, ""
+        return Disk.QUARANTINED if quarantine.was_put_aside(data) else Disk.EMPTY, None, ""
     position = tables.position
     is_initial = position.index == FIRST.index and position.epoch not in (b"", EMPTY_EPOCH.id)
     is_restored = is_initial and not _has_voted_or_logged(log)
@@ -234,7 +234,7 @@ def _identity_files(config: Config) -> list[Path]:
         Path(config.data_dir) / "member",
         *([Path(config.wal_dir)] if config.wal_dir else []),
     ]
-    return [directory / divergence.IDENTITY_FILE for directory in directories]
+    return [directory / quarantine.IDENTITY_FILE for directory in directories]
 
 
 class IdentityFile:

@@ -30,7 +30,7 @@ from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
 from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
-from rusd.storage.divergence import blocking_aside
+from rusd.storage.quarantine import blocking_aside
 
 _POLL_S: Final = 1.0
 _REPLACE_TIMEOUT_S: Final = 20.0

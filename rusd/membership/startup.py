@@ -48,7 +48,7 @@ from rusd.peers.transport import Peers
 from rusd.raft.history import History
 from rusd.runtime.log import SILENT, Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH
-from rusd.storage import divergence
+from rusd.storage import quarantine
 
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 10.0
@@ -279,7 +279,7 @@ class Startup:
 
     def _quarantine(self) -> None:
         config = self._config
-        path = divergence.put_aside(Path(config.data_dir), config.wal_dir, self._environment.time())
+        path = quarantine.put_aside(Path(config.data_dir), config.wal_dir, self._environment.time())
         self._log.warn(
             "moved the data directory to quarantine; rejoining the cluster as a learner",
             path=str(path),

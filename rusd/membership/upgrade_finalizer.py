@@ -24,7 +24,7 @@ from rusd.runtime.feature_levels import release_for
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
-from rusd.storage.format import raise_format
+from rusd.storage.format_version import raise_format
 
 _LOOK: Final = 1.0
 """Seconds between two looks at the members."""

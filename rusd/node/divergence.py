@@ -12,7 +12,7 @@ from rusd.node.linearizable_read import Reads
 from rusd.node.proposer import Pipeline
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
-from rusd.storage.divergence import keep_divergence
+from rusd.storage.quarantine import keep_divergence
 
 _ADVICE_ON_LOSS: Final = (
     "With --auto-rejoin, and once an upgrade from 0.1.0 is finalized, the member is replaced "

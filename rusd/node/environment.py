@@ -14,12 +14,12 @@ from random import Random, SystemRandom
 from typing import Any, Final, Protocol
 
 from rusd.client.options import Options
-from rusd.objectstore.connect import open_store
-from rusd.objectstore.interface import Store
 from rusd.peers.bootstrap_client import ask
 from rusd.peers.transport import Peers
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import LEVEL
+from rusd.storage.objectstore.connect import open_store
+from rusd.storage.objectstore.interface import Store
 
 _RANDOM: Final = SystemRandom()
 _TO_WAKE: Final = 0.0002

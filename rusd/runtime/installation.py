@@ -32,7 +32,7 @@ SHARED: Final = """
     rusd.pb.auth_pb2 rusd.pb.kv_pb2 rusd.pb.pool rusd.pb.rpc_pb2
     rusd.raft.confchange rusd.raft.history rusd.raft.message
     rusd.statemachine.alarms rusd.statemachine.ids rusd.statemachine.membership
-    rusd.storage.engine rusd.storage.folders rusd.storage.manifest
+    rusd.storage.engine rusd.storage.datadir rusd.storage.manifest
     rusd.runtime.syscalls rusd.wire.address rusd.wire.listener
 """
 """Modules that a member has loaded, and that its processes import again; of packages that are not

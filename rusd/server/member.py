@@ -66,12 +66,12 @@ from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import later_than
 from rusd.runtime.log import Logger
 from rusd.statemachine.lessor import Lessor
-from rusd.storage import divergence
+from rusd.storage import quarantine
+from rusd.storage.datadir import keep_private, lock_directory, replace_file
 from rusd.storage.engine import SMALL, Engine
-from rusd.storage.folders import keep_private, lock_directory, replace_file
-from rusd.storage.format import claim, set_format
-from rusd.storage.log_place import find_log, pair_log
+from rusd.storage.format_version import claim, set_format
 from rusd.storage.wal import Wal
+from rusd.storage.wal_dir import find_log, pair_log
 from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
@@ -143,7 +143,7 @@ class Member:
             identity = await Startup(local, found, own, hooks or StartupHooks(), log).run()
             force = force and identity is None
             if force or restart.resume or identity is not None:
-                divergence.forget_divergence(data)
+                quarantine.forget_divergence(data)
             if identity is not None and identity.joins:
                 set_format(data, 1)  # until a snapshot tells the cluster's feature level
             engine = Engine(data / "member", is_small=0 < config.quota_backend_bytes < SMALL)
@@ -231,7 +231,7 @@ class Member:
 
         # Its part in the cluster.
         data = Path(config.data_dir)
-        persisted = replace(recovered.persisted, divergence=divergence.kept_divergence(data))
+        persisted = replace(recovered.persisted, divergence=quarantine.kept_divergence(data))
         self.raw = raw = RawNode(self._raft(), persisted)
         self.headers = headers = Headers(membership.cluster_id, membership.local_id, raw.term)
 

@@ -32,7 +32,7 @@ from rusd.runtime.syscalls import give_way, private_files, threads_named
 from rusd.server.listeners import Ports, StartupPorts, listen_to_members, tracing_for
 from rusd.server.member import Ends, Member
 from rusd.storage.errors import DamagedLogError
-from rusd.storage.format import is_etcds
+from rusd.storage.format_version import is_etcds
 from rusd.tls.errors import TlsError
 from rusd.tls.listeners import open_tls
 from rusd.wire.fd_budget import raise_limit

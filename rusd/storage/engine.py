@@ -25,7 +25,7 @@ from rocksdict import (
 )
 
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, Tables
-from rusd.storage.folders import checkpoint_folder, current, make_directory
+from rusd.storage.datadir import checkpoint_folder, current, make_directory
 from rusd.wire.fd_budget import database_files
 
 _MIB: Final = 1 << 20

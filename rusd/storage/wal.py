@@ -34,9 +34,9 @@ from typing import Final
 from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
 from rusd.runtime.histogram import DISK_SECONDS, Histogram
+from rusd.storage.datadir import make_directory, sync_directory
 from rusd.storage.errors import DamagedLogError, NoRoomError
-from rusd.storage.folders import make_directory, sync_directory
-from rusd.storage.removal import remove_in_steps
+from rusd.storage.paced_delete import remove_in_steps
 
 Put = Callable[[int, bytes, int], None]
 """Writes to a file: descriptor, data, offset."""

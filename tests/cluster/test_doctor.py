@@ -9,8 +9,8 @@ from typing import Any
 from rusd.maintenance.diagnostics import Check
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
-from rusd.storage.divergence import keep_divergence
 from rusd.storage.engine import Engine
+from rusd.storage.quarantine import keep_divergence
 from tests.cluster.calls import ask, status
 from tests.cluster.guards import rusd
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for

@@ -9,7 +9,7 @@ from typing import Final
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.membership import Action, MemberChange
-from rusd.storage.folders import wal_directory
+from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
 from tests.cluster.calls import ask, status
 from tests.compat import scrape

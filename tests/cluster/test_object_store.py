@@ -1,4 +1,4 @@
-"""rusd/objectstore with real stores: one conformance suite, and faults injected by a proxy."""
+"""rusd/storage/objectstore with real stores: one conformance suite, and faults injected by a proxy."""
 
 import hmac
 import json
@@ -28,18 +28,18 @@ from botocore.auth import S3SigV4Auth
 from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 
-from rusd.objectstore.calls import Timeouts
-from rusd.objectstore.connect import open_store
-from rusd.objectstore.interface import AlreadyExistsError, NotFoundError, Store, StoreError
-from rusd.objectstore.location import parse_url
-from rusd.objectstore.s3 import S3Store
-from rusd.objectstore.s3_http import Request as S3Request
-from rusd.objectstore.s3_http import S3Http
+from rusd.storage.objectstore.calls import Timeouts
+from rusd.storage.objectstore.connect import open_store
+from rusd.storage.objectstore.interface import AlreadyExistsError, NotFoundError, Store, StoreError
+from rusd.storage.objectstore.location import parse_url
+from rusd.storage.objectstore.s3 import S3Store
+from rusd.storage.objectstore.s3_http import Request as S3Request
+from rusd.storage.objectstore.s3_http import S3Http
 from tests.certificates import Certificates
 from tests.cluster.object_stores import ObjectStore, object_store
 from tests.cluster.store_proxy import Request, Response, StoreProxy, error, first, store_proxy
 from tests.members import free_ports, wait_for
-from tests.unit.objectstore.environment import isolate
+from tests.unit.storage.objectstore.environment import isolate
 
 _RETRY_S: Final = 120.0
 """Long enough for any stall of the test machine."""
@@ -450,7 +450,7 @@ def test_process_exits_while_the_store_hangs(
     use_azure(proxy, monkeypatch)
     program = f"""
 import sys, threading
-from rusd.objectstore.connect import open_store
+from rusd.storage.objectstore.connect import open_store
 store = open_store("{scheme}://backups/a", 1e6)
 threading.Thread(target=store.stat, args=("a",)).start()
 sys.stdin.read()

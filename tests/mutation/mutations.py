@@ -40,60 +40,60 @@ _RESTORE: Final = "tests/unit/backup/archive/test_restore.py"
 _FINALIZATION: Final = "tests/unit/maintenance/test_finalization_guards.py"
 _ALARMS: Final = "tests/unit/maintenance/test_alarm_guards.py"
 _STORE: Final = "tests/cluster/test_object_store.py"
-_DIRECTORY: Final = "tests/unit/objectstore/test_directory.py"
+_DIRECTORY: Final = "tests/unit/storage/objectstore/test_directory.py"
 
 MUTATIONS: Final = {
     # Object stores.
     "store-overwrite": Mutation(
-        "objectstore/s3.py",
+        "storage/objectstore/s3.py",
         'headers={"If-None-Match": "*"}, ',
         "",
         (f"{_STORE}::test_condition_catches_what_the_existence_check_misses",),
     ),
     "store-unchecked-create": Mutation(
-        "objectstore/s3.py",
+        "storage/objectstore/s3.py",
         "            raise exists\n",
         "",
         (f"{_STORE}::test_store_that_rejects_or_ignores_conditions",),
     ),
     "store-recent-upload": Mutation(
-        "objectstore/s3.py",
+        "storage/objectstore/s3.py",
         "age_s > _ABANDONED_AFTER_S and ",
         "",
         (f"{_STORE}::test_only_old_uploads_in_the_same_directory_are_aborted",),
     ),
     "store-foreign-upload": Mutation(
-        "objectstore/s3.py",
+        "storage/objectstore/s3.py",
         " + 1] == directory:",
         " + 1]:",
         (f"{_STORE}::test_only_old_uploads_in_the_same_directory_are_aborted",),
     ),
     "store-other-completion": Mutation(
-        "objectstore/s3.py",
+        "storage/objectstore/s3.py",
         "headers.get(_UPLOAD_MARKER) == upload.marker",
         "headers",
         (f"{_STORE}::test_upload_survives_a_lost_completion",),
     ),
     "store-mixed-versions": Mutation(
-        "objectstore/streams.py",
+        "storage/objectstore/streams.py",
         " or download.version != self._first.version",
         "",
         (f"{_STORE}::test_download_does_not_mix_versions",),
     ),
     "store-live-temporary": Mutation(
-        "objectstore/directory.py",
+        "storage/objectstore/directory.py",
         "path.lstat().st_mtime < now - _STALE_AFTER_S",
         "path.lstat().st_mtime < now + 1",
         (f"{_DIRECTORY}::test_only_stale_temporary_files_are_removed",),
     ),
     "store-follows-links": Mutation(
-        "objectstore/directory.py",
+        "storage/objectstore/directory.py",
         "os.O_DIRECTORY | os.O_NOFOLLOW",
         "os.O_DIRECTORY",
         (f"{_DIRECTORY}::test_special_files_and_links_are_not_objects",),
     ),
     "store-rename-overwrites": Mutation(
-        "objectstore/directory.py",
+        "storage/objectstore/directory.py",
         "if os.access(leaf, os.F_OK, dir_fd=directory):",
         "if False:",
         (f"{_DIRECTORY}::test_create_without_hard_links",),
@@ -439,13 +439,13 @@ MUTATIONS: Final = {
         ("tests/unit/membership/test_repair.py",),
     ),
     "quarantine-unbounded": Mutation(
-        "storage/divergence.py",
+        "storage/quarantine.py",
         "asides[0] if len(asides) >= _MOST else None",
         "None",
-        ("tests/unit/storage/test_divergence.py",),
+        ("tests/unit/storage/test_quarantine.py",),
     ),
     "quarantine-deletes": Mutation(
-        "storage/divergence.py",
+        "storage/quarantine.py",
         '(data / "member").rename(aside / "member")',
         'shutil.rmtree(data / "member")',
         (

@@ -14,7 +14,7 @@ from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import GapError, TargetError
 from rusd.backup.archive.query_worker import ArchivedRange
 from rusd.backup.archive.restore import Target
-from rusd.objectstore.interface import (
+from rusd.storage.objectstore.interface import (
     AlreadyExistsError,
     NotFoundError,
     ObjectInfo,

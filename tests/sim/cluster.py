@@ -35,7 +35,7 @@ from rusd.server.member import Member
 from rusd.statemachine import apply
 from rusd.storage import engine, wal
 from rusd.storage.engine import Engine
-from rusd.storage.format import claim
+from rusd.storage.format_version import claim
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
 from tests.sim.archive import FAST_ARCHIVE, URL, judge

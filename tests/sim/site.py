@@ -28,7 +28,8 @@ from rusd.membership import control
 from rusd.node import log_truncation
 from rusd.node.identity import founder
 from rusd.pb.rpc_pb2 import PutRequest
-from rusd.storage import divergence, engine, wal
+from rusd.storage import engine, wal
+from rusd.storage import quarantine as divergence
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment

@@ -31,7 +31,7 @@ from rusd.raft.confchange import ConfChange
 from rusd.raft.message import EntryKind
 from rusd.statemachine.entry import Kind, decode
 from rusd.statemachine.membership import MemberChange
-from rusd.storage.folders import wal_directory
+from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
 from rusd.testing.launched import initial_cluster
 from tests.cluster.object_stores import archived_until

@@ -22,8 +22,8 @@ from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASES as LEVELS
 from rusd.statemachine.feature_level import Level, level_row
 from rusd.statemachine.membership import Membership
+from rusd.storage.datadir import current
 from rusd.storage.engine import tables_of
-from rusd.storage.folders import current
 from tests.compat.backup_versions import check, restore, start
 from tests.members import Member, rusd_command
 from tests.unit.running import running, until

@@ -25,8 +25,6 @@ from rusd.mvcc.backend import DamagedTableError
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
 from rusd.node.linearizable_read import UNCONFIRMED
-from rusd.objectstore.connect import INSTALL_HINT, check_settings
-from rusd.objectstore.interface import StoreError
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.overview_pb2 import Archive
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -34,6 +32,8 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
+from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
+from rusd.storage.objectstore.interface import StoreError
 
 if TYPE_CHECKING:
     from rusd.backup.archive.codec import Keyring

@@ -13,8 +13,8 @@ from rusd.backup.archive.layout import base_data_name, manifest_name
 from rusd.backup.archive.spool import Spool
 from rusd.backup.archive.writer import SegmentWriter
 from rusd.backup.producer import Backups, OpenBackup
-from rusd.objectstore.interface import AlreadyExistsError, Store, Writer
 from rusd.pb import archive_pb2 as pb
+from rusd.storage.objectstore.interface import AlreadyExistsError, Store, Writer
 
 
 async def take_base_backup(

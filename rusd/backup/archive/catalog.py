@@ -12,8 +12,8 @@ from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import Segment, copy_content, read_manifest, read_segments
 from rusd.backup.archive.errors import ArchiveKeyError, GapError, InvalidObjectError, TargetError
 from rusd.backup.archive.layout import Listed, Listing, list_archive, list_segments
-from rusd.objectstore.interface import NotFoundError, Store
 from rusd.pb.archive_pb2 import Content, Header
+from rusd.storage.objectstore.interface import NotFoundError, Store
 
 DOWNLOAD_CONCURRENCY: Final = 8
 """Parallel downloads, to hide the store's latency."""

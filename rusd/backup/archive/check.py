@@ -19,8 +19,8 @@ from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import GapError
 from rusd.backup.archive.layout import Listed, Listing, list_recent
-from rusd.objectstore.interface import Store
 from rusd.pb.archive_pb2 import Header
+from rusd.storage.objectstore.interface import Store
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ import pyrage
 import zstandard
 
 from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
-from rusd.objectstore.interface import Reader, Writer
+from rusd.storage.objectstore.interface import Reader, Writer
 
 CHUNK_BYTES: Final = 1 << 20
 _BASE_LEVEL: Final = 3

@@ -16,12 +16,12 @@ from rusd.node.proposal import Proposal
 from rusd.node.proposer import Pipeline
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
-from rusd.objectstore.interface import Store, StoreError
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.archive import Update
 from rusd.statemachine.entry import Kind
 from rusd.storage.engine import Engine
+from rusd.storage.objectstore.interface import Store, StoreError
 
 T = TypeVar("T")
 

@@ -20,8 +20,8 @@ from google.protobuf.message import DecodeError
 from rusd.backup.archive.codec import CHUNK_BYTES, Key, Keyring
 from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
 from rusd.backup.archive.layout import FORMAT, Listed
-from rusd.objectstore.interface import Reader, Store, Writer
 from rusd.pb.archive_pb2 import Content, Header
+from rusd.storage.objectstore.interface import Reader, Store, Writer
 
 MAX_PAYLOAD_BYTES: Final = 128 << 20
 """Limits a segment's payload, compressed or not."""

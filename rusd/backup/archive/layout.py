@@ -17,7 +17,7 @@ from time import gmtime, strftime
 from typing import Final
 
 from rusd.backup.archive.errors import ListingLimitError
-from rusd.objectstore.interface import UNREADABLE, ObjectInfo, Store
+from rusd.storage.objectstore.interface import UNREADABLE, ObjectInfo, Store
 
 FORMAT: Final = 1
 MAX_SEGMENTS_PER_OBJECT: Final = 1024

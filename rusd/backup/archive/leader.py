@@ -35,9 +35,9 @@ from rusd.backup.archive.takeover import (
 from rusd.backup.archive.writer import SegmentWriter
 from rusd.backup.producer import BackupError
 from rusd.maintenance.diagnostics import Check, Finding, Severity
-from rusd.objectstore.interface import ObjectInfo, Store, StoreError
 from rusd.pb import archive_pb2 as pb
 from rusd.runtime import installation
+from rusd.storage.objectstore.interface import ObjectInfo, Store, StoreError
 
 _CUT_INTERVAL_S: Final = 1.0
 _FIRST_HEARTBEAT_S, _HEARTBEAT_INTERVAL_S = 2.0, 60.0

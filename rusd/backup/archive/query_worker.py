@@ -24,11 +24,11 @@ from rusd.backup.archive.layout import list_recent
 from rusd.backup.archive.query_client import KEYS_AT, REQUEST, RESPONSE
 from rusd.backup.archive.restore import NEWEST, READ_ERRORS, Chain, Target, end_of, no_progress
 from rusd.mvcc.encoding import REVISION, U64
-from rusd.objectstore.connect import open_store
-from rusd.objectstore.interface import Store
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.ranges import key_range
+from rusd.storage.objectstore.connect import open_store
+from rusd.storage.objectstore.interface import Store
 
 _MAX_HISTORY_BYTES: Final = 512 << 20
 """Limits the keys and values of a query, with all their revisions: they are held in memory."""

@@ -49,13 +49,13 @@ from rusd.backup.writer import leases_in, record_of
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import COMPACTED_ROW
 from rusd.mvcc.tombstone_blocks import single_events
-from rusd.objectstore.interface import StoreError, Writer
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
 from rusd.statemachine.archive import TIMELINE_ROW
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.revision_authors import ROWS as WRITER_PREFIX
+from rusd.storage.objectstore.interface import StoreError, Writer
 
 RESOLUTION_MS: Final = 2000
 """A restore to a time has no later change, and every change that is at least this much older."""

@@ -14,7 +14,7 @@ from rusd.backup.archive.catalog import UNUSABLE, BaseBackup, fetch_segments
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import read_segments
 from rusd.backup.archive.layout import Listed, Listing, segments_name
-from rusd.objectstore.interface import AlreadyExistsError, Store
+from rusd.storage.objectstore.interface import AlreadyExistsError, Store
 
 _MERGED_SEGMENTS: Final = 256
 _MAX_MERGED_BYTES: Final = 16 << 20

@@ -15,7 +15,7 @@ from rusd.backup.archive.context import Context, StoreClient
 from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import ConflictError
 from rusd.backup.archive.layout import segments_name
-from rusd.objectstore.interface import AlreadyExistsError, Store, StoreError
+from rusd.storage.objectstore.interface import AlreadyExistsError, Store, StoreError
 
 _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
 

@@ -14,9 +14,9 @@ from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.layout import list_archive, list_recent, list_segments, new_timeline_name
 from rusd.backup.archive.writer import position_of
-from rusd.objectstore.interface import Store
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.archive import TIMELINE_ROW, Update
+from rusd.storage.objectstore.interface import Store
 
 
 @dataclass(frozen=True, slots=True)

@@ -34,11 +34,11 @@ from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import run
 from rusd.node.identity import founder
-from rusd.objectstore.connect import open_store
 from rusd.pb.archive_pb2 import Digest, Summary
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
+from rusd.storage.datadir import current
 from rusd.storage.engine import tables_of
-from rusd.storage.folders import current
+from rusd.storage.objectstore.connect import open_store
 
 RETRY_S: Final = 120.0
 """For how long a restore retries a request to the store."""

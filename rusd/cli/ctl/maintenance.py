@@ -81,9 +81,9 @@ def defrag(session: Session, words: tuple[str, ...], cluster: bool, data_dir: st
 @private_files()
 def _defragment_directory(data: Path) -> None:
     """Defragment a data directory offline; raise Exit if a member uses it, or it is not rusd's."""
+    from rusd.storage.datadir import lock_directory
     from rusd.storage.engine import Engine
-    from rusd.storage.folders import lock_directory
-    from rusd.storage.format import claim
+    from rusd.storage.format_version import claim
 
     if not (data / "member").is_dir():
         raise Exit(f"{data} is not the data directory of a member")

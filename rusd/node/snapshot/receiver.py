@@ -20,8 +20,8 @@ from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.apply import Applier
+from rusd.storage.datadir import remove_leftovers
 from rusd.storage.engine import Engine
-from rusd.storage.folders import remove_leftovers
 
 T = TypeVar("T")
 

@@ -31,8 +31,8 @@ from rusd.runtime.tasks import Tasks
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership
+from rusd.storage.datadir import checkpoint_folder
 from rusd.storage.engine import Engine, prune, state_table
-from rusd.storage.folders import checkpoint_folder
 from rusd.storage.verification import verify_database
 
 T = TypeVar("T")

@@ -23,9 +23,9 @@ from rusd.runtime.feature_levels import release_for
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
+from rusd.storage.datadir import KEYSPACE, make_current, sync_directory
 from rusd.storage.engine import Engine, destroy
-from rusd.storage.folders import KEYSPACE, make_current, sync_directory
-from rusd.storage.format import raise_format
+from rusd.storage.format_version import raise_format
 from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 

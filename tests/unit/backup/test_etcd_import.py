@@ -21,7 +21,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
-from rusd.storage.format import EtcdDataError, is_etcds
+from rusd.storage.format_version import EtcdDataError, is_etcds
 from rusd.testing import NotReadyError
 from tests.cluster.calls import ask
 from tests.members import Member, rusd_command

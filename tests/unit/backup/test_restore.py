@@ -14,7 +14,7 @@ from rusd.mvcc.encoding import field
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
-from rusd.storage.format import claim
+from rusd.storage.format_version import claim
 from tests.unit.backup.files import (
     content,
     exported,

@@ -29,12 +29,12 @@ from rusd.raft.message import Entry, HardState
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind, encode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
-from rusd.storage.divergence import put_aside
+from rusd.storage.datadir import current, lock_directory
 from rusd.storage.engine import Engine
-from rusd.storage.folders import current, lock_directory
-from rusd.storage.log_place import find_log
 from rusd.storage.manifest import STATE, live_files
+from rusd.storage.quarantine import put_aside
 from rusd.storage.wal import Wal, read_past_corruption
+from rusd.storage.wal_dir import find_log
 from tests.members import rusd_command
 from tests.unit.storage.corrupting import flip, largest_file
 

@@ -13,7 +13,7 @@ from rusd.node.environment import REAL
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import Method
 from rusd.runtime.feature_levels import LEVEL
-from rusd.storage.format import claim
+from rusd.storage.format_version import claim
 from tests.unit.running import Running, running, until
 from tests.unit.trio import IDS, Trio, stop, three
 

@@ -15,7 +15,7 @@ from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.entry import Kind
-from rusd.storage.divergence import put_aside
+from rusd.storage.quarantine import put_aside
 from tests.members import free_ports
 from tests.unit.running import running, until
 

@@ -11,7 +11,7 @@ import pytest
 from rusd.membership.local import restart_after
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.pb.rpc_pb2 import MemberAddRequest, PutRequest
-from rusd.storage.folders import wal_directory
+from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
 from tests.unit.running import running
 

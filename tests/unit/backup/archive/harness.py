@@ -18,10 +18,10 @@ from rusd.backup.archive import archiver, leader, spool
 from rusd.cli.archive import archive as archive_command
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.node.environment import REAL
-from rusd.objectstore.directory import DirectoryStore
-from rusd.objectstore.interface import ObjectInfo, StoreError, Writer
 from rusd.pb.overview_pb2 import Archive as Report
 from rusd.pb.rpc_pb2 import PutRequest
+from rusd.storage.objectstore.directory import DirectoryStore
+from rusd.storage.objectstore.interface import ObjectInfo, StoreError, Writer
 from tests.sim.states import State, state_in
 from tests.unit.running import SECONDS, Running, running, until
 

@@ -15,9 +15,9 @@ from rusd.backup.archive.catalog import Catalog, find_tail
 from rusd.backup.archive.codec import PLAINTEXT, Key, Keyring
 from rusd.backup.archive.envelope import seal
 from rusd.backup.archive.layout import list_segments, segments_name
-from rusd.objectstore.connect import open_store
-from rusd.objectstore.interface import ObjectInfo, Store
 from rusd.pb.archive_pb2 import Header
+from rusd.storage.objectstore.connect import open_store
+from rusd.storage.objectstore.interface import ObjectInfo, Store
 from tests.unit.backup.archive.harness import DAY_S, Archive, new_key, speed_up
 from tests.unit.backup.archive.test_leader import flip_bit
 

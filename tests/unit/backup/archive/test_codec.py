@@ -18,7 +18,7 @@ from rusd.backup.archive.codec import (
     encode_stream,
 )
 from rusd.backup.archive.errors import InvalidObjectError
-from rusd.objectstore.interface import StoreError
+from rusd.storage.objectstore.interface import StoreError
 from tests.unit.backup.archive.harness import new_key
 
 _DATA = b"one, two, " * 100_000

@@ -8,8 +8,8 @@ from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import GapError, TargetError
 from rusd.backup.archive.query_client import HISTORY, KEYS_AT
 from rusd.backup.archive.query_worker import QueryServer
-from rusd.objectstore.connect import open_store
 from rusd.pb import insight_pb2 as pb
+from rusd.storage.objectstore.connect import open_store
 from tests.unit.backup.archive.harness import Archive
 
 

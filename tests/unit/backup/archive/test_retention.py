@@ -6,8 +6,8 @@ from rusd.backup.archive import leader, retention
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.layout import list_archive
-from rusd.objectstore.connect import open_store
 from rusd.pb.rpc_pb2 import AuthRoleAddRequest
+from rusd.storage.objectstore.connect import open_store
 from tests.unit.backup.archive.harness import DAY_S, Archive, findings_of, report_of
 from tests.unit.backup.archive.test_leader import flip_bit
 from tests.unit.running import until

@@ -13,8 +13,8 @@ import obstore
 from obstore import exceptions
 from obstore.store import AzureStore, GCSStore
 
-from rusd.objectstore.calls import Calls, Timeouts, TransientError, start
-from rusd.objectstore.interface import (
+from rusd.storage.objectstore.calls import Calls, Timeouts, TransientError, start
+from rusd.storage.objectstore.interface import (
     AlreadyExistsError,
     NotFoundError,
     ObjectInfo,
@@ -22,9 +22,9 @@ from rusd.objectstore.interface import (
     StoreError,
     Writer,
 )
-from rusd.objectstore.location import Location, check_endpoint, check_name, is_valid_name
-from rusd.objectstore.redaction import redact
-from rusd.objectstore.streams import CHUNK_BYTES, ChunkWriter, Download, resuming_reader
+from rusd.storage.objectstore.location import Location, check_endpoint, check_name, is_valid_name
+from rusd.storage.objectstore.redaction import redact
+from rusd.storage.objectstore.streams import CHUNK_BYTES, ChunkWriter, Download, resuming_reader
 
 if TYPE_CHECKING:
     from obstore import ObjectMeta

@@ -13,15 +13,15 @@ from typing import Any
 
 import pytest
 
-from rusd.objectstore.connect import open_store
-from rusd.objectstore.interface import (
+from rusd.runtime import syscalls
+from rusd.storage.objectstore.connect import open_store
+from rusd.storage.objectstore.interface import (
     UNREADABLE,
     AlreadyExistsError,
     NotFoundError,
     Store,
     StoreError,
 )
-from rusd.runtime import syscalls
 from tests.members import wait_for
 
 

@@ -23,11 +23,11 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from urllib3.connection import HTTPConnection
 
-from rusd.objectstore.aws import REGION, CredentialChain, load_settings
-from rusd.objectstore.calls import Timeouts, TransientError
-from rusd.objectstore.interface import StoreError
-from rusd.objectstore.location import check_endpoint
-from rusd.objectstore.redaction import redact
+from rusd.storage.objectstore.aws import REGION, CredentialChain, load_settings
+from rusd.storage.objectstore.calls import Timeouts, TransientError
+from rusd.storage.objectstore.interface import StoreError
+from rusd.storage.objectstore.location import check_endpoint
+from rusd.storage.objectstore.redaction import redact
 
 _BLOCK_BYTES: Final = 64 << 10
 _MAX_DOCUMENT_BYTES: Final = 4 << 20

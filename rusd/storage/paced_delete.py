@@ -8,7 +8,7 @@ from pathlib import Path
 from time import monotonic, sleep
 from typing import Final
 
-from rusd.storage.folders import sync_directory
+from rusd.storage.datadir import sync_directory
 
 _STEP: Final = 2 << 20
 """Bytes that are freed at a time: a millisecond, where 64 MiB take 35."""

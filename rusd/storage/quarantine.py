@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Final
 
 from rusd.raft.message import Divergence
-from rusd.storage.folders import KEYSPACE, make_current, replace_file, sync_directory
-from rusd.storage.log_place import WAL_ID_FILE
+from rusd.storage.datadir import KEYSPACE, make_current, replace_file, sync_directory
+from rusd.storage.wal_dir import WAL_ID_FILE
 
 IDENTITY_FILE: Final = "IDENTITY"
 """Identifies the data beside it, for when that is unreadable (`rusd.membership.local`)."""

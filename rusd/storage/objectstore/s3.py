@@ -12,8 +12,8 @@ from typing import Final
 from urllib.parse import unquote_plus
 from xml.etree.ElementTree import Element
 
-from rusd.objectstore.calls import Calls, Timeouts
-from rusd.objectstore.interface import (
+from rusd.storage.objectstore.calls import Calls, Timeouts
+from rusd.storage.objectstore.interface import (
     AlreadyExistsError,
     NotFoundError,
     ObjectInfo,
@@ -21,9 +21,9 @@ from rusd.objectstore.interface import (
     StoreError,
     Writer,
 )
-from rusd.objectstore.location import Location, check_name, is_valid_name
-from rusd.objectstore.s3_http import RejectedError, Request, S3Http
-from rusd.objectstore.streams import ChunkWriter, Download, resuming_reader
+from rusd.storage.objectstore.location import Location, check_name, is_valid_name
+from rusd.storage.objectstore.s3_http import RejectedError, Request, S3Http
+from rusd.storage.objectstore.streams import ChunkWriter, Download, resuming_reader
 
 _FIRST_PART_BYTES: Final = 8 << 20
 _DELETE_BATCH: Final = 1000

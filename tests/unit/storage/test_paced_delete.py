@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.storage.removal import remove_in_steps
+from rusd.storage.paced_delete import remove_in_steps
 
 MIB = 1 << 20
 

@@ -18,8 +18,10 @@ from itertools import islice
 from pathlib import Path
 from typing import Final, TypeVar
 
-from rusd.objectstore.calls import Calls
-from rusd.objectstore.interface import (
+from rusd.runtime import syscalls
+from rusd.storage.datadir import make_directory
+from rusd.storage.objectstore.calls import Calls
+from rusd.storage.objectstore.interface import (
     UNREADABLE,
     AlreadyExistsError,
     NotFoundError,
@@ -28,10 +30,8 @@ from rusd.objectstore.interface import (
     StoreError,
     Writer,
 )
-from rusd.objectstore.location import check_name, is_valid_name
-from rusd.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWriter
-from rusd.runtime import syscalls
-from rusd.storage.folders import make_directory
+from rusd.storage.objectstore.location import check_name, is_valid_name
+from rusd.storage.objectstore.streams import CHUNK_BYTES, ChunkReader, ChunkWriter
 
 _T = TypeVar("_T")
 

@@ -10,7 +10,7 @@ import pytest
 
 import rusd
 from rusd.runtime.feature_levels import LEVEL
-from rusd.storage.format import claim, raise_format
+from rusd.storage.format_version import claim, raise_format
 from rusd.testing import Member
 
 _OLDEST = Path(__file__).with_name("data") / "format-0.tar.xz"

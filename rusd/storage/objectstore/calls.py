@@ -8,7 +8,7 @@ from concurrent.futures import FIRST_COMPLETED, Future, wait
 from dataclasses import dataclass
 from typing import Any, Final, TypeVar
 
-from rusd.objectstore.interface import StoreError
+from rusd.storage.objectstore.interface import StoreError
 
 _T = TypeVar("_T")
 

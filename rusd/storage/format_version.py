@@ -15,7 +15,7 @@ from typing import Final
 
 import rusd
 from rusd.runtime.feature_levels import LEVEL
-from rusd.storage.folders import replace_file
+from rusd.storage.datadir import replace_file
 
 _FIRST: Final = 2
 """The format of feature level 1, of rusd 0.1.0."""

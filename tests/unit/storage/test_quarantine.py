@@ -1,11 +1,11 @@
-"""rusd/storage/divergence.py: a member puts damaged data aside again, but not again and again."""
+"""rusd/storage/quarantine.py: a member puts damaged data aside again, but not again and again."""
 
 import time
 from pathlib import Path
 
 import pytest
 
-from rusd.storage.divergence import blocking_aside, put_aside
+from rusd.storage.quarantine import blocking_aside, put_aside
 
 OLD = ("aside-20200101T000000Z", "aside-20210101T000000Z", "aside-20220101T000000Z")
 

@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 from urllib.parse import unquote
 
-from rusd.objectstore.interface import StoreError
+from rusd.storage.objectstore.interface import StoreError
 
 _FILE_URL: Final = re.compile(r"file:(?://)?(/(?!/).*)", re.IGNORECASE)
 _BUCKET_URL: Final = re.compile(r"(s3|gs|az)://([\w.-]{1,255})(?:/(.*))?", re.IGNORECASE | re.ASCII)

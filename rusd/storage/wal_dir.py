@@ -4,7 +4,7 @@ import secrets
 from pathlib import Path
 from typing import Final
 
-from rusd.storage.folders import replace_file, sync_directory, wal_directory
+from rusd.storage.datadir import replace_file, sync_directory, wal_directory
 from rusd.storage.wal import is_unused
 
 _NOTE: Final = "LOG"

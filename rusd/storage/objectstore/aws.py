@@ -15,9 +15,9 @@ from botocore import exceptions
 from botocore.credentials import Credentials, ReadOnlyCredentials
 from botocore.session import Session
 
-from rusd.objectstore.calls import TransientError
-from rusd.objectstore.interface import StoreError
-from rusd.objectstore.location import check_endpoint
+from rusd.storage.objectstore.calls import TransientError
+from rusd.storage.objectstore.interface import StoreError
+from rusd.storage.objectstore.location import check_endpoint
 
 REGION: Final = re.compile(r"[\w-]{1,63}", re.ASCII)
 _KEY_ID: Final = re.compile(r"[!-+\--~]+")

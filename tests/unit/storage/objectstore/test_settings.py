@@ -6,11 +6,11 @@ from pathlib import Path
 
 import pytest
 
-from rusd.objectstore.connect import INSTALL_HINT, check_settings
-from rusd.objectstore.interface import StoreError
-from rusd.objectstore.location import Location, parse_url
-from rusd.objectstore.s3 import part_bytes
-from tests.unit.objectstore.environment import isolate
+from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
+from rusd.storage.objectstore.interface import StoreError
+from rusd.storage.objectstore.location import Location, parse_url
+from rusd.storage.objectstore.s3 import part_bytes
+from tests.unit.storage.objectstore.environment import isolate
 
 _KEYS = {"AWS_ACCESS_KEY_ID": "id", "AWS_SECRET_ACCESS_KEY": "hidden"}
 _ACCOUNT = {"AZURE_STORAGE_ACCOUNT_NAME": "account"}
@@ -93,7 +93,7 @@ def test_optional_packages_are_needed_only_for_their_stores() -> None:
     program = """
 import sys
 sys.modules.update(botocore=None, obstore=None, urllib3=None)
-from rusd.objectstore.connect import StoreError, check_settings
+from rusd.storage.objectstore.connect import StoreError, check_settings
 check_settings("file:///archive")
 for url in ("s3://bucket", "gs://bucket"):
     try:

@@ -1,4 +1,4 @@
-"""rusd/storage/folders.py: a crash at any moment leaves one folder as the keyspace."""
+"""rusd/storage/datadir.py: a crash at any moment leaves one folder as the keyspace."""
 
 import shutil
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.runtime.log import Logger
-from rusd.storage.folders import current, keep_private, make_current, remove_leftovers
+from rusd.storage.datadir import current, keep_private, make_current, remove_leftovers
 
 
 def test_the_keyspace_is_the_plain_folder_until_another_one_is_named(tmp_path: Path) -> None:

@@ -3,9 +3,9 @@
 from pathlib import Path
 from typing import Final
 
-from rusd.objectstore.calls import Timeouts
-from rusd.objectstore.interface import Store, StoreError
-from rusd.objectstore.location import parse_url
+from rusd.storage.objectstore.calls import Timeouts
+from rusd.storage.objectstore.interface import Store, StoreError
+from rusd.storage.objectstore.location import parse_url
 
 INSTALL_HINT: Final = "pip install botocore obstore pyrage zstandard"
 
@@ -19,15 +19,15 @@ def open_store(url: str, retry_s: float, create: bool = False) -> Store:
     """
     location = parse_url(url)
     if location.scheme == "file":
-        from rusd.objectstore.directory import DirectoryStore
+        from rusd.storage.objectstore.directory import DirectoryStore
 
         return DirectoryStore(Path(location.path), create)
     try:
         if location.scheme == "s3":
-            from rusd.objectstore.s3 import S3Store
+            from rusd.storage.objectstore.s3 import S3Store
 
             return S3Store(location, Timeouts(retry_s))
-        from rusd.objectstore.gcs_azure import GcsAzureStore
+        from rusd.storage.objectstore.gcs_azure import GcsAzureStore
 
         return GcsAzureStore(location, Timeouts(retry_s))
     except ImportError as error:

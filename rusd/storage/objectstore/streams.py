@@ -5,8 +5,8 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Final
 
-from rusd.objectstore.calls import Calls, Timeouts, TransientError
-from rusd.objectstore.interface import Reader, StoreError
+from rusd.storage.objectstore.calls import Calls, Timeouts, TransientError
+from rusd.storage.objectstore.interface import Reader, StoreError
 
 CHUNK_BYTES: Final = 1 << 20
 
