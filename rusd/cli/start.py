@@ -44,7 +44,7 @@ def _run(args: Sequence[str]) -> NoReturn:
     if not config.uses_discovery and not _has_data(config):
         check_bootstrap(config)
     if config.uses_tls:
-        from rusd.tls.settings import check  # here, because it is slow to import
+        from rusd.tls.config import check  # here, because it is slow to import
 
         check(config)
     # Imported objects are never freed; checking them took the collector a tenth of the start.

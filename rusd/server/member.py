@@ -76,7 +76,7 @@ from rusd.wire.grpc import Status
 
 if TYPE_CHECKING:
     from rusd.backup.archive.codec import Keyring
-    from rusd.tls.dialing import Dialing
+    from rusd.tls.dialer import Dialing
 
 
 _FORCED: Final = "FORCED"

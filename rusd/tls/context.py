@@ -6,10 +6,10 @@ from ssl import TLSVersion
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from rusd.tls.ciphers import openssl_names
+from rusd.tls.config import Settings
 from rusd.tls.errors import ExpiredError, TlsError
-from rusd.tls.files import check_pair, read_certificates
-from rusd.tls.purpose import leave_purpose
-from rusd.tls.settings import Settings
+from rusd.tls.key_usage import leave_purpose
+from rusd.tls.reload import check_pair, read_certificates
 
 _VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
 

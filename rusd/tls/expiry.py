@@ -6,7 +6,7 @@ from datetime import UTC, datetime
 from typing import Final
 
 from rusd.runtime.log import Logger
-from rusd.tls.files import Reloaded, read_certificates
+from rusd.tls.reload import Reloaded, read_certificates
 
 _DAY: Final = 24 * 3600.0
 _SOON: Final = 30

@@ -11,9 +11,9 @@ from rusd.runtime.log import Logger
 from rusd.wire.listener import Wrap
 
 if TYPE_CHECKING:
-    from rusd.tls.dialing import Dialing
+    from rusd.tls.acceptor import Handshakes
+    from rusd.tls.dialer import Dialing
     from rusd.tls.expiry import Expiry
-    from rusd.tls.handshakes import Handshakes
 
 
 class Tls(NamedTuple):
@@ -49,9 +49,9 @@ def open_tls(config: Config, log: Logger) -> Tls:
     """Reads certificates and keys. Raises TlsError."""
     if not config.uses_tls:
         return Tls()
+    from rusd.tls.config import check
+    from rusd.tls.endpoint import open_clients, open_peers
     from rusd.tls.expiry import Expiry  # a tenth of a second
-    from rusd.tls.settings import check
-    from rusd.tls.side import open_clients, open_peers
 
     check(config)
     files = config.cert_file, config.client_cert_file, config.peer_cert_file

@@ -16,9 +16,9 @@ from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
+from rusd.tls.config import Settings
 from rusd.tls.errors import TlsError
-from rusd.tls.files import check_pair
-from rusd.tls.settings import Settings
+from rusd.tls.reload import check_pair
 
 
 def self_signed(

@@ -11,7 +11,7 @@ from enum import Enum
 from threading import Lock
 from typing import Any, Final, cast
 
-from rusd.tls.reasons import reason_of
+from rusd.tls.error_messages import reason_of
 from rusd.wire.address import remote_address
 from rusd.wire.round_robin import Rotation
 

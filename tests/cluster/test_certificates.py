@@ -9,9 +9,9 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.x509.oid import NameOID
 
-from rusd.tls.admission import is_for
 from rusd.tls.errors import TlsError
-from rusd.tls.files import check_pair, read_certificates, read_revocations
+from rusd.tls.reload import check_pair, read_certificates, read_revocations
+from rusd.tls.verify import is_for
 
 
 def test_one_command_makes_all_that_a_lab_needs(tmp_path: Path) -> None:

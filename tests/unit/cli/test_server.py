@@ -85,7 +85,7 @@ NOT_AT_START = {
     "rusd.cli.ctl",
     "rusd.api.http.gateway",
     "rusd.testing",
-    "rusd.tls.settings",
+    "rusd.tls.config",
     "rusd.server.tracing",
     "yaml",
 }

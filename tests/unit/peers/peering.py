@@ -15,12 +15,12 @@ from rusd.peers.protocol import NOT_ACCEPTED
 from rusd.peers.transport import Peers
 from rusd.raft.message import Message
 from rusd.runtime.log import Logger
-from rusd.tls.admission import Admission
+from rusd.tls.acceptor import HandshakeLimits, Handshakes
+from rusd.tls.config import Settings
 from rusd.tls.context import server_context
-from rusd.tls.dialing import Dialing
-from rusd.tls.files import Reloaded
-from rusd.tls.handshakes import HandshakeLimits, Handshakes
-from rusd.tls.settings import Settings
+from rusd.tls.dialer import Dialing
+from rusd.tls.reload import Reloaded
+from rusd.tls.verify import Admission
 from tests.unit.tls.site import dialing
 
 CLUSTER = 0xCDF818194E3A8C32

@@ -3,8 +3,8 @@
 import ssl
 from contextlib import suppress
 
+from rusd.tls.config import Settings
 from rusd.tls.context import dial_context, server_context
-from rusd.tls.settings import Settings
 
 
 def shaken_pair(

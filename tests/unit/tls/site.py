@@ -8,11 +8,11 @@ from typing import Any
 from cluster.tls.authority import Authority, Credential
 from rusd.config import Config, load
 from rusd.runtime.log import SILENT, Logger
-from rusd.tls.admission import Admission
+from rusd.tls.config import Settings, client_settings, peer_settings
 from rusd.tls.context import dial_context
-from rusd.tls.dialing import Dialing
-from rusd.tls.files import Reloaded
-from rusd.tls.settings import Settings, client_settings, peer_settings
+from rusd.tls.dialer import Dialing
+from rusd.tls.reload import Reloaded
+from rusd.tls.verify import Admission
 
 SECONDS = 20.0
 """Longest wait for an expected event."""

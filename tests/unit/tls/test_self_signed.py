@@ -6,10 +6,10 @@ import pytest
 
 from cluster.tls.authority import Authority
 from rusd.config import load
+from rusd.tls.config import client_settings, peer_settings
 from rusd.tls.errors import TlsError
-from rusd.tls.files import check_pair
+from rusd.tls.reload import check_pair
 from rusd.tls.self_signed import self_signed
-from rusd.tls.settings import client_settings, peer_settings
 from tests.unit.tls.site import Lines
 
 

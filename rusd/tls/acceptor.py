@@ -11,10 +11,10 @@ from typing import Final
 
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
-from rusd.tls.admission import Admission
-from rusd.tls.files import Reloaded
-from rusd.tls.reasons import reason_of
+from rusd.tls.error_messages import reason_of
+from rusd.tls.reload import Reloaded
 from rusd.tls.transport import TlsTransport
+from rusd.tls.verify import Admission
 from rusd.wire.round_robin import Rotation
 
 Factory = Callable[[], asyncio.Protocol]

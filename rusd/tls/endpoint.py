@@ -1,6 +1,6 @@
 """TLS of one side of a member: for its clients, or for other members.
 
-`rusd.tls.settings.check` has already checked the flags. The files are checked here.
+`rusd.tls.config.check` has already checked the flags. The files are checked here.
 """
 
 import ssl
@@ -13,20 +13,20 @@ from typing import Final
 from rusd.config import Config
 from rusd.config.url import Url
 from rusd.runtime.log import Logger
-from rusd.tls.admission import Admission
-from rusd.tls.context import dial_context, server_context
-from rusd.tls.dialing import Dialing
-from rusd.tls.errors import ExpiredError
-from rusd.tls.files import Reloaded, check_pair
-from rusd.tls.handshakes import HandshakeLimits, Handshakes
-from rusd.tls.self_signed import self_signed
-from rusd.tls.settings import (
+from rusd.tls.acceptor import HandshakeLimits, Handshakes
+from rusd.tls.config import (
     Settings,
     client_settings,
     peer_settings,
     plain_url_notices,
     secure_urls,
 )
+from rusd.tls.context import dial_context, server_context
+from rusd.tls.dialer import Dialing
+from rusd.tls.errors import ExpiredError
+from rusd.tls.reload import Reloaded, check_pair
+from rusd.tls.self_signed import self_signed
+from rusd.tls.verify import Admission
 
 _PEERS_PENDING: Final = 64
 """Handshakes at a time on the peer URLs. The bound is low, so that strangers cannot take all file

@@ -7,8 +7,8 @@ import pytest
 from cryptography import x509
 
 from cluster.tls.authority import Authority
-from rusd.tls import admission as room
-from rusd.tls.admission import Admission, RefusedError, is_for
+from rusd.tls import verify as room
+from rusd.tls.verify import Admission, RefusedError, is_for
 from tests.unit.tls.shaking import shaken_pair
 from tests.unit.tls.site import Lines, Site
 

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from rusd.tls.errors import TlsError
-from rusd.tls.files import Reloaded, check_pair, read_certificates, read_revocations
+from rusd.tls.reload import Reloaded, check_pair, read_certificates, read_revocations
 from tests.unit.tls.site import Lines, Site
 
 

@@ -15,12 +15,12 @@ from typing import Any
 
 import pytest
 
-from rusd.tls.admission import Admission
+from rusd.tls.acceptor import HandshakeLimits, Handshakes
+from rusd.tls.config import Settings
 from rusd.tls.context import dial_context, server_context
-from rusd.tls.files import Reloaded
-from rusd.tls.handshakes import HandshakeLimits, Handshakes
-from rusd.tls.settings import Settings
+from rusd.tls.reload import Reloaded
 from rusd.tls.transport import TlsTransport
+from rusd.tls.verify import Admission
 from rusd.wire import round_robin
 from tests.unit.collecting import uncollected
 from tests.unit.tls.site import SECONDS, Lines, Site, dialing

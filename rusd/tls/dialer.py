@@ -3,10 +3,10 @@
 import asyncio
 import ssl
 
-from rusd.tls.admission import Admission
-from rusd.tls.files import Reloaded
-from rusd.tls.reasons import reason_of
+from rusd.tls.error_messages import reason_of
+from rusd.tls.reload import Reloaded
 from rusd.tls.transport import TlsTransport
+from rusd.tls.verify import Admission
 from rusd.wire.address import connect, host_port, is_path
 
 

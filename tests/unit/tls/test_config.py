@@ -6,8 +6,8 @@ import pytest
 
 from rusd.config import load
 from rusd.tls.ciphers import openssl_names
+from rusd.tls.config import check, client_settings, peer_settings, plain_url_notices
 from rusd.tls.errors import TlsError
-from rusd.tls.settings import check, client_settings, peer_settings, plain_url_notices
 
 HTTPS = ("--listen-client-urls=https://127.0.0.1:1", "--advertise-client-urls=https://a:1")
 PAIR = ("--cert-file=c", "--key-file=k")

@@ -15,9 +15,9 @@ from cryptography import x509
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from rusd.runtime.log import Logger
-from rusd.tls.files import Reloaded, read_revocations
-from rusd.tls.purpose import is_good_for
-from rusd.tls.settings import Settings
+from rusd.tls.config import Settings
+from rusd.tls.key_usage import is_good_for
+from rusd.tls.reload import Reloaded, read_revocations
 
 _LOOKUP_SECONDS = 5.0
 _DER = 2  # ENCODING_DER in Python's module _ssl
