@@ -18,7 +18,7 @@ import click
 
 from cluster.tls import member_flags
 from rusd.testing.forkserver import end_with
-from rusd.testing.launched import HOST, Launched, initial_cluster
+from rusd.testing.member_process import HOST, Launched, initial_cluster
 from rusd.testing.processes import Program
 
 _POLL_SECONDS = 1.0

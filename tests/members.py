@@ -23,7 +23,7 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing import NotReadyError
-from rusd.testing.launched import START_SECONDS, Launched, initial_cluster
+from rusd.testing.member_process import START_SECONDS, Launched, initial_cluster
 from rusd.testing.processes import Process, Program
 from tests.certificates import Certificates
 from tests.methods import UNARY

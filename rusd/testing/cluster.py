@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, Self, Unpack
 
 from rusd.testing.gateway import CallFailedError
-from rusd.testing.launched import START_SECONDS, initial_cluster
 from rusd.testing.member import Member
+from rusd.testing.member_process import START_SECONDS, initial_cluster
 
 if TYPE_CHECKING:
     from rusd.client import Client, ClientOptions

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Self, Unpack
 
 from rusd.testing.forkserver import LOG
 from rusd.testing.gateway import CallFailedError, Gateway
-from rusd.testing.launched import HOST, STOP_SECONDS, Launched
+from rusd.testing.member_process import HOST, STOP_SECONDS, Launched
 from rusd.testing.processes import Process
 
 if TYPE_CHECKING:

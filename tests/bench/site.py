@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing import NotReadyError
-from rusd.testing.launched import initial_cluster
+from rusd.testing.member_process import initial_cluster
 from tests.bench import requests
 from tests.bench.load import Generators
 from tests.certificates import Certificates

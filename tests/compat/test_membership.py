@@ -15,7 +15,7 @@ from typing import Any
 
 import pytest
 
-from rusd.testing.launched import initial_cluster
+from rusd.testing.member_process import initial_cluster
 from tests.members import Cluster, Member, wait_for
 
 SECONDS = 60.0

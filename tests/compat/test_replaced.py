@@ -12,7 +12,7 @@ from typing import Final
 import rusd
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.insight_pb2 import YamlRequest
-from rusd.testing.launched import initial_cluster
+from rusd.testing.member_process import initial_cluster
 from tests.certificates import Certificates
 from tests.compat.client import Client
 from tests.members import Member, rusd_command

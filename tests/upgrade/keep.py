@@ -33,7 +33,7 @@ from rusd.statemachine.entry import Kind, decode
 from rusd.statemachine.membership import MemberChange
 from rusd.storage.datadir import wal_directory
 from rusd.storage.wal import Wal
-from rusd.testing.launched import initial_cluster
+from rusd.testing.member_process import initial_cluster
 from tests.cluster.object_stores import archived_until
 from tests.compat.backup_versions import ROOT, add_users, call, fill, login
 from tests.compat.stored import described
