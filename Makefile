@@ -91,7 +91,7 @@ slow: $(READY)  ## run the other tests: the compiled form, clusters with faults,
 # Tests of the simulations, which look for faults in a broken rusd: make soak has them.
 BROKEN := tests/sim/test_mutations.py
 UNITS_1 := tests/sim $(patsubst %,--ignore %,$(BROKEN))
-UNITS_2 := $(addprefix tests/unit/,archive auth backup cli lease membership node peers testing upkeep)
+UNITS_2 := $(addprefix tests/unit/,auth backup cli maintenance membership peers testing)
 UNITS_3 := tests/unit $(patsubst %,--ignore %,$(UNITS_2))
 # Random calls, and those of each kind, to one real etcd and to rusd.
 COMPARED := $(patsubst %,tests/compat/test_%.py,auth_matrix gateway limits locks side_by_side)
@@ -118,7 +118,7 @@ units-1 units-2 units-3 linted compared compiled clusters servers pages: $(READY
 
 # The tests of the compiled form, but for packages that have and use no compiled module. RUSD_COMPILE=0 leaves the
 # compiler out.
-PLAIN := $(patsubst %,--ignore tests/unit/%,cli config console kubernetes log tls)
+PLAIN := $(patsubst %,--ignore tests/unit/%,cli config console/kubernetes runtime/log tls)
 ifeq ($(RUSD_COMPILE),0)
 native: $(READY)
 	$(BIN)/pytest $(COMPILED)

@@ -14,7 +14,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
-TARGET: Final = Path(__file__).parents[1] / "rusd" / "kubernetes" / "fields.json"
+TARGET: Final = Path(__file__).parents[1] / "rusd" / "console" / "kubernetes" / "fields.json"
 MODULES: Final = ("k8s.io/apimachinery", "k8s.io/api")
 METADATA: Final = "metadata k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta"
 """The first field of an object. One that is stored can also be listed, but for RangeAllocation."""

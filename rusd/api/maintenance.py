@@ -119,7 +119,9 @@ class Maintenance:
                 self._pipeline.propose(Kind.ALARM, message, request, connection, stream)
 
     def downgrade(self, calls: list[Call]) -> None:
-        """Says that there is nothing to do: see `rusd.membership.upgrade_finalizer` for the way back."""
+        """Says that there is nothing to do: see `rusd.membership.upgrade_finalizer` for the way
+        back.
+        """
         for connection, stream, _, request in parsed(calls, rpc.DowngradeRequest.FromString):
             if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
                 connection.fail(stream, errors.NOTHING_TO_DOWNGRADE)

@@ -2,8 +2,8 @@
 
 A hash takes tens of milliseconds by design. A few logins may use all cores at once, even on a busy
 machine. A flood of logins gets only a small share of the processor time that other work wants
-(`rusd.auth.bcrypt_worker` has the rules). When the queue is full, logins of the clients with the most are
-refused.
+(`rusd.auth.bcrypt_worker` has the rules). When the queue is full, logins of the clients with the
+most are refused.
 """
 
 import asyncio

@@ -12,7 +12,7 @@ if TYPE_CHECKING:
 
 __all__ = ["Config", "ConfigError", "load"]
 
-_ROOMS = {"Config": "flags", "ConfigError": "errors", "load": "sources"}
+_ROOMS = {"Config": "flags", "ConfigError": "errors", "load": "loader"}
 
 
 def __getattr__(name: str) -> Any:

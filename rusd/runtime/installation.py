@@ -25,7 +25,8 @@ loaded by then: they too import some of their modules late."""
 SHARED: Final = """
     bcrypt google._upb google.protobuf google.protobuf.internal google.protobuf.pyext
     google_crc32c rocksdict
-    rusd.auth.errors rusd.auth.bcrypt_worker rusd.auth.permissions rusd.auth.store rusd.backup.schema
+    rusd.auth.errors rusd.auth.bcrypt_worker rusd.auth.permissions rusd.auth.store
+    rusd.backup.schema
     rusd.wire.fd_budget rusd.runtime.histogram rusd.runtime.installation rusd.statemachine.lessor
     rusd.runtime.log.logger rusd.runtime.log.sinks
     rusd.mvcc.metadata rusd.mvcc.tombstone_blocks rusd.mvcc.encoding rusd.mvcc.backend

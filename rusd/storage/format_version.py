@@ -3,10 +3,11 @@
     format 3
     program rusd 0.2.0
 
-The second line names the program that wrote the number. Each feature level (`rusd.runtime.feature_levels`) has a
-format. A start never changes it: so an older program can be started again on the directory, until
-the cluster's level is raised. The format is raised before that, and from then on an older program
-refuses the directory. A directory without that file counts as 0; 0 and 1 are from before 0.1.0.
+The second line names the program that wrote the number. Each feature level
+(`rusd.runtime.feature_levels`) has a format. A start never changes it: so an older program can be
+started again on the directory, until the cluster's level is raised. The format is raised before
+that, and from then on an older program refuses the directory. A directory without that file counts
+as 0; 0 and 1 are from before 0.1.0.
 """
 
 import re

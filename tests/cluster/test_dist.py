@@ -73,9 +73,9 @@ def test_a_failed_compile_fails_the_build_and_names_the_way_out(tmp_path: Path) 
         pytest.skip("Python's headers are not installed")
     for name in ("pyproject.toml", "hatch_build.py", "README.md", "LICENSE"):
         shutil.copy(_ROOT / name, tmp_path)
-    (tmp_path / "rusd").mkdir()
+    (tmp_path / "rusd" / "runtime").mkdir(parents=True)
     shutil.copy(_ROOT / "rusd" / "__init__.py", tmp_path / "rusd")
-    (tmp_path / "rusd" / "histogram.py").write_text("not Python\n(")
+    (tmp_path / "rusd" / "runtime" / "histogram.py").write_text("not Python\n(")
     build = subprocess.run(
         [sys.executable, "-m", "hatchling", "build", "--target=wheel"],
         cwd=tmp_path,

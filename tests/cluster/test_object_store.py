@@ -1,4 +1,6 @@
-"""rusd/storage/objectstore with real stores: one conformance suite, and faults injected by a proxy."""
+"""rusd/storage/objectstore with real stores: one conformance suite, and faults injected by
+a proxy.
+"""
 
 import hmac
 import json

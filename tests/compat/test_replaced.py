@@ -20,7 +20,7 @@ from tests.methods import METHODS, UNARY
 from tests.unit.auth.keys import private_key, write_private, write_public
 
 SECONDS: Final = 30.0
-LEASE: Final = Path(__file__).parents[1] / "unit" / "kubernetes" / "objects" / "lease"
+LEASE: Final = Path(__file__).parents[1] / "unit" / "console" / "kubernetes" / "objects" / "lease"
 LATE: Final = ("rusd", "google", "prometheus_client", "yaml")
 """Packages of which some modules are imported late."""
 PAGES: Final = {

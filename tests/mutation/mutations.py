@@ -131,7 +131,7 @@ MUTATIONS: Final = {
     ),
     "quarantine-forgotten": Mutation(
         "membership/local.py",
-        "Disk.QUARANTINED if divergence.was_put_aside(data) else Disk.EMPTY",
+        "Disk.QUARANTINED if quarantine.was_put_aside(data) else Disk.EMPTY",
         "Disk.EMPTY",
         ("tests/unit/membership/test_startup.py",),
     ),

@@ -13,30 +13,27 @@ import rusd
 ROOMS: Final = """
     testing cli
     server
-    ports
-    metrics gateway console tracing
+    console
     api
-    member
     membership
-    archive
-    upkeep backup
+    backup
+    maintenance
     node
-    snapshots
-    environment
     peers
     statemachine
-    lease auth
-    storage objectstore
-    tls descriptors signals supervisor
+    auth
+    storage
+    tls
     config client
-    wire raft mvcc log bbolt pb histogram kubernetes system levels installation tasks
+    wire raft mvcc
+    runtime pb
 """
 """From the top down. Rooms of one line may use each other."""
 
 LEVELS: Final = {
     room: level for level, line in enumerate(ROOMS.strip().splitlines()) for room in line.split()
 }
-SIMULATED: Final = {"membership", "node", "upkeep", "lease", "mvcc", "snapshots"}
+SIMULATED: Final = {"membership", "node", "maintenance", "statemachine.lessor", "mvcc"}
 """Rooms that take clocks, chance and threads from their caller, so that a simulation can give them
 its own.
 """
@@ -130,7 +127,8 @@ def test_what_is_simulated_has_clocks_chance_and_threads_from_its_caller() -> No
     found = {
         f"{module} uses {name}"
         for module, tree in MODULES.items()
-        if module != "rusd" and room(module) in SIMULATED
+        if module != "rusd.node.environment"
+        and module.startswith(tuple(f"rusd.{name}" for name in SIMULATED))
         for name in taken_from_outside(tree)
     }
     assert found == set(), "take it from rusd/node/environment.py"

@@ -1,4 +1,5 @@
-"""Serves queries about the past: `python -m rusd.backup.archive.query_worker URL KEY-FILE TIMELINE`.
+"""Serves queries about the past: `python -m rusd.backup.archive.query_worker URL KEY-FILE
+TIMELINE`.
 
 A member starts this process on demand, because reading an archive takes long. It reads requests
 from stdin and writes responses to stdout (see `query_client`). It caches the history of the last

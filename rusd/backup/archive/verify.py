@@ -1,6 +1,7 @@
 """Proves that an archive can be restored, by restoring it and comparing the result.
 
-With `--archive-verify`, the leader runs `python -m rusd.backup.archive.verify URL KEY-FILE TIMELINE`.
+With `--archive-verify`, the leader runs `python -m rusd.backup.archive.verify URL KEY-FILE
+TIMELINE`.
 """
 
 import os

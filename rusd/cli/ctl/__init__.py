@@ -18,19 +18,19 @@ _ROOMS = {
     "diff": "insight",
     "downgrade": "downgrade",
     "du": "insight:usage",
-    "elect": "locks",
+    "elect": "concurrency",
     "endpoint": "endpoint",
     "get": "kv",
-    "help": "manual:show_help",
+    "help": "help:show_help",
     "history": "insight",
     "lease": "lease",
-    "lock": "locks",
+    "lock": "concurrency",
     "make-mirror": "mirror",
     "member": "member",
     "move-leader": "maintenance",
-    "options": "manual",
+    "options": "help",
     "put": "kv",
-    "restore": "restore",
+    "restore": "restore_keys",
     "role": "roles",
     "snapshot": "snapshot",
     "top": "insight",
@@ -43,7 +43,7 @@ _ROOMS = {
 check = Group(
     "check",
     "See whether a cluster is fast enough.",
-    {"perf": "performance", "datascale": "performance"},
+    {"perf": "benchmark", "datascale": "benchmark"},
 )
 ctl = Group("ctl", "Do what etcdctl does, with its flags, variables and outputs.", _ROOMS)
 ctl.commands["check"] = check

@@ -1,7 +1,8 @@
 """Writes the log: one JSON object (or console line) for each event, with etcd's field names.
 
     log.info("ready to serve client requests", address="127.0.0.1:2379")
-    {"level":"info","ts":"2026-01-02T15:04:05.123456Z","caller":"rusd/server/run.py:40","msg":"ready ...
+    {"level":"info","ts":"2026-01-02T15:04:05.123456Z","caller":"rusd/server/run.py:40","msg":"ready
+    ...
 
 `ts` is UTC, in microseconds. `outputs.py` writes the lines, and promises that logging neither
 stops nor blocks the member.

@@ -98,7 +98,7 @@ def member_families(
             lambda: replica.no_room is not None,
         ),
         counter(
-            "rusd_acts_total",
+            "rusd_remediations_total",
             "What the member has done by itself against trouble, by kind.",
             lambda: {(kind,): count for kind, count in acts.counts.items()},
             ("kind",),

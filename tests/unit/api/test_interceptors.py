@@ -1,4 +1,6 @@
-"""rusd/api/interceptors.py: calls that are refused without a leader, and calls that a learner refuses."""
+"""rusd/api/interceptors.py: calls that are refused without a leader, and calls that a learner
+refuses.
+"""
 
 import asyncio
 

@@ -1,4 +1,6 @@
-"""rusd/api/read_scheduler.py: long reads leave the event loop time for all else, however many they are."""
+"""rusd/api/read_scheduler.py: long reads leave the event loop time for all else, however many they
+are.
+"""
 
 import asyncio
 from collections.abc import Generator

@@ -37,7 +37,9 @@ def test_a_status_counts_the_keys_that_live(
 
 
 def test_damage_that_contradicts_no_page_is_found_by_the_checksum(tmp_path: Path) -> None:
-    """Of a value, or of the checksum itself. `tests/unit/backup/bbolt/test_damage.py` has all others."""
+    """Of a value, or of the checksum itself. `tests/unit/backup/bbolt/test_damage.py` has all
+    others.
+    """
     path = made(tmp_path / "backup", dict([record(2, b"k899")]))
     whole = path.read_bytes()
     whole += sha256(whole).digest()

@@ -10,7 +10,7 @@ from rusd.console.yaml_service import Objects
 from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from tests.unit.running import Recorder, call
 
-LEASE = Path(__file__).parents[1] / "kubernetes" / "objects" / "lease"
+LEASE = Path(__file__).parent / "kubernetes" / "objects" / "lease"
 
 
 @pytest.fixture

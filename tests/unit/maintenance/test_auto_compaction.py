@@ -1,4 +1,6 @@
-"""rusd/maintenance/auto_compaction.py: when each mode compacts, and where, on a clock that is set."""
+"""rusd/maintenance/auto_compaction.py: when each mode compacts, and where, on a clock that
+is set.
+"""
 
 from itertools import pairwise
 from pathlib import Path

@@ -1,4 +1,5 @@
-"""rusd/maintenance/corruption_check.py with three members: one that differs is found, and changes end.
+"""rusd/maintenance/corruption_check.py with three members: one that differs is found, and changes
+end.
 
 Each test has members of its own: spoiled data stays spoiled.
 """

@@ -1,4 +1,6 @@
-"""rusd/node/log_truncation.py: a log of bounded length, with the entries that followers may need."""
+"""rusd/node/log_truncation.py: a log of bounded length, with the entries that followers
+may need.
+"""
 
 import asyncio
 from collections.abc import Callable

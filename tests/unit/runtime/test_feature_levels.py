@@ -1,4 +1,6 @@
-"""What is new since a release has a line in `rusd/runtime/feature_levels.py`, and nothing of it ever changes."""
+"""What is new since a release has a line in `rusd/runtime/feature_levels.py`, and nothing of it
+ever changes.
+"""
 
 from pathlib import Path
 from typing import Final
@@ -8,7 +10,7 @@ import pytest
 from rusd.runtime.feature_levels import LEVEL, RELEASES, SINCE
 from tests.upgrade.vocabulary import vocabulary
 
-_RELEASED: Final = Path(__file__).parents[1] / "upgrade" / "releases"
+_RELEASED: Final = Path(__file__).parents[2] / "upgrade" / "releases"
 _TODAY: Final = list(vocabulary())
 
 

@@ -1,4 +1,6 @@
-"""rusd/runtime/syscalls.py: files are on disk as told, with the calls that macOS lacks and without them."""
+"""rusd/runtime/syscalls.py: files are on disk as told, with the calls that macOS lacks and without
+them.
+"""
 
 import fcntl
 import os

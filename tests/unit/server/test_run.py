@@ -1,4 +1,6 @@
-"""rusd/server/run.py: a server stops in a fixed order, and a start that fails leaves nothing open."""
+"""rusd/server/run.py: a server stops in a fixed order, and a start that fails leaves
+nothing open.
+"""
 
 import asyncio
 import socket

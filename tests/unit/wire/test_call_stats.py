@@ -1,4 +1,6 @@
-"""rusd/wire/call_stats.py: every call counts once when it begins, and once when it ends, however."""
+"""rusd/wire/call_stats.py: every call counts once when it begins, and once when it ends,
+however.
+"""
 
 from collections.abc import Callable
 
