@@ -5,6 +5,7 @@ like the members of a cluster.
 import socket
 import threading
 from contextlib import suppress
+from queue import SimpleQueue
 
 
 class Proxy:
@@ -63,16 +64,32 @@ class Proxy:
                         continue
                     server = socket.create_connection(self._target)
                     self._sockets += client, server
-                for pipe in ((client, server, self._requests), (server, client, self._responses)):
-                    pipe[0].setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
-                    threading.Thread(target=self._copy, args=pipe, daemon=True).start()
+                self._start_copying(client, server, self._requests)
+                self._start_copying(server, client, self._responses)
 
-    def _copy(self, source: socket.socket, sink: socket.socket, gate: threading.Event) -> None:
-        with source, suppress(OSError):
-            while data := source.recv(1 << 16):
-                if gate is self._requests:
-                    self.sent += data
-                gate.wait()
-                sink.sendall(data)
-        with suppress(OSError):
-            sink.shutdown(socket.SHUT_RDWR)
+    def _start_copying(
+        self, source: socket.socket, sink: socket.socket, gate: threading.Event
+    ) -> None:
+        """Reads on one thread and writes on another, so that `sent` grows while `gate` is shut."""
+        chunks: SimpleQueue[bytes] = SimpleQueue()
+
+        def read() -> None:
+            with suppress(OSError):
+                while data := source.recv(1 << 16):
+                    if gate is self._requests:
+                        self.sent += data
+                    chunks.put(data)
+            chunks.put(b"")
+
+        def write() -> None:
+            with suppress(OSError):
+                while data := chunks.get():
+                    gate.wait()
+                    sink.sendall(data)
+            with suppress(OSError):
+                sink.shutdown(socket.SHUT_RDWR)
+            source.close()
+
+        source.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        for half in (read, write):
+            threading.Thread(target=half, daemon=True).start()

@@ -89,6 +89,8 @@ async def test_status_of_a_url_fails_once_the_cluster_has_stopped_writing(archiv
     async with archive.member("data") as member:
         revision = await archive.put(member, b"v")
         await archive.advance(member, 1000)
+        # The heartbeat that follows a jump of the clock may confirm only the time before it.
+        await archive.advance(member, 61)
         await until(lambda: not archive.run("status").exit_code, "an idle cluster's heartbeat")
     document = json.loads(archive.run("status", "-w", "json").output)
     assert document["healthy"]
