@@ -16,7 +16,7 @@ from rusd.node.errors import (
 )
 from rusd.node.replica import Replica
 from rusd.raft.message import ReadState
-from rusd.runtime.histogram import SIZES, Histogram
+from rusd.runtime.histogram import REQUEST_SECONDS, SIZES, Histogram
 
 Done = Callable[[Exception | None], None]
 """Called with None when the read may be answered, or with the error that prevents it."""
@@ -46,6 +46,8 @@ class Reads:
         self._scheduled = False
         self.rounds = Histogram(SIZES)
         """Number of reads in each round."""
+        self.read_latency = Histogram(REQUEST_SECONDS)
+        """Seconds that the oldest read of each round waited until it could be served."""
         self.repeated = 0
         """How often a round was repeated, because it took long or was lost."""
         self.failures = 0
@@ -140,7 +142,10 @@ class Reads:
         if not waiting or waiting[0][0] > index:
             return
         while waiting and waiting[0][0] <= index:
-            self._finish(waiting.pop(0)[1], None)
+            reads = waiting.pop(0)[1]
+            if reads:  # empty if all of them timed out
+                self.read_latency.observe(self._loop.time() - reads[0][0])
+            self._finish(reads, None)
         for follow_up in self.on_answered:
             follow_up()
 

@@ -33,7 +33,7 @@ from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChange, ConfChangeError
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
-from rusd.runtime.histogram import SIZES, Histogram, exponential
+from rusd.runtime.histogram import REQUEST_SECONDS, SIZES, Histogram, exponential
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier, DefectError, Request, Work, without_frames
 from rusd.statemachine.entry import MEMBER, Kind, batch_of, encode, encode_identity
@@ -106,6 +106,8 @@ class Pipeline:
         """Requests in the entries that this member proposed."""
         self.applying = Histogram(_APPLYING)
         """Seconds that it took to apply each of these entries."""
+        self.write_latency = Histogram(REQUEST_SECONDS)
+        """Seconds from the arrival of each entry's oldest request until the entry was applied."""
         self.slow_applies = 0
         """How many of these entries took longer than `PipelineLimits.slow_apply`."""
         self.failures = 0
@@ -421,6 +423,7 @@ class Pipeline:
             return
         limits, started = self.limits, batch.started
         self.applying.observe(applied - begun)
+        self.write_latency.observe(applied - started)
         self.slow_applies += applied - begun > limits.slow_apply
         if applied - begun > limits.slow_apply or applied - started > limits.slow_request:
             self._log_slow(batch.requests, begun - started, applied - begun)

@@ -38,6 +38,9 @@ def exponential(first: float, factor: float, count: int) -> tuple[float, ...]:
 DISK_SECONDS: Final = exponential(0.001, 2, 14)
 """Bounds for the seconds of a write or a sync, as etcd's: 1 ms to 8 s."""
 
+REQUEST_SECONDS: Final = (0.001, 0.002, 0.003, *exponential(0.005, 2**0.5, 23))
+"""Bucket bounds for request latency: 1 ms to 10 s."""
+
 LONG_SECONDS: Final = exponential(0.1, 2, 13)
 """Bounds for the seconds of work on the whole database: 100 ms to 7 minutes."""
 

@@ -29,7 +29,7 @@ from rusd.server.metrics.disk import corruption_families, disk_families, space_f
 from rusd.server.metrics.family import Family
 from rusd.server.metrics.grpc import CallMetrics, check_families
 from rusd.server.metrics.handler import Exposition
-from rusd.server.metrics.history import EachRecent, Recent
+from rusd.server.metrics.history import EachRecent, Recent, request_families
 from rusd.server.metrics.keyspace import keyspace_families
 from rusd.server.metrics.listeners import listener_families
 from rusd.server.metrics.member import member_families, membership_families
@@ -108,7 +108,10 @@ class Ports:
         paths = [method.path for method in services.methods]
         self._exposition.families += CallMetrics(server, paths, server.turn.timer).families()
         if has_console:
-            recent.start(self._exposition.families)
+            requests = request_families(
+                member.pipeline.write_latency, member.reads.read_latency, server.turn.tally.failed
+            )
+            recent.start([*self._exposition.families, *requests])
         self._monitoring = Server((), Http(monitored).handle, _limits(config), server.log)
         services.bind(server)
 

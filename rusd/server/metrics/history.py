@@ -1,11 +1,11 @@
-"""Keeps some metrics of the last hour in 60 kB of memory, for the console."""
+"""Keeps some metrics of the last hour in 80 kB of memory, for the console."""
 
 import asyncio
 import json
 import time
 from array import array
 from collections import deque
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import accumulate
 from typing import Final
 from urllib.parse import parse_qs
@@ -15,7 +15,8 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.histogram import Histogram
 from rusd.runtime.tasks import Tasks
-from rusd.server.metrics.family import Family, Kind
+from rusd.server.metrics.family import Family, Kind, counter, histogram
+from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 
 _SECONDS: Final = 10.0
@@ -36,8 +37,53 @@ _METRICS: Final = {
     "used": "etcd_mvcc_db_total_size_in_use_in_bytes",
     "sync": "etcd_disk_wal_fsync_duration_seconds",
     "lag": "rusd_event_loop_lag_seconds",
+    "write": "write_latency",
+    "read": "read_latency",
+    "server_errors": "server_errors",
+    "client_errors": "client_errors",
 }
 """The metrics that are kept, by their names in the answer."""
+
+_SERVER_ERROR_CODES: Final = frozenset(
+    (
+        Code.UNKNOWN,
+        Code.DEADLINE_EXCEEDED,
+        Code.RESOURCE_EXHAUSTED,
+        Code.INTERNAL,
+        Code.UNAVAILABLE,
+        Code.DATA_LOSS,
+    )
+)
+"""The gRPC status codes that indicate a problem of the cluster rather than of the request."""
+
+
+def request_families(
+    write_latency: Histogram, read_latency: Histogram, failed: Mapping[tuple[bytes, int], int]
+) -> list[Family]:
+    """Returns the latency and error metrics that only the console shows; /metrics omits them.
+
+    `failed` is a live count of failed calls by method path and gRPC status code. Canceled calls are
+    not errors, because clients close watches that way. Neither are calls to rusd's own services,
+    with which the console probes for what is available.
+    """
+
+    def count_errors(*, server: bool) -> int:
+        return sum(
+            count
+            for (path, code), count in failed.items()
+            if code != Code.CANCELLED
+            and not path.startswith(b"/rusd.")
+            and (code in _SERVER_ERROR_CODES) == server
+        )
+
+    return [
+        histogram("write_latency", "Latency of write batches.", lambda: write_latency),
+        histogram("read_latency", "Latency of ReadIndex rounds.", lambda: read_latency),
+        counter(
+            "server_errors", "Calls that the cluster failed.", lambda: count_errors(server=True)
+        ),
+        counter("client_errors", "Calls that were rejected.", lambda: count_errors(server=False)),
+    ]
 
 
 class Recent:

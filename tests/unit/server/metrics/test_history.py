@@ -5,13 +5,16 @@ from itertools import count
 
 import pytest
 
+from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.histogram import Histogram
 from rusd.server.metrics import history
 from rusd.server.metrics.family import Kind, counter, gauge, histogram
-from rusd.server.metrics.history import Recent, within
+from rusd.server.metrics.history import Recent, request_families, within
+from rusd.wire.grpc import Code
 from rusd.wire.http import HttpRequest
 from tests.unit.api.http.test_gateway import Exchange
 from tests.unit.running import until
+from tests.unit.trio import Trio
 
 
 @pytest.mark.parametrize(
@@ -59,3 +62,25 @@ async def test_samples_are_what_happened_between_them(monkeypatch: pytest.Monkey
     assert all(value > 0 for value in found["reads"])
     assert set(found["keys"]) == {7}
     assert set(found["sync_mean"]) == {1.5}
+
+
+def test_error_counts_separate_server_from_client_errors() -> None:
+    failed: dict[tuple[bytes, int], int] = {}
+    families = request_families(Histogram(()), Histogram(()), failed)
+    failed[b"/etcdserverpb.KV/Put", Code.UNAVAILABLE] = 1
+    failed[b"/etcdserverpb.KV/Range", Code.DEADLINE_EXCEEDED] = 2
+    failed[b"/etcdserverpb.KV/Range", Code.OUT_OF_RANGE] = 4
+    failed[b"/etcdserverpb.Watch/Watch", Code.CANCELLED] = 8
+    failed[b"/rusd.Insight/Top", Code.PERMISSION_DENIED] = 16
+    readings = {family.name: family.read() for family in families}
+    assert (readings["server_errors"], readings["client_errors"]) == (3, 4)
+
+
+async def test_latency_is_observed_on_the_member_that_serves_the_request(trio: Trio) -> None:
+    follower = trio[2]
+    writes, reads = follower.pipeline.write_latency, follower.reads.read_latency
+    writes_before, reads_before = sum(writes.counts), sum(reads.counts)
+    await follower.ask_all(PutRequest(key=b"a"))
+    assert sum(writes.counts) > writes_before
+    await follower.reads.confirm()
+    assert sum(reads.counts) > reads_before
