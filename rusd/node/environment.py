@@ -92,7 +92,7 @@ class Environment:
 
     def executor(self, threads: int, name: str) -> Executor:
         """Threads for work that blocks, and that no write waits for at once."""
-        return ThreadPoolExecutor(threads, name, initializer=syscalls.give_way)
+        return ThreadPoolExecutor(threads, name)
 
     def thread(self, run: Callable[[], None], name: str) -> Thread:
         """Starts a thread that does not keep the process from ending."""

@@ -24,13 +24,6 @@ _ROOM: Final = struct.Struct("=Iiqqq")
 _ALL, _FROM_THE_END = 4, 3
 _PIECE: Final = 1 << 24
 
-_SCHED_SETATTR: Final = {"x86_64": 314, "aarch64": 274}
-"""By processor: the number of a call of Linux that Python has no name for."""
-_SCHED_ATTR: Final = struct.Struct("=IIQiIQQQ")
-"""Its size, policy, flags, nice, priority, and runtime, deadline and period in nanoseconds."""
-_LONG_SLICE: Final = 20_000_000
-"""Nanoseconds. Linux's own slices have about 1.4 ms on two cores."""
-
 _inherited_umask: int | None = None
 """The umask that the process was started with, while `private_files` has another."""
 
@@ -64,28 +57,6 @@ def disk_space(folder: Path) -> tuple[int, int]:
 def cores() -> int:
     """The number of processors that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
-
-
-def give_way(thread: int = 0) -> None:
-    """Lets a thread, by default the caller's, run in long time slices: from Linux 6.12 on, threads
-    with shorter ones run first when they wake. Unlike at a lower priority, the thread keeps its
-    share of a busy machine (decision 0061). Does nothing on other systems.
-    """
-    import ctypes  # here, because clients use this module, too
-
-    number = _SCHED_SETATTR.get(os.uname().machine)
-    if sys.platform != "linux" or number is None or struct.calcsize("P") != 8:
-        return
-    with suppress(OSError):  # the thread has ended
-        policy, nice = os.sched_getscheduler(thread), os.getpriority(os.PRIO_PROCESS, thread)
-        wanted = _SCHED_ATTR.pack(_SCHED_ATTR.size, policy, 0, nice, 0, _LONG_SLICE, 0, 0)
-        ctypes.CDLL(None).syscall(number, thread, wanted, 0)
-
-
-def threads_named(start: str) -> list[int]:
-    """The ids of this process's threads whose names begin so; none but on Linux."""
-    names = Path("/proc/self/task").glob("*/comm")
-    return [int(name.parent.name) for name in names if _read(name).startswith(start)]
 
 
 def memory() -> int:

@@ -28,7 +28,7 @@ from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.sd_notify import READY, STOPPING, tell
 from rusd.runtime.signals import stop_on_signals
-from rusd.runtime.syscalls import give_way, private_files, threads_named
+from rusd.runtime.syscalls import private_files
 from rusd.server.listeners import Ports, StartupPorts, listen_to_members, tracing_for
 from rusd.server.member import Ends, Member
 from rusd.storage.errors import DamagedLogError
@@ -214,8 +214,6 @@ def _tune_process() -> None:
     _calm_garbage_collector()
     _share_the_interpreter()
     _keep_freed_memory()
-    for thread in threads_named("rocksdb"):
-        give_way(thread)
 
 
 def _hold_files(log: Logger) -> None:

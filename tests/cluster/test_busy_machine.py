@@ -2,7 +2,6 @@
 
 import os
 import random
-import re
 import subprocess
 import sys
 import time
@@ -13,7 +12,6 @@ from pathlib import Path
 import pytest
 
 from rusd.pb import rpc_pb2 as rpc
-from tests.bench.machine import threads
 from tests.cluster.calls import Connection, ask
 from tests.members import Member, running, rusd_command, wait_for
 
@@ -43,17 +41,6 @@ def _busy_processors() -> Iterator[None]:
         yield
 
 
-def _slice(file: Path) -> int:
-    """Nanoseconds of a thread's time slice; 0 where its file does not tell."""
-    found = re.search(r"se\.slice\s*:\s*(\d+)", file.read_text()) if file.exists() else None
-    return int(found[1]) if found else 0
-
-
-def _has_slices() -> bool:
-    version = tuple(map(int, re.findall(r"\d+", os.uname().release)[:2]))
-    return version >= (6, 12) and _slice(Path("/proc/self/sched")) > 0
-
-
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
 def test_no_thread_has_a_lower_priority(member: Member) -> None:
     for _ in range(10):  # more than a memtable, and than a piece of the archive
@@ -65,20 +52,6 @@ def test_no_thread_has_a_lower_priority(member: Member) -> None:
             number = int(thread.name)
             priorities.add((os.sched_getscheduler(number), os.getpriority(os.PRIO_PROCESS, number)))
     assert len(priorities) == 1
-
-
-@pytest.mark.skipif(not _has_slices(), reason="only Linux 6.12 and later has slices by thread")
-def test_threads_in_the_background_give_way(member: Member) -> None:
-    ask(member, rpc.DefragmentRequest(), rpc.DefragmentResponse, 60)
-    found = {
-        number: (name, _slice(Path(f"/proc/{member.pid}/task/{number}/sched")))
-        for number, name, _ in threads(member.pid)
-    }
-    _, usual = found.pop(member.pid)
-    longer = {name for name, length in found.values() if length > usual}
-    others = {name for name, length in found.values() if length <= usual}
-    assert {"rocksdb:low", "rocksdb:high"} < longer
-    assert not any(name.startswith("rocksdb") for name in others)
 
 
 @pytest.mark.soak
