@@ -11,6 +11,7 @@ from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CompactionRequest
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import Kind
 
 _HOUR: Final = 3600.0
@@ -98,10 +99,17 @@ class AutoCompaction:
         self._replica, self._keyspace = replica, keyspace
         self._loop = asyncio.get_running_loop()
         self._is_under_way = False
+        self._periodic = PeriodicTask(
+            policy.interval, lambda: self.check(self._loop.time()), run_at_start=True
+        )
 
     def start(self) -> None:
-        self.check(self._loop.time())
-        self._loop.call_later(self._policy.interval, self.start)
+        """Starts polling the policy."""
+        self._periodic.start()
+
+    def stop(self) -> None:
+        """Stops polling. A compaction that was already proposed is not withdrawn."""
+        self._periodic.stop()
 
     def check(self, now: float) -> None:
         """Proposes a compaction if one is due and this member leads."""

@@ -42,6 +42,7 @@ class Compactor:
         """The text of the error that suspended sweeping."""
         self.on_swept: list[Callable[[], None]] = []
         """Called after each compaction, when nothing is left to sweep."""
+        self._is_stopped = False
         self._began = 0.0
         self.finished_at = 0.0
         """When the last compaction was done, in seconds since the epoch; 0 for never."""
@@ -52,12 +53,16 @@ class Compactor:
 
     def start(self) -> None:
         """Begins to sweep, unless a sweep is under way or nothing is left to sweep."""
-        if self._corruption is not None:
+        if self._corruption is not None or self._is_stopped:
             return
         if self._sweep is None and self._keyspace.swept < self._keyspace.compacted:
             self._began = self._loop.time()
             self._sweep = sweep(self._keyspace, self._most)
             self._loop.call_soon(self._step, self._sweep)
+
+    def stop(self) -> None:
+        """Abandons the sweep in progress and starts no other. The member's next run resumes it."""
+        self._is_stopped, self._sweep = True, None
 
     def restart(self) -> None:
         """Gives up the present sweep and begins anew: the keyspace's content was exchanged."""

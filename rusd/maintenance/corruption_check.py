@@ -8,8 +8,9 @@ changes. With the feature gate InitialCorruptCheck, a member also compares befor
 import asyncio
 import struct
 from collections import Counter
-from collections.abc import Callable, Mapping
-from typing import Any, Final
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Final
 
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.backend import DamagedTableError
@@ -24,6 +25,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.apply import Applier
 
 UNKNOWN: Final = 0
@@ -53,31 +55,35 @@ class HashComparison:
         reads: Reads,
         peers: Peers,
         compactor: Compactor,
+        full_interval_s: float,
+        compaction_interval_s: float,
         log: Logger,
     ) -> None:
+        """The leader compares all data every `full_interval_s`, and the data up to the last
+        compaction every `compaction_interval_s`. An interval of 0 disables that check.
+        """
         self._pipeline, self._replica = pipeline, replica
         self._keyspace, self._membership = applier.keyspace, applier.membership
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
         self._compared = 0
         """Revision of the compaction that was compared last."""
-        self._tasks: list[asyncio.Task[None]] = []
+        checks = (full_interval_s, self.compare), (compaction_interval_s, self.compare_compaction)
+        self._tasks = [
+            PeriodicTask(interval_s, partial(self._run_check, compare))
+            for interval_s, compare in checks
+            if interval_s
+        ]
         peers.serve(Method.HASH, self._serve)
 
-    def start(self, interval: float, compaction_interval: float) -> None:
-        """Compares at intervals, while this member leads: all data every `interval` seconds, and
-        the data up to the last compaction every `compaction_interval` seconds; 0 for never.
-        """
-        for seconds, compare in (
-            (interval, self.compare),
-            (compaction_interval, self.compare_compaction),
-        ):
-            if seconds:
-                self._tasks.append(asyncio.create_task(self._repeat(seconds, compare)))
+    def start(self) -> None:
+        """Starts the periodic checks. They do nothing while this member is not the leader."""
+        for task in self._tasks:
+            task.start()
 
     def stop(self) -> None:
-        """Ends what `start` began."""
+        """Stops the periodic checks, and cancels one that is in progress."""
         for task in self._tasks:
-            task.cancel()
+            task.stop()
 
     async def check_before_serving(self) -> None:
         """Raises CorruptDataError when more of the others differ from this member than agree."""
@@ -106,15 +112,13 @@ class HashComparison:
             self._compared = compacted
             self._log.info("finished compaction hash check", **{"compact-revision": compacted})
 
-    async def _repeat(self, seconds: float, compare: Callable[[], Any]) -> None:
-        while True:
-            await asyncio.sleep(seconds)
-            try:
-                await compare()
-            except DamagedTableError as error:
-                self._keyspace.on_damage(error)
-            except KeyspaceError as error:
-                self._log.warn("members could not be compared", error=error)
+    async def _run_check(self, compare: Callable[[], Awaitable[None]]) -> None:
+        try:
+            await compare()
+        except DamagedTableError as error:
+            self._keyspace.on_damage(error)
+        except KeyspaceError as error:
+            self._log.warn("members could not be compared", error=error)
 
     async def _compare(self, revision: int) -> bool:
         """Compares the data up to a revision, 0 for all. Returns whether any other member could be

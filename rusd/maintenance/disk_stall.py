@@ -11,6 +11,7 @@ from rusd.node.leader_transfer import Transfer
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 
 _LOOK: Final = 0.2
 """Seconds between two looks at the log's write."""
@@ -26,21 +27,19 @@ class SlowDisk:
         self._replica, self._transfer, self._patience = replica, transfer, patience
         self._acts, self._log = acts, log
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._periodic = PeriodicTask(_LOOK, self._look)
         self._leaving: asyncio.Task[None] | None = None
         self._is_slow = False
 
     def start(self) -> None:
-        self._timer = self._loop.call_later(_LOOK, self._look)
+        self._periodic.start()
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._periodic.stop()
         if self._leaving is not None:
             self._leaving.cancel()
 
     def _look(self) -> None:
-        self.start()
         replica = self._replica
         is_slow = replica.writes_since(self._patience) and replica.no_room is None
         if is_slow != self._is_slow:

@@ -22,6 +22,7 @@ from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import SMALL
 
@@ -55,8 +56,7 @@ class Reclaiming:
         self._owes = True
         """Whether files may still hold what a compaction has removed. True at the start: the last
         process may have ended too early to give the space back."""
-        self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._periodic = PeriodicTask(_LOOK, self._look, run_at_start=True)
         self._ending: asyncio.Future[object] | None = None
         """The proposal to end an alarm, until it is applied."""
         quota.on_near.append(self._compact)
@@ -66,11 +66,10 @@ class Reclaiming:
         the member's start: if it has an alarm then, its quota has raised it.
         """
         self._quota.raised |= self._has_alarm()
-        self._look()
+        self._periodic.start()
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._periodic.stop()
 
     def swept(self) -> None:
         """To be called when a compaction has removed the old history from the tables."""
@@ -108,7 +107,6 @@ class Reclaiming:
 
     def _look(self) -> None:
         """Ends alarms when there is room, one at a time."""
-        self._timer = self._loop.call_later(_LOOK, self._look)
         if NOSPACE not in self._alarms:
             return
         self._compact()

@@ -4,7 +4,6 @@ The notes are in memory, and in a file of the member's directory. The file is no
 power failure, the revisions of the last seconds have the time of the restart.
 """
 
-import asyncio
 import time
 from array import array
 from bisect import bisect_left, bisect_right
@@ -16,6 +15,7 @@ from typing import Final
 
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
+from rusd.runtime.tasks import PeriodicTask
 
 _INTERVAL: Final = 1.0
 _NOTE: Final = 16
@@ -43,7 +43,7 @@ class RevisionTimes:
         self._written = len(self._revisions)
         """Number of notes in the file."""
         self._writing: Future[None] | None = None
-        self._timer: asyncio.TimerHandle | None = None
+        self._periodic = PeriodicTask(_INTERVAL, self.note, run_at_start=True)
         if not self._revisions:
             self.restart()
 
@@ -55,12 +55,11 @@ class RevisionTimes:
 
     def start(self) -> None:
         """Notes the revision once a second."""
-        self._timer = asyncio.get_running_loop().call_later(_INTERVAL, self.start)
-        self.note()
+        self._periodic.start()
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        if self._periodic.is_running:
+            self._periodic.stop()
             self.note()
 
     def note(self) -> None:

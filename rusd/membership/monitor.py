@@ -42,6 +42,7 @@ from rusd.peers.transport import Peers
 from rusd.raft.history import Relation
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.apply import Applier
 
 MAX_VERIFICATION_AGE_S: Final = 300.0
@@ -111,7 +112,7 @@ class HistoryMonitor:
         self._had_leader_at = self._loop.time()
         self._compared_incarnation = replica.raw.position().incarnation
         """A handshake from before the current incarnation may have been with another history."""
-        self._task: asyncio.Task[None] | None = None
+        self._periodic = PeriodicTask(min(_MAX_POLL_S, config.election_timeout / 2), self._poll)
         self._view: View | None = None
         """The result of the last probes; None while all is well."""
         self.verdict = Verdict.NO_CONFLICT
@@ -121,12 +122,11 @@ class HistoryMonitor:
 
     def start(self) -> None:
         """Starts monitoring."""
-        self._task = self._loop.create_task(self._run())
+        self._periodic.start()
 
     def stop(self) -> None:
         """Stops monitoring."""
-        if self._task is not None:
-            self._task.cancel()
+        self._periodic.stop()
 
     def summary(self) -> Summary:
         """Returns the summary of this member's data."""
@@ -158,20 +158,13 @@ class HistoryMonitor:
     def _describe(self, view: View) -> str:
         return f"{_PROBLEMS[self.verdict]}: {'; '.join(map(str, conflicts.histories(view)))}"
 
-    async def _run(self) -> None:
-        interval = min(_MAX_POLL_S, self._config.election_timeout / 2)
-        while True:
-            await asyncio.sleep(interval)
-            if self._has_leader:
-                self._had_leader_at = self._loop.time()
-            if not self._needs_probes():
-                self._view, self.verdict = None, Verdict.NO_CONFLICT
-                continue
-            try:
-                self._act(await self.survey())
-            except Exception as error:  # a bug must not end the monitoring for good
-                message = "failed to compare the members' histories"
-                self._loop.call_exception_handler({"message": message, "exception": error})
+    async def _poll(self) -> None:
+        if self._has_leader:
+            self._had_leader_at = self._loop.time()
+        if self._needs_probes():
+            self._act(await self.survey())
+        else:
+            self._view, self.verdict = None, Verdict.NO_CONFLICT
 
     def _needs_probes(self) -> bool:
         oldest = self._loop.time() - _CONTACT_TTL_S

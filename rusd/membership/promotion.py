@@ -11,6 +11,7 @@ from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.transport import Peers
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
@@ -51,22 +52,20 @@ class Promoter:
         self._membership, self._alarms = applier.membership, applier.alarms
         self._replica, self._peers, self._acts = replica, peers, acts
         self._loop = asyncio.get_running_loop()
-        self._timer: asyncio.TimerHandle | None = None
+        self._periodic = PeriodicTask(_POLL_S, self._poll)
         self._promoting: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Starts polling the learners."""
-        self._timer = self._loop.call_later(_POLL_S, self._poll)
+        self._periodic.start()
 
     def stop(self) -> None:
         """Stops polling, and cancels a promotion in progress."""
-        if self._timer is not None:
-            self._timer.cancel()
+        self._periodic.stop()
         if self._promoting is not None:
             self._promoting.cancel()
 
     def _poll(self) -> None:
-        self.start()
         # A leader that runs 0.1.0 promotes a learner only on a follower's request.
         if not (self._replica.in_charge or self._peers.level_of(self._replica.leader) == 1):
             return

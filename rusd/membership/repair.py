@@ -28,6 +28,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
 from rusd.storage.quarantine import blocking_aside
@@ -58,7 +59,8 @@ class CorruptionRepair:
         self._monitor, self._health, self._acts = monitor, health, acts
         self._environment, self._log = environment, log
         self._loop = asyncio.get_running_loop()
-        self._task: asyncio.Task[None] | None = None
+        self._periodic = PeriodicTask(_POLL_S, self._poll)
+        self._logged_obstacle = ""
         self._lock = asyncio.Lock()
         self._safe_since: dict[int, tuple[float, float]] = {}
         """By requester: loop times of the first and last of its consecutive safe requests."""
@@ -66,26 +68,20 @@ class CorruptionRepair:
 
     def start(self) -> None:
         """Starts watching for corruption."""
-        self._task = self._loop.create_task(self._run())
+        self._periodic.start()
 
     def stop(self) -> None:
         """Stops watching."""
-        if self._task is not None:
-            self._task.cancel()
+        self._periodic.stop()
 
     # The corrupt member.
 
-    async def _run(self) -> None:
-        logged = ""
-        while True:
-            await asyncio.sleep(_POLL_S)
-            if self._health.damage.found and not self._membership.is_removed:
-                obstacle = await self._attempt()
-                if obstacle and obstacle != logged:
-                    logged = obstacle
-                    self._log.warn(
-                        "this member's corrupt data is not replaced yet", reason=obstacle
-                    )
+    async def _poll(self) -> None:
+        if self._health.damage.found and not self._membership.is_removed:
+            obstacle = await self._attempt()
+            if obstacle and obstacle != self._logged_obstacle:
+                self._logged_obstacle = obstacle
+                self._log.warn("this member's corrupt data is not replaced yet", reason=obstacle)
 
     async def _attempt(self) -> str:
         """Takes the next step of the repair. Returns what prevents it, if anything."""

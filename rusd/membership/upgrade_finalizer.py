@@ -22,6 +22,7 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.feature_levels import release_for
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
 from rusd.storage.format_version import raise_format
@@ -62,19 +63,18 @@ class Finalization:
         self._able_since: float | None = None
         """Loop time since which this member leads, and all members know a higher level."""
         self._task: asyncio.Task[None] | None = None
+        self._periodic = PeriodicTask(_LOOK, self._poll_until_finalized, run_at_start=True)
         peers.serve(Method.PREPARE, self._prepare)
         replica.on_lead.append(self._look)
 
     def start(self) -> None:
         """Begins to look, until the level is the highest that this member knows."""
         if self._level.number < self.known:
-            self._look()
-            self._loop.call_later(_LOOK, self.start)
-        else:
-            self._able_since = None
+            self._periodic.start()
 
     def stop(self) -> None:
         """Ends an attempt that is under way."""
+        self._periodic.stop()
         self._wait = 0.0
         if self._task is not None:
             self._task.cancel()
@@ -85,6 +85,13 @@ class Finalization:
         if self._able_since is None or not self._wait:
             return None
         return max(0.0, self._able_since + self._wait - self._loop.time())
+
+    def _poll_until_finalized(self) -> None:
+        if self._level.number < self.known:
+            self._look()
+        else:
+            self._able_since = None
+            self._periodic.stop()
 
     def _look(self) -> None:
         if not self._replica.in_charge or self._attainable() <= self._level.number:

@@ -1,15 +1,91 @@
-"""Tasks that nobody waits for. asyncio keeps no reference to a task: without one it may vanish."""
+"""Helpers for background work on the event loop: fire-and-forget tasks and periodic jobs."""
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any
+import inspect
+from collections.abc import Awaitable, Callable, Coroutine
+from typing import Any, Protocol
 
 
 class Tasks(set[asyncio.Task[None]]):
-    """Those that are under way."""
+    """The running fire-and-forget tasks of a component.
+
+    asyncio holds only weak references to tasks, so an unreferenced task may be garbage collected.
+    """
 
     def start(self, work: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        """Runs a coroutine as a task, and keeps the task in this set until it is done."""
         task = asyncio.get_running_loop().create_task(work)
         self.add(task)
         task.add_done_callback(self.discard)
         return task
+
+
+class BackgroundJob(Protocol):
+    """A component that works on its own schedule between `start` and `stop`."""
+
+    def start(self) -> None:
+        """Starts the job. Does not block."""
+
+    def stop(self) -> None:
+        """Stops the job without waiting for it. Is safe to call on a job that is not running."""
+
+
+class PeriodicTask:
+    """Calls a function on the event loop at a fixed interval, between `start` and `stop`.
+
+    An exception goes to the loop's exception handler and does not stop later calls.
+    """
+
+    def __init__(
+        self,
+        interval_s: float,
+        callback: Callable[[], Awaitable[None] | None],
+        *,
+        run_at_start: bool = False,
+    ) -> None:
+        """Calls of an `async def` callback never overlap: the next interval begins when it returns.
+
+        With `run_at_start`, the first call happens at `start` instead of one interval later.
+        """
+        self._interval_s, self._callback = interval_s, callback
+        self._run_at_start = run_at_start
+        self._pending: asyncio.TimerHandle | asyncio.Task[None] | None = None
+
+    def start(self) -> None:
+        """Starts the calls. If they are already running, the interval starts again."""
+        self.stop()
+        if inspect.iscoroutinefunction(self._callback):
+            self._pending = asyncio.get_running_loop().create_task(self._repeat(self._callback))
+        elif self._run_at_start:
+            self._tick()
+        else:
+            self._pending = asyncio.get_running_loop().call_later(self._interval_s, self._tick)
+
+    def stop(self) -> None:
+        """Cancels the next call, and an asynchronous call that is in progress."""
+        if self._pending is not None:
+            self._pending.cancel()
+            self._pending = None
+
+    @property
+    def is_running(self) -> bool:
+        """Whether the task was started and has not been stopped since."""
+        return self._pending is not None
+
+    def _tick(self) -> None:
+        # Scheduled first, so that the callback may raise an exception or call `stop`.
+        self._pending = asyncio.get_running_loop().call_later(self._interval_s, self._tick)
+        self._callback()
+
+    async def _repeat(self, callback: Callable[[], Awaitable[None]]) -> None:
+        if not self._run_at_start:
+            await asyncio.sleep(self._interval_s)
+        while True:
+            try:
+                await callback()
+            except Exception as error:
+                message = "a periodic task failed; it runs again after its interval"
+                asyncio.get_running_loop().call_exception_handler(
+                    {"message": message, "exception": error}
+                )
+            await asyncio.sleep(self._interval_s)

@@ -65,6 +65,7 @@ from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import later_than
 from rusd.runtime.log import Logger
+from rusd.runtime.tasks import BackgroundJob
 from rusd.statemachine.lessor import Lessor
 from rusd.storage import quarantine
 from rusd.storage.datadir import keep_private, lock_directory, replace_file
@@ -276,100 +277,125 @@ class Member:
             environment.random,
         )
 
-        # The work that the member does by itself.
-        truncation = Truncation(
-            replica,
-            applier,
-            engine.flush,
-            self.threads,
-            log,
-            config.snapshot_count,
-            lambda: self.snapshot_sender.needed,
-        )
-        self.acts = acts = Acts(log, environment.time)
-        size, most = engine.size_of_present, config.quota_backend_bytes
-        quota = Quota(pipeline, replica, applier, size, most, log)
-        self.defragmentation = Defragmentation(engine, self.damage, self.threads, log)
-        policy = _policy(config, self._loop.time())
-        self._auto_compaction = (
-            None if policy is None else AutoCompaction(policy, pipeline, replica, keyspace, log)
-        )
-        self.compactor = Compactor(
-            keyspace,
-            config.compaction_sleep_interval,
-            log,
-            ends.failed,
-            config.compaction_batch_limit,
-            environment,
-        )
-        applier.on_compact.append(self.compactor.start)
-        self._reclaiming: Reclaiming | None = None
-        if config.reclaim_space:
-            self._reclaiming = Reclaiming(
-                quota,
-                pipeline,
-                replica,
-                applier,
-                self.connections,
-                self.defragmentation,
-                self._auto_compaction,
-                acts,
-                log,
-            )
-            self.compactor.on_swept.append(self._reclaiming.swept)
+        replica.on_divergence.append(partial(report_divergence, pipeline, reads, raw.id, data, log))
+
+        # Components that work on their own.
+        self.acts = Acts(log, environment.time)
         self.leases = LeaseExpiry(
             pipeline, replica, applier, config.election_timeout, environment.now
         )
         self.renewals = Renewals(replica, reads, peers, lessor, self.leases, timeout)
-        self.slow_disk = SlowDisk(replica, self.transfer, config.election_timeout, acts, log)
-        self._disk_space = DiskSpace(pipeline, replica, self.transfer, log)
-        replica.on_divergence.append(partial(report_divergence, pipeline, reads, raw.id, data, log))
-        self.comparison = HashComparison(
-            pipeline, replica, applier, reads, peers, self.compactor, log
-        )
-        self.finalization = Finalization(
-            data,
-            environment.level,
-            config.upgrade_finalize,
-            pipeline,
-            replica,
-            applier,
-            peers,
-            partial(self._loop.run_in_executor, self.threads),
-            log,
-        )
-        self.times = RevisionTimes(
-            data / "member" / "times", keyspace, self.threads, environment.time
-        )
-        self._manage_membership(restart)
-        self.diagnostics: list[Source] = [
-            self.monitor.findings,
-            partial(member_checks.check_history, raw, membership),
-            partial(member_checks.check_checksums, self.damage),
-            partial(member_checks.check_quarantine, config),
-            partial(member_checks.check_disk, config, wal.syncs),
-            partial(member_checks.check_quota, quota),
-            partial(member_checks.check_compaction, config, keyspace, self.times, environment.time),
-            partial(member_checks.check_bootstrap_flags, config, membership),
-            partial(member_checks.check_peer_urls, config, peers, membership),
-            partial(member_checks.check_peer_auth, config, applier.authority.store),
+        self._jobs: list[BackgroundJob] = [
+            *self._create_maintenance_jobs(),
+            *self._create_membership_jobs(restart),
         ]
-        """The sources of this member's findings, for `rusd doctor` and the console."""
+        """Started in this order by `start`, and stopped by `rest`."""
         self.archiver = self._archiver(data, keyring)
-        self.diagnostics.append(self.archiver.findings)
+        self.diagnostics = self._create_diagnostics()
+        """The sources of this member's findings, for `rusd doctor` and the console."""
         self.watchers = Watchers(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),
             lambda _: self.times.restart(),
             self.watchers.catch_up,
         ]
-        pipeline.after_entry += [truncation.check, quota.check, self.watchers.notify]
+        pipeline.after_entry += [self.truncation.check, self.quota.check, self.watchers.notify]
         self._opened = opened.pop_all()
 
-    def _manage_membership(self, restart: Restart) -> None:
-        """Creates the parts that detect conflicts, and replace and promote members."""
+    def _create_maintenance_jobs(self) -> list[BackgroundJob]:
+        """Creates the components that maintain the log, the database and the disk.
+
+        Returns those that run from `start` to `rest`.
+        """
+        config, environment, log = self._config, self._environment, self._log
+        pipeline, replica, keyspace = self.pipeline, self.replica, self.keyspace
+        self.truncation = Truncation(
+            replica,
+            self.applier,
+            self.engine.flush,
+            self.threads,
+            log,
+            config.snapshot_count,
+            lambda: self.snapshot_sender.needed,
+        )
+        self.compactor = Compactor(
+            keyspace,
+            config.compaction_sleep_interval,
+            log,
+            self._ends.failed,
+            config.compaction_batch_limit,
+            environment,
+        )
+        self.applier.on_compact.append(self.compactor.start)
+        self.defragmentation = Defragmentation(self.engine, self.damage, self.threads, log)
+        policy = _policy(config, self._loop.time())
+        auto_compaction = (
+            None if policy is None else AutoCompaction(policy, pipeline, replica, keyspace, log)
+        )
+        self._create_quota(auto_compaction)
+        checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
+        self.comparison = HashComparison(
+            pipeline,
+            replica,
+            self.applier,
+            self.reads,
+            self.peers,
+            self.compactor,
+            config.corrupt_check_time,
+            config.compact_hash_check_time if checks_compactions else 0,
+            log,
+        )
+        self.times = RevisionTimes(
+            Path(config.data_dir, "member", "times"), keyspace, self.threads, environment.time
+        )
+        self.slow_disk = SlowDisk(replica, self.transfer, config.election_timeout, self.acts, log)
+        self._disk_space = DiskSpace(pipeline, replica, self.transfer, log)
+        jobs: list[BackgroundJob] = [self.times, self.slow_disk, self.scrubber]
+        return jobs if auto_compaction is None else [*jobs, auto_compaction]
+
+    def _create_quota(self, auto_compaction: AutoCompaction | None) -> None:
+        """Creates the quota monitor and, unless it is disabled, the recovery from its alarm."""
+        config, pipeline, replica = self._config, self.pipeline, self.replica
+        self.quota = Quota(
+            pipeline,
+            replica,
+            self.applier,
+            self.engine.size_of_present,
+            config.quota_backend_bytes,
+            self._log,
+        )
+        self._reclaiming: Reclaiming | None = None
+        if config.reclaim_space:
+            self._reclaiming = Reclaiming(
+                self.quota,
+                pipeline,
+                replica,
+                self.applier,
+                self.connections,
+                self.defragmentation,
+                auto_compaction,
+                self.acts,
+                self._log,
+            )
+            self.compactor.on_swept.append(self._reclaiming.swept)
+
+    def _create_membership_jobs(self, restart: Restart) -> list[BackgroundJob]:
+        """Creates the components that finalize upgrades, detect history conflicts, and replace and
+        promote members. Returns those that run from `start` to `rest`.
+        """
         config, environment, log = self._config, self._environment, self._log
         replica, peers, changes = self.replica, self.peers, self.reconfiguration
+        self.finalization = Finalization(
+            Path(config.data_dir),
+            environment.level,
+            config.upgrade_finalize,
+            self.pipeline,
+            replica,
+            self.applier,
+            peers,
+            partial(self._loop.run_in_executor, self.threads),
+            log,
+        )
         health = Health(self.damage, self.scrubber, self.times)
         self.monitor = monitor = HistoryMonitor(
             config,
@@ -393,28 +419,42 @@ class Member:
             config.auto_rejoin,
             monitor.is_invited,
         )
-        self._membership_jobs = (
+        promoter = Promoter(changes, self.pipeline, self.applier, replica, peers, self.acts)
+        repair = CorruptionRepair(
+            config,
+            replica,
+            self.membership,
+            peers,
+            changes,
+            self.transfer,
             monitor,
-            Promoter(changes, self.pipeline, self.applier, replica, peers, self.acts),
-            CorruptionRepair(
-                config,
-                replica,
-                self.membership,
-                peers,
-                changes,
-                self.transfer,
-                monitor,
-                health,
-                self.acts,
-                environment,
-                log,
-            ),
+            health,
+            self.acts,
+            environment,
+            log,
         )
         self._identity_file = IdentityFile(
             config, monitor.summary, environment.executor(1, "identity"), log
         )
         self.pipeline.on_epoch.append(self._identity_file.update)
         replica.on_conf_change.append(self._identity_file.update)
+        return [self.finalization, monitor, promoter, repair]
+
+    def _create_diagnostics(self) -> list[Source]:
+        config, membership, now = self._config, self.membership, self._environment.time
+        return [
+            self.monitor.findings,
+            partial(member_checks.check_history, self.raw, membership),
+            partial(member_checks.check_checksums, self.damage),
+            partial(member_checks.check_quarantine, config),
+            partial(member_checks.check_disk, config, self.wal.syncs),
+            partial(member_checks.check_quota, self.quota),
+            partial(member_checks.check_compaction, config, self.keyspace, self.times, now),
+            partial(member_checks.check_bootstrap_flags, config, membership),
+            partial(member_checks.check_peer_urls, config, self.peers, membership),
+            partial(member_checks.check_peer_auth, config, self.applier.authority.store),
+            self.archiver.findings,
+        ]
 
     def _archiver(self, data: Path, keyring: "Keyring | None") -> Archiver:
         config, environment = self._config, self._environment
@@ -447,14 +487,8 @@ class Member:
         """Begins to tend the data, while the member leads or joins."""
         self.compactor.start()
         self.leases.start()
-        self.times.start()
-        self.finalization.start()
-        self.slow_disk.start()
-        self.scrubber.start()
-        for job in self._membership_jobs:
+        for job in self._jobs:
             job.start()
-        if self._auto_compaction is not None:
-            self._auto_compaction.start()
         self.archiver.start()
 
     async def join(self) -> None:
@@ -474,13 +508,15 @@ class Member:
         await publish(self.pipeline, replica, self.membership, config.name, urls)
         await self.reads.barrier()
         if self._reclaiming is not None:
-            self._reclaiming.start()
+            self._add_job(self._reclaiming)
         if INITIAL_CORRUPT_CHECK in config.feature_gates:
             await self.comparison.check_before_serving()
-        compared = COMPACT_HASH_CHECK in config.feature_gates
-        self.comparison.start(
-            config.corrupt_check_time, config.compact_hash_check_time if compared else 0
-        )
+        self._add_job(self.comparison)
+
+    def _add_job(self, job: BackgroundJob) -> None:
+        """Starts a job that needs an up-to-date member, and lists it to be stopped by `rest`."""
+        self._jobs.append(job)
+        job.start()
 
     async def resign(self) -> None:
         """Begins an orderly end, when clients have another member to go to: that one leads, and
@@ -509,16 +545,9 @@ class Member:
 
     def rest(self) -> None:
         """Ends what the member does by itself, but for its leases."""
-        self.comparison.stop()
-        self._disk_space.stop()
-        self.slow_disk.stop()
-        self.scrubber.stop()
-        for job in self._membership_jobs:
+        for job in reversed(self._jobs):
             job.stop()
-        if self._reclaiming is not None:
-            self._reclaiming.stop()
-        self.times.stop()
-        self.finalization.stop()
+        self._disk_space.stop()
 
     async def settle(self, seconds: float) -> None:
         """Ends the requests that were taken, and has the log note what each lease has left."""
@@ -533,6 +562,7 @@ class Member:
 
     async def close(self, failed: bool) -> None:
         """Closes log and database. A failed member does not flush what it could not log."""
+        self.compactor.stop()  # not earlier: draining requests may wait for a physical compaction
         await self.scrubber.close()
         await self._identity_file.close()
         if not failed:

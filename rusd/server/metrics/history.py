@@ -14,7 +14,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.histogram import Histogram
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import PeriodicTask, Tasks
 from rusd.server.metrics.family import Family, Kind, counter, histogram
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
@@ -98,7 +98,7 @@ class Recent:
         self._samples: deque[array[float]] = deque(maxlen=_SAMPLES)
         self._loop = asyncio.get_running_loop()
         self._at = 0.0
-        self._timer: asyncio.TimerHandle | None = None
+        self._periodic = PeriodicTask(_SECONDS, self._sample, run_at_start=True)
 
     def start(self, families: Iterable[Family]) -> None:
         """Begins to take samples; `families` has all metrics."""
@@ -109,11 +109,10 @@ class Recent:
             for name, family in zip(_METRICS, self._families, strict=True)
             for suffix in (("_mean", "_99") if family.kind is Kind.HISTOGRAM else ("",))
         ]
-        self._sample()
+        self._periodic.start()
 
     def stop(self) -> None:
-        if self._timer is not None:
-            self._timer.cancel()
+        self._periodic.stop()
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
         exchange.respond(HttpResponse(200, self.written(), "application/json"))
@@ -129,7 +128,6 @@ class Recent:
             seconds = now - self._at
             self._samples.append(array("d", self._values(readings, seconds)))
         self._before, self._at = readings, now
-        self._timer = self._loop.call_later(_SECONDS, self._sample)
 
     def _values(self, readings: list[float | Histogram], seconds: float) -> Iterator[float]:
         for family, before, reading in zip(self._families, self._before, readings, strict=True):
