@@ -11,7 +11,7 @@ from rusd.auth.errors import AuthError, InvalidAuthTokenError
 from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import Identity
 from rusd.node.replica import Replica
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.apply_auth import Authority
 from rusd.statemachine.authorizer import Rights
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, Named, RequestHead, ServerStream
@@ -85,10 +85,10 @@ def identity_of(caller: object) -> Identity | None:
 
 
 class Identities:
-    def __init__(self, applier: Applier, replica: Replica) -> None:
-        self.rights: Rights = applier.rights
+    def __init__(self, rights: Rights, authority: Authority, replica: Replica) -> None:
+        self.rights = rights
         self.store = store = self.rights.store
-        self._authority, self._replica = applier.authority, replica
+        self._authority, self._replica = authority, replica
         self._known: dict[bytes, Identity] = {}
         self._readable: dict[Identity | None, set[bytes]] = {}
         self._known_until = 0.0

@@ -25,8 +25,9 @@ from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.tasks import Tasks
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, UnaryMethod
@@ -40,7 +41,9 @@ class Maintenance:
         self,
         pipeline: Pipeline,
         replica: Replica,
-        applier: Applier,
+        keyspace: Keyspace,
+        membership: Membership,
+        alarms: Alarms,
         engine: Engine,
         compactor: Compactor,
         defragmentation: Defragmentation,
@@ -49,8 +52,8 @@ class Maintenance:
         quota: int,
     ) -> None:
         """`quota` is --quota-backend-bytes."""
-        self._pipeline, self._replica, self._applier = pipeline, replica, applier
-        self._keyspace: Keyspace = applier.keyspace
+        self._pipeline, self._replica = pipeline, replica
+        self._keyspace, self._membership, self._alarms = keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
         self._defragmentation, self._headers = defragmentation, headers
         self._quota = quota or DEFAULT
@@ -81,7 +84,7 @@ class Maintenance:
 
     def state(self) -> rpc.StatusResponse:
         """This member's state, without a header."""
-        applier, replica = self._applier, self._replica
+        replica = self._replica
         raw = replica.raw
         problems = [] if raw.leader else [errors.NO_LEADER.message]
         if replica.no_room is not None:
@@ -94,9 +97,9 @@ class Maintenance:
             raftIndex=raw.commit,
             raftTerm=raw.term,
             raftAppliedIndex=self._keyspace.log_extent.position,
-            errors=[*problems, *applier.alarms.texts(replica.alarms)],
+            errors=[*problems, *self._alarms.texts(replica.alarms)],
             dbSizeInUse=self._engine.size_in_use(),
-            isLearner=applier.membership.is_learner,
+            isLearner=self._membership.is_learner,
             storageVersion=rusd.CLUSTER_VERSION,
             dbSizeQuota=self._quota,
             downgradeInfo=rpc.DowngradeInfo(),
@@ -109,7 +112,7 @@ class Maintenance:
 
     def alarms(self, kind: int = rpc.NONE) -> bytes:
         """Body of an AlarmResponse with the raised alarms of one kind, or of all kinds for NONE."""
-        return self._applier.alarms.listing(kind, self._replica.alarms)
+        return self._alarms.listing(kind, self._replica.alarms)
 
     def alarm(self, calls: list[Call]) -> None:
         for connection, stream, message, request in parsed(calls, rpc.AlarmRequest.FromString):

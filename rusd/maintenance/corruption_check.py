@@ -16,6 +16,7 @@ from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.errors import DivergedError
 from rusd.node.linearizable_read import UNCONFIRMED, Reads
 from rusd.node.proposer import Pipeline
@@ -26,7 +27,7 @@ from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.membership import Membership
 
 UNKNOWN: Final = 0
 """The member's id in an alarm when no majority agrees, as in etcd."""
@@ -51,7 +52,8 @@ class HashComparison:
         self,
         pipeline: Pipeline,
         replica: Replica,
-        applier: Applier,
+        keyspace: Keyspace,
+        membership: Membership,
         reads: Reads,
         peers: Peers,
         compactor: Compactor,
@@ -63,7 +65,7 @@ class HashComparison:
         compaction every `compaction_interval_s`. An interval of 0 disables that check.
         """
         self._pipeline, self._replica = pipeline, replica
-        self._keyspace, self._membership = applier.keyspace, applier.membership
+        self._keyspace, self._membership = keyspace, membership
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
         self._compared = 0
         """Revision of the compaction that was compared last."""

@@ -4,11 +4,12 @@ import sys
 from collections.abc import Callable
 from typing import Final
 
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.alarms import Alarms
 
 DEFAULT: Final = 2 << 30
 NEAR: Final = 0.8
@@ -29,14 +30,15 @@ class Quota:
         self,
         pipeline: Pipeline,
         replica: Replica,
-        applier: Applier,
+        keyspace: Keyspace,
+        alarms: Alarms,
         size: Callable[[], int],
         most: int,
         log: Logger,
     ) -> None:
         """`most` is --quota-backend-bytes: 0 for the default, negative for no quota."""
         self._pipeline, self._replica, self.size, self._log = pipeline, replica, size, log
-        self._alarms, self._counters = applier.alarms, applier.keyspace.counters
+        self._alarms, self._counters = alarms, keyspace.counters
         self.most = sys.maxsize if most < 0 else most or DEFAULT
         self.raised = False
         """Whether this member's alarm is the quota's, and not one that a client has raised."""

@@ -23,7 +23,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.alarms import Alarms
 from rusd.storage.engine import SMALL
 
 _LOOK: Final = 0.5
@@ -40,7 +40,7 @@ class Reclaiming:
         quota: Quota,
         pipeline: Pipeline,
         replica: Replica,
-        applier: Applier,
+        alarms: Alarms,
         connections: Connections,
         defragmentation: Defragmentation,
         rule: AutoCompaction | None,
@@ -49,7 +49,7 @@ class Reclaiming:
     ) -> None:
         """`rule` says which history may go; None if the user has chosen none."""
         self._quota, self._pipeline, self._replica = quota, pipeline, replica
-        self._alarms, self._connections = applier.alarms, connections
+        self._alarms, self._connections = alarms, connections
         self._defragmentation = defragmentation
         self._rule, self._acts, self._log = rule, acts, log
         self._advised = self._waits = False

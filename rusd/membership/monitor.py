@@ -32,6 +32,7 @@ from rusd.membership.probe import (
     probe,
     urls_of,
 )
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import Damage
 from rusd.node.replica import Replica
@@ -43,7 +44,7 @@ from rusd.raft.history import Relation
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.membership import Membership
 
 MAX_VERIFICATION_AGE_S: Final = 300.0
 """How recently a copy must have been verified to replace another member's data."""
@@ -92,7 +93,8 @@ class HistoryMonitor:
         self,
         config: Config,
         replica: Replica,
-        applier: Applier,
+        keyspace: Keyspace,
+        membership: Membership,
         peers: Peers,
         health: Health,
         superseded: tuple[pb.Superseded, ...],
@@ -102,7 +104,7 @@ class HistoryMonitor:
     ) -> None:
         """`superseded` is an operator's choice from before the last restart within this process."""
         self._config, self._replica, self._peers = config, replica, peers
-        self._membership, self._keyspace = applier.membership, applier.keyspace
+        self._membership, self._keyspace = membership, keyspace
         self._health, self._restart = health, restart
         self._environment, self._log = environment, log
         self._loop = asyncio.get_running_loop()

@@ -12,7 +12,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
 
@@ -43,13 +43,14 @@ class Promoter:
         self,
         reconfiguration: Reconfiguration,
         pipeline: Pipeline,
-        applier: Applier,
+        membership: Membership,
+        alarms: Alarms,
         replica: Replica,
         peers: Peers,
         acts: Acts,
     ) -> None:
         self._reconfiguration, self._pipeline = reconfiguration, pipeline
-        self._membership, self._alarms = applier.membership, applier.alarms
+        self._membership, self._alarms = membership, alarms
         self._replica, self._peers, self._acts = replica, peers, acts
         self._loop = asyncio.get_running_loop()
         self._periodic = PeriodicTask(_POLL_S, self._poll)

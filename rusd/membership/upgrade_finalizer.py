@@ -23,8 +23,9 @@ from rusd.peers.transport import Peers
 from rusd.runtime.feature_levels import release_for
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
-from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.feature_level import Level
+from rusd.statemachine.membership import Membership
 from rusd.storage.format_version import raise_format
 
 _LOOK: Final = 1.0
@@ -47,7 +48,8 @@ class Finalization:
         wait: float,
         pipeline: Pipeline,
         replica: Replica,
-        applier: Applier,
+        membership: Membership,
+        level: Level,
         peers: Peers,
         run: Callable[[Callable[[], None]], "asyncio.Future[None]"],
         log: Logger,
@@ -57,7 +59,7 @@ class Finalization:
         """
         self._data, self.known, self._wait = data, known, wait
         self._pipeline, self._replica, self._peers = pipeline, replica, peers
-        self._level, self._membership = applier.level, applier.membership
+        self._level, self._membership = level, membership
         self._run, self._log = run, log
         self._loop = asyncio.get_running_loop()
         self._able_since: float | None = None

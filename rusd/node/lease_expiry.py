@@ -17,9 +17,9 @@ from typing import Any, Final
 from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
-from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import Kind
-from rusd.statemachine.lessor import Lease
+from rusd.statemachine.lessor import Lease, Lessor
+from rusd.statemachine.membership import Membership
 
 TICK: Final = 0.2
 """Seconds between two looks at the leases; a lease is revoked late by up to as much."""
@@ -47,7 +47,8 @@ class LeaseExpiry:
         self,
         pipeline: Pipeline,
         replica: Replica,
-        applier: Applier,
+        membership: Membership,
+        lessor: Lessor,
         grace: float,
         now: Callable[[], float],
     ) -> None:
@@ -57,7 +58,7 @@ class LeaseExpiry:
         `now` is a monotonic clock. The loop's own is cached, and misses a stall of this iteration.
         """
         self._pipeline, self._replica, self._grace = pipeline, replica, grace
-        self._membership, self._lessor = applier.membership, applier.lessor
+        self._membership, self._lessor = membership, lessor
         self._loop, self._now = asyncio.get_running_loop(), now
         self._timer: asyncio.TimerHandle | None = None
         self._due = inf

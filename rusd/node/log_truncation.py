@@ -9,10 +9,11 @@ from collections.abc import Callable
 from concurrent.futures import Executor
 from typing import Final
 
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.recovery import KEPT_BYTES
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.membership import Membership
 
 _MARK_BYTES, _MARK_ENTRIES = 1 << 20, 1000
 """The steps in which the log in memory is shortened."""
@@ -31,7 +32,8 @@ class Truncation:
     def __init__(
         self,
         replica: Replica,
-        applier: Applier,
+        keyspace: Keyspace,
+        membership: Membership,
         flush: Callable[[], None],
         executor: Executor,
         log: Logger,
@@ -43,7 +45,7 @@ class Truncation:
         follower will soon need entries, or None.
         """
         self._replica = replica
-        self._keyspace, self._membership = applier.keyspace, applier.membership
+        self._keyspace, self._membership = keyspace, membership
         self._flush, self._executor, self._log, self._needed = flush, executor, log, needed
         self._entries, self._size = entries, size
         self._flushed_index = self._keyspace.log_extent.position

@@ -122,6 +122,9 @@ class Ports:
                 member.pipeline,
                 member.replica,
                 member.applier,
+                member.membership,
+                member.alarms,
+                member.level,
                 member.reads,
                 member.reconfiguration,
                 member.acts,
@@ -129,7 +132,8 @@ class Ports:
                 config.feature_gates,
             ),
             *keyspace_families(
-                member.applier,
+                member.keyspace,
+                member.authority.store,
                 member.watchers,
                 services.watch,
                 member.lessor,
@@ -162,7 +166,7 @@ class Ports:
 
     async def listen_to_clients(self, sockets: Mapping[Place, socket]) -> None:
         """Listens for clients. `sockets` are those of the addresses that are already bound."""
-        authority, replica = self._member.applier.authority, self._member.replica
+        authority, replica = self._member.authority, self._member.replica
         authority.tokens = self._tokens.tokens(authority.store, lambda: replica.applied_index)
         for place, protocols in _client_places(self._config):
             await _serve_at(

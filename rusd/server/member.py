@@ -215,9 +215,13 @@ class Member:
         self._refused_by: set[int] = set()
         """Members that say that this one was removed."""
         self.engine, self.wal = engine, wal
+        # The state machine. Installing a snapshot replaces the contents of these objects, never
+        # the objects themselves, so components may keep references to them.
         self.applier = applier = recovered.applier
         self.keyspace, self.lessor = keyspace, lessor = applier.keyspace, applier.lessor
         self.membership = membership = applier.membership
+        self.alarms, self.level = applier.alarms, applier.level
+        self.authority, self.rights = applier.authority, applier.rights
         self.damage = Damage(log, environment.now)
         keyspace.on_damage = self.damage.report
         self.threads = environment.executor(2, "background")
@@ -252,10 +256,12 @@ class Member:
         replica.on_leader_change.append(self._look_whether_removed)
         replica.on_conf_change.append(self._follow_members)
         self._follow_members()
-        applier.level.on_change.append(self._follow_level)
+        self.level.on_change.append(self._follow_level)
         self._follow_level()
         self.snapshot_receiver = SnapshotReceiver(
             applier,
+            keyspace,
+            membership,
             engine,
             replica.wants_snapshot,
             replica.receive_snapshot,
@@ -282,7 +288,7 @@ class Member:
         # Components that work on their own.
         self.acts = Acts(log, environment.time)
         self.leases = LeaseExpiry(
-            pipeline, replica, applier, config.election_timeout, environment.now
+            pipeline, replica, membership, lessor, config.election_timeout, environment.now
         )
         self.renewals = Renewals(replica, reads, peers, lessor, self.leases, timeout)
         self._jobs: list[BackgroundJob] = [
@@ -311,7 +317,8 @@ class Member:
         pipeline, replica, keyspace = self.pipeline, self.replica, self.keyspace
         self.truncation = Truncation(
             replica,
-            self.applier,
+            keyspace,
+            self.membership,
             self.engine.flush,
             self.threads,
             log,
@@ -337,7 +344,8 @@ class Member:
         self.comparison = HashComparison(
             pipeline,
             replica,
-            self.applier,
+            keyspace,
+            self.membership,
             self.reads,
             self.peers,
             self.compactor,
@@ -359,7 +367,8 @@ class Member:
         self.quota = Quota(
             pipeline,
             replica,
-            self.applier,
+            self.keyspace,
+            self.alarms,
             self.engine.size_of_present,
             config.quota_backend_bytes,
             self._log,
@@ -370,7 +379,7 @@ class Member:
                 self.quota,
                 pipeline,
                 replica,
-                self.applier,
+                self.alarms,
                 self.connections,
                 self.defragmentation,
                 auto_compaction,
@@ -391,7 +400,8 @@ class Member:
             config.upgrade_finalize,
             self.pipeline,
             replica,
-            self.applier,
+            self.membership,
+            self.level,
             peers,
             partial(self._loop.run_in_executor, self.threads),
             log,
@@ -400,7 +410,8 @@ class Member:
         self.monitor = monitor = HistoryMonitor(
             config,
             replica,
-            self.applier,
+            self.keyspace,
+            self.membership,
             peers,
             health,
             restart.superseded,
@@ -419,7 +430,9 @@ class Member:
             config.auto_rejoin,
             monitor.is_invited,
         )
-        promoter = Promoter(changes, self.pipeline, self.applier, replica, peers, self.acts)
+        promoter = Promoter(
+            changes, self.pipeline, self.membership, self.alarms, replica, peers, self.acts
+        )
         repair = CorruptionRepair(
             config,
             replica,
@@ -452,14 +465,19 @@ class Member:
             partial(member_checks.check_compaction, config, self.keyspace, self.times, now),
             partial(member_checks.check_bootstrap_flags, config, membership),
             partial(member_checks.check_peer_urls, config, self.peers, membership),
-            partial(member_checks.check_peer_auth, config, self.applier.authority.store),
+            partial(member_checks.check_peer_auth, config, self.authority.store),
             self.archiver.findings,
         ]
 
     def _archiver(self, data: Path, keyring: "Keyring | None") -> Archiver:
         config, environment = self._config, self._environment
         context = Context(
-            self.applier,
+            self.keyspace,
+            self.lessor,
+            self.membership,
+            self.authority.store,
+            self.level,
+            self.applier.archive,
             self.engine,
             self.pipeline,
             self.replica,
@@ -607,7 +625,7 @@ class Member:
             ).within(syscalls.memory()),
         )
         sender = SnapshotSender(
-            self.applier,
+            self.keyspace,
             self.engine,
             partial(peers.open, purpose=Purpose.SNAPSHOT),
             lambda message: not self.damage.found and replica.wants_snapshot(message),
@@ -639,11 +657,11 @@ class Member:
 
     def _follow_level(self) -> None:
         """Sends the other members only what all of them know."""
-        level = self.applier.level.number
+        level = self.level.number
         self.peers.need(level)
-        if self.applier.level.has("row logged"):
+        if self.level.has("row logged"):
             self.raw.apply_unwritten()
-        if self.applier.level.has("raft entry EPOCH"):
+        if self.level.has("raft entry EPOCH"):
             self.raw.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
         self.connections.hold_back([MessageKind[name] for name in later_than(level, "message")])
 

@@ -35,9 +35,9 @@ from rusd.wire.service import StreamMethod, UnaryMethod
 class Services:
     def __init__(self, member: Member, config: Config, log: Logger) -> None:
         pipeline, reads, replica = member.pipeline, member.reads, member.replica
-        applier, keyspace, headers = member.applier, member.keyspace, member.headers
+        keyspace, membership, headers = member.keyspace, member.membership, member.headers
         self._pipeline, self._reads, self._replica = pipeline, reads, replica
-        self.identities = identities = Identities(applier, replica)
+        self.identities = identities = Identities(member.rights, member.authority, replica)
         self.kv = KV(
             pipeline,
             replica,
@@ -73,7 +73,9 @@ class Services:
         self.maintenance = Maintenance(
             pipeline,
             replica,
-            applier,
+            keyspace,
+            membership,
+            member.alarms,
             member.engine,
             member.compactor,
             member.defragmentation,
@@ -92,8 +94,16 @@ class Services:
         self._past = PastService(queries, keyspace, headers, identities)
         self.passwords = Passwords(_bcrypt_cost(config, log))
         self._locks, self._elections, self._health = Lock(), Election(), Health()
-        self.checks = Checks(applier, replica, reads, member.damage, lambda: member.monitor.problem)
-        self._gate = Gate(replica, reads, member.membership, identities, config.election_timeout)
+        self.checks = Checks(
+            keyspace,
+            membership,
+            member.alarms,
+            replica,
+            reads,
+            member.damage,
+            lambda: member.monitor.problem,
+        )
+        self._gate = Gate(replica, reads, membership, identities, config.election_timeout)
         replica.on_divergence.append(self._diverged)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),
@@ -106,11 +116,11 @@ class Services:
             *self._past.methods(),
             *Overview(
                 self.maintenance,
-                member.membership,
+                membership,
                 member.peers,
                 headers,
                 member.finalization,
-                applier.level,
+                member.level,
                 member.acts,
                 member.diagnostics,
                 self.backup,
@@ -118,7 +128,7 @@ class Services:
             ).methods(),
             *Cluster(member.reconfiguration, reads, headers).methods(),
             *AuthService(
-                pipeline, keyspace, reads, applier.authority, self.passwords, headers, log
+                pipeline, keyspace, reads, member.authority, self.passwords, headers, log
             ).methods(),
             *self._locks.methods(),
             *self._elections.methods(),

@@ -153,15 +153,18 @@ class Applier:
     def __init__(
         self, keyspace: Keyspace, lessor: Lessor, membership: Membership, on_defect: OnDefect
     ) -> None:
-        self.keyspace, self.lessor, self.membership = keyspace, lessor, membership
+        # Final because other components keep references: a snapshot is installed in place.
+        self.keyspace: Final = keyspace
+        self.lessor: Final = lessor
+        self.membership: Final = membership
         self.on_defect = on_defect
         store = AuthStore.load(keyspace.tables.state)
-        self.alarms = Alarms(keyspace.tables.state.get(Alarms.ROW))
-        self.authority = Authority(store, keyspace)
-        self.level = Level(keyspace.tables.state.get(Level.ROW))
-        self.rights = Rights(store, lessor)
+        self.alarms: Final = Alarms(keyspace.tables.state.get(Alarms.ROW))
+        self.authority: Final = Authority(store, keyspace)
+        self.level: Final = Level(keyspace.tables.state.get(Level.ROW))
+        self.rights: Final = Rights(store, lessor)
         self.writers = Writers(keyspace)
-        self.archive = ArchiveRows(keyspace)
+        self.archive: Final = ArchiveRows(keyspace)
         self.commits = Histogram(DISK_SECONDS)
         """Seconds that handing an entry's changes to the tables took."""
         self.caller: Identity | None = None

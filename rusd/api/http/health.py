@@ -9,11 +9,13 @@ from urllib.parse import parse_qs
 
 from rusd.api import errors
 from rusd.api.http.router import get_only
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.error_reporter import Damage
 from rusd.node.linearizable_read import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
-from rusd.statemachine.apply import Applier
+from rusd.statemachine.alarms import Alarms
+from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
@@ -30,7 +32,9 @@ _DISK_SPACE: Final = "disk_space"
 class Checks:
     def __init__(
         self,
-        applier: Applier,
+        keyspace: Keyspace,
+        membership: Membership,
+        alarms: Alarms,
         replica: Replica,
         reads: Reads,
         damage: Damage,
@@ -38,8 +42,8 @@ class Checks:
     ) -> None:
         """`conflict` describes a history conflict or quorum loss that blocks this member."""
         self._conflict = conflict
-        self._keyspace, self._membership = applier.keyspace, applier.membership
-        self._alarms, self._replica = applier.alarms, replica
+        self._keyspace, self._membership = keyspace, membership
+        self._alarms, self._replica = alarms, replica
         self._reads, self._damage = reads, damage
         self.answers: Counter[bool] = Counter()
         """How often /health answered true, and false."""

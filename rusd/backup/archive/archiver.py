@@ -118,14 +118,14 @@ class Archiver:
         """Set when the leader or the replicated state has changed."""
         peers.serve(Method.ARCHIVE_FLAGS, self._serve_flags)
         peers.serve(Method.ARCHIVE_STATUS, self._serve_status)
-        context.applier.archive.on_change.append(self._on_change)
+        context.rows.on_change.append(self._on_change)
         self._replica.on_leader_change.append(self._changed.set)
         self._replica.on_lead.append(self._on_lead)
 
     @property
     def settings(self) -> pb.Settings:
         """The cluster's settings; empty if it has no archive."""
-        return pb.Settings.FromString(self._context.applier.archive.values[SETTINGS_ROW])
+        return pb.Settings.FromString(self._context.rows.values[SETTINGS_ROW])
 
     @property
     def timeline(self) -> str:
@@ -134,7 +134,7 @@ class Archiver:
 
     @property
     def _timeline(self) -> pb.Timeline:
-        return pb.Timeline.FromString(self._context.applier.archive.values[TIMELINE_ROW])
+        return pb.Timeline.FromString(self._context.rows.values[TIMELINE_ROW])
 
     def start(self) -> None:
         """Starts the tasks, now or when the cluster gets an archive."""
@@ -150,7 +150,7 @@ class Archiver:
 
     def _on_lead(self) -> None:
         self._changed.set()
-        raw, applied = self._replica.raw, self._context.applier.keyspace.log_extent.position
+        raw, applied = self._replica.raw, self._context.keyspace.log_extent.position
         if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
             self._context.times.confirm(self._now())
 
@@ -179,7 +179,7 @@ class Archiver:
             if flags.url in ("", DISABLED_URL):
                 return None
             failure = "the members have not agreed on its settings yet"
-            if not self._context.applier.level.has("entry ARCHIVE"):
+            if not self._context.level.has("entry ARCHIVE"):
                 failure = "archiving starts when the upgrade is finalized"
             return Archive(url=flags.url, failure=failure)
         if self._session is not None:
@@ -216,10 +216,10 @@ class Archiver:
     async def _agree_on_settings(self) -> None:
         """Proposes new settings while this member's flags are not in effect."""
         waiting_since = inf
-        if not self._context.applier.level.has("entry ARCHIVE"):
+        if not self._context.level.has("entry ARCHIVE"):
             self._log.info("archiving starts when the upgrade is finalized")
         while True:
-            has_entry = self._context.applier.level.has("entry ARCHIVE")
+            has_entry = self._context.level.has("entry ARCHIVE")
             if has_entry and self._replica.leader and differing_flags(self.settings, self._flags):
                 waiting_since = min(waiting_since, self._now())
                 with suppress(ArchiveError, *UNCONFIRMED):
@@ -232,8 +232,8 @@ class Archiver:
 
     async def _propose_settings(self, waited_s: float) -> None:
         await self._context.reads.confirm()
-        membership = self._context.applier.membership
-        expected, current = self._context.applier.archive.values[SETTINGS_ROW], self.settings
+        membership = self._context.membership
+        expected, current = self._context.rows.values[SETTINGS_ROW], self.settings
         members = sorted(membership.members)
         learners = {each.ID for each in membership.members.values() if each.isLearner}
         responses = await asyncio.gather(*map(self._request_flags, members))
@@ -455,7 +455,7 @@ class Archiver:
         first, _ = self._able_followers.pop(member, (now, now))
         if request.stopping_at_index:
             # This member will archive what it has applied, at the latest when it stops itself.
-            applied = self._context.applier.keyspace.log_extent.position
+            applied = self._context.keyspace.log_extent.position
             if not self._is_started or self._unable or applied < request.stopping_at_index:
                 raise PeerCallError("this member may not archive these changes")
         elif request.can_archive:
@@ -526,7 +526,7 @@ class Archiver:
                     return None
             finally:
                 flushing.cancel()
-        elif await self._poll_leader(context.applier.keyspace.log_extent.position):
+        elif await self._poll_leader(context.keyspace.log_extent.position):
             return None
         await self.cancel()
         while True:
@@ -542,7 +542,7 @@ class Archiver:
                 return errors.append(str(error))
 
     def _report_unflushed(self, reason: str) -> None:
-        keyspace = self._context.applier.keyspace
+        keyspace = self._context.keyspace
         if self._status.index == keyspace.log_extent.position:
             return
         self._log.warn(

@@ -8,8 +8,10 @@ from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
 
+from rusd.auth.store import AuthStore
 from rusd.backup.archive.clock import CommitTimes
 from rusd.backup.archive.errors import ArchiveError
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.linearizable_read import Reads
 from rusd.node.proposal import Proposal
@@ -17,9 +19,11 @@ from rusd.node.proposer import Pipeline
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import Applier
-from rusd.statemachine.archive import Update
+from rusd.statemachine.archive import ArchiveRows, Update
 from rusd.statemachine.entry import Kind
+from rusd.statemachine.feature_level import Level
+from rusd.statemachine.lessor import Lessor
+from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
 from rusd.storage.objectstore.interface import Store, StoreError
 
@@ -43,7 +47,13 @@ class Counters:
 class Context:
     """The parts of a member that the archive uses."""
 
-    applier: Applier
+    keyspace: Keyspace
+    lessor: Lessor
+    membership: Membership
+    auth_store: AuthStore
+    level: Level
+    rows: ArchiveRows
+    """The archive's replicated state."""
     engine: Engine
     pipeline: Pipeline
     replica: Replica
@@ -70,7 +80,7 @@ class Context:
         proposal = Proposal()
         self.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
         await proposal.failure
-        if self.applier.archive.values[update.name] != update.value:
+        if self.rows.values[update.name] != update.value:
             raise ArchiveError("the cluster did not commit the archive's settings")
 
 

@@ -49,7 +49,7 @@ def read_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineE
 
 def is_own_history(context: Context, end: pb.Position) -> bool:
     """Whether this member has applied the log up to the position `end`."""
-    if end.index > context.applier.keyspace.log_extent.position:
+    if end.index > context.keyspace.log_extent.position:
         return False
     own = position_of(context, end.index)
     if own is None:  # older than the journal
@@ -59,7 +59,7 @@ def is_own_history(context: Context, end: pb.Position) -> bool:
 
 def current_timeline(context: Context) -> pb.Timeline:
     """Returns the timeline that the cluster's replicated state names."""
-    return pb.Timeline.FromString(context.applier.archive.values[TIMELINE_ROW])
+    return pb.Timeline.FromString(context.rows.values[TIMELINE_ROW])
 
 
 def change_of_identity(context: Context, timeline: pb.Timeline, settings: pb.Settings) -> str:
@@ -137,7 +137,7 @@ async def _start_timeline(
         key_id=settings.key_id,
         parent=parent,
     )
-    expected = context.applier.archive.values[TIMELINE_ROW]
+    expected = context.rows.values[TIMELINE_ROW]
     await context.update_row(Update(TIMELINE_ROW, expected, new.SerializeToString()))
     if old.name:
         text = f"started a new timeline in the archive, because {reason}"

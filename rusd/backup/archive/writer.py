@@ -67,7 +67,7 @@ class Cut:
 
 def position_of(context: Context, index: int) -> pb.Position | None:
     """Returns the position of an applied entry; None if the journal does not have it."""
-    mark = mark_at(context.applier.keyspace.tables.state, index)
+    mark = mark_at(context.keyspace.tables.state, index)
     if mark is None:
         return None
     epoch = context.replica.raw.position_at(index).epoch
@@ -88,7 +88,7 @@ class SegmentWriter:
     ) -> None:
         """`tail` is None for an empty timeline."""
         self._context, self._timeline, self._key = context, timeline, key
-        self._keyspace, self._spool, self._clocks = context.applier.keyspace, spool, clocks
+        self._keyspace, self._spool, self._clocks = context.keyspace, spool, clocks
         self._compressor = Compressor()
         self._tail = pb.Header() if tail is None else tail.header
         self._tail_hash = b"" if tail is None else tail.hash
@@ -227,11 +227,10 @@ class SegmentWriter:
         return position
 
     def _summary(self) -> pb.Summary:
-        applier = self._context.applier
         return pb.Summary(
             keys=len(self._keyspace.content),
-            leases=len(applier.lessor),
-            auth_revision=applier.authority.store.revision,
+            leases=len(self._context.lessor),
+            auth_revision=self._context.auth_store.revision,
         )
 
     def _partial(self, final: pb.Header) -> pb.Header:

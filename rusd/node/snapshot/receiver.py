@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any, Final, TypeVar
 
 from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import REAL, Environment
 from rusd.node.snapshot import protocol
 from rusd.node.snapshot.channel import CUT_OFF, Channel
@@ -20,6 +21,7 @@ from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.apply import Applier
+from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import remove_leftovers
 from rusd.storage.engine import Engine
 
@@ -35,6 +37,8 @@ class SnapshotReceiver:
     def __init__(
         self,
         applier: Applier,
+        keyspace: Keyspace,
+        membership: Membership,
         engine: Engine,
         wanted: Callable[[Message], bool],
         received: Callable[[Message, Staged], None],
@@ -49,6 +53,7 @@ class SnapshotReceiver:
         Removes files left over from earlier snapshots. Raises OSError.
         """
         self._applier, self._engine, self._log = applier, engine, log
+        self._keyspace, self._membership = keyspace, membership
         self.wanted, self._received = wanted, received
         self._stall = (limits or SnapshotLimits()).stall
         self.on_swap: list[Callable[[int], None]] = []
@@ -103,7 +108,7 @@ class SnapshotReceiver:
                 writer.write(protocol.frame(protocol.SnapshotFrame.REFUSED, refusal))
         finally:
             counted.under_way -= 1
-            if member not in self._applier.membership.members and not counted.under_way:
+            if member not in self._membership.members and not counted.under_way:
                 # Ids that are no members could be any number: keep no counters for them.
                 self.transfers.pop(member, None)
 
@@ -182,7 +187,7 @@ class SnapshotReceiver:
 
     async def _prepare(self, staging: Staging, snapshot: Snapshot) -> Prepared:
         """Opens the database that has arrived. The next snapshot begins with an empty folder."""
-        cluster_row = self._applier.membership.cluster_row()
+        cluster_row = self._membership.cluster_row()
         preparing = self._loop.run_in_executor(
             staging.thread, staging.prepare, snapshot, cluster_row, self._engine.is_small
         )
@@ -217,7 +222,7 @@ class SnapshotReceiver:
 
     def _swap(self, prepared: Prepared) -> None:
         """Exchanges this member's keyspace and leases with the prepared ones."""
-        before = self._applier.keyspace.revision
+        before = self._keyspace.revision
         self._engine.exchange(prepared.engine)
         self._applier.take(prepared.keyspace, prepared.lessor)
         # After the exchange `prepared` holds the old database.
@@ -227,8 +232,8 @@ class SnapshotReceiver:
         self._log.info(
             "installed a snapshot",
             **{
-                "applied-index": self._applier.keyspace.log_extent.position,
-                "current-revision": self._applier.keyspace.revision,
+                "applied-index": self._keyspace.log_extent.position,
+                "current-revision": self._keyspace.revision,
             },
         )
 

@@ -17,6 +17,7 @@ from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
 from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import extent_in
 from rusd.node.environment import REAL, Environment
 from rusd.node.snapshot import protocol
@@ -28,7 +29,6 @@ from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
-from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import checkpoint_folder
@@ -64,7 +64,7 @@ class _Content(NamedTuple):
 class SnapshotSender:
     def __init__(
         self,
-        applier: Applier,
+        keyspace: Keyspace,
         engine: Engine,
         open_stream: Callable[[int], Awaitable[Streams]],
         wanted: Callable[[Message], bool],
@@ -76,7 +76,7 @@ class SnapshotSender:
         """`open_stream` connects to a member. `wanted` tells whether a SNAPSHOT message is still of
         use: this member leads in its term. `report` gets the member and the success of each `send`.
         """
-        self._applier, self._engine, self._log = applier, engine, log
+        self._keyspace, self._engine, self._log = keyspace, engine, log
         self._open_stream, self.wanted, self._report = open_stream, wanted, report
         self.limits = limits or SnapshotLimits()
         self.transfers: defaultdict[int, Transfers] = defaultdict(Transfers)
@@ -116,7 +116,7 @@ class SnapshotSender:
 
     def _served(self) -> int:
         """About how many requests this member has served since its start."""
-        counters = self._applier.keyspace.counters
+        counters = self._keyspace.counters
         return counters.puts + counters.deletes + counters.ranges + counters.txns
 
     def send(self, message: Message) -> None:

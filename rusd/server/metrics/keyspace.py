@@ -2,22 +2,24 @@
 
 from rusd.api.maintenance import Maintenance
 from rusd.api.watch import Watch
+from rusd.auth.store import AuthStore
 from rusd.maintenance.compactor import Compactor
+from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.watch import Watchers
 from rusd.server.metrics.family import Family, counter, gauge, histogram
-from rusd.statemachine.apply import Applier
 from rusd.statemachine.lessor import Lessor
 
 
 def keyspace_families(
-    applier: Applier,
+    keyspace: Keyspace,
+    auth_store: AuthStore,
     watchers: Watchers,
     watch: Watch,
     lessor: Lessor,
     compactor: Compactor,
     maintenance: Maintenance,
 ) -> list[Family]:
-    keyspace, counters = applier.keyspace, applier.keyspace.counters
+    counters = keyspace.counters
     return [
         counter("etcd_mvcc_put_total", "Keys that were put.", lambda: counters.puts),
         counter("etcd_mvcc_delete_total", "Keys that were deleted.", lambda: counters.deletes),
@@ -37,7 +39,7 @@ def keyspace_families(
         gauge(
             "etcd_debugging_auth_revision",
             "The revision of users and roles.",
-            lambda: applier.rights.store.revision,
+            lambda: auth_store.revision,
         ),
         histogram(
             "etcd_mvcc_hash_duration_seconds",
@@ -51,7 +53,7 @@ def keyspace_families(
         ),
         *_watching(watchers, watch),
         *_leases(lessor),
-        *_compaction(applier, compactor),
+        *_compaction(keyspace, compactor),
     ]
 
 
@@ -107,8 +109,8 @@ def _leases(lessor: Lessor) -> list[Family]:
     ]
 
 
-def _compaction(applier: Applier, compactor: Compactor) -> list[Family]:
-    keyspace, counters = applier.keyspace, applier.keyspace.counters
+def _compaction(keyspace: Keyspace, compactor: Compactor) -> list[Family]:
+    counters = keyspace.counters
     return [
         gauge(
             "etcd_debugging_mvcc_compact_revision",

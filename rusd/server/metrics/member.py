@@ -15,8 +15,10 @@ from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
 from rusd.server.metrics.family import Family, counter, gauge, histogram
+from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.feature_level import Level
+from rusd.statemachine.membership import Membership
 
 _STAGE: Final = "ALPHA"
 """etcd's stage of the features in `MEANINGFUL`."""
@@ -26,6 +28,9 @@ def member_families(
     pipeline: Pipeline,
     replica: Replica,
     applier: Applier,
+    membership: Membership,
+    alarms: Alarms,
+    level: Level,
     reads: Reads,
     reconfiguration: Reconfiguration,
     acts: Acts,
@@ -34,7 +39,7 @@ def member_families(
 ) -> list[Family]:
     """`quota` is --quota-backend-bytes; `features` has the names that --feature-gates turns on."""
     return [
-        *_identity(replica, applier.level),
+        *_identity(replica, level),
         gauge(
             "etcd_server_has_leader",
             "Whether a leader is known: 1, or 0.",
@@ -48,7 +53,7 @@ def member_families(
         gauge(
             "etcd_server_is_learner",
             "Whether this member is a learner: 1, or 0.",
-            lambda: applier.membership.is_learner,
+            lambda: membership.is_learner,
         ),
         counter(
             "etcd_server_leader_changes_seen_total",
@@ -80,7 +85,7 @@ def member_families(
             "1 for each alarm that is raised, by the member that it concerns.",
             lambda: {
                 (f"{member:x}", AlarmType.Name(kind)): 1
-                for member, kind in applier.alarms.raised(replica.alarms)
+                for member, kind in alarms.raised(replica.alarms)
             },
             ("server_id", "alarm_type"),
         ),

@@ -36,7 +36,7 @@ class Gated:
 
     def __init__(self, member: Running) -> None:
         self.opened: list[Handler] = []
-        self.identities = Identities(member.applier, member.replica)
+        self.identities = Identities(member.rights, member.authority, member.replica)
         self.gate = Gate(
             member.replica, member.reads, member.membership, self.identities, ELECTION_TIMEOUT
         )

@@ -48,7 +48,8 @@ class Truncated:
         self.executor = ThreadPoolExecutor(1)
         truncation = Truncation(
             member.replica,
-            member.applier,
+            member.keyspace,
+            member.membership,
             self._flush,
             self.executor,
             member.log,

@@ -81,7 +81,7 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
         size = 100
 
         def of(most: int) -> Quota:
-            parts = member.pipeline, member.replica, member.applier
+            parts = member.pipeline, member.replica, member.keyspace, member.alarms
             return Quota(*parts, lambda: size, most, member.log)
 
         assert [of(most).most for most in (-1, 0)] == [sys.maxsize, 2 << 30]

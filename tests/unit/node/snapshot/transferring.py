@@ -107,7 +107,7 @@ async def site(
 
     opened = Site(directory, engine, wal, applier, None, None, clock)  # type: ignore[arg-type]
     opened.sending = SnapshotSender(
-        applier,
+        applier.keyspace,
         engine,
         connect,
         lambda _: True,
@@ -117,6 +117,8 @@ async def site(
     )
     opened.receiving = SnapshotReceiver(
         applier,
+        applier.keyspace,
+        applier.membership,
         engine,
         lambda _: True,
         lambda message, staged: opened.arrived.append((message, staged)),
