@@ -25,15 +25,14 @@ from tests.bench.figures import SECTIONS, Figures, Run, load_runs, save_runs
 from tests.bench.goals import BY_NAME, LARGE_STORE, MILLIONS, ROWS
 from tests.bench.load import Generators
 from tests.bench.machine import Others, Work, description, filesystem
-from tests.bench.report import notes, page, shown, table
+from tests.bench.report import notes, shown, table, write_documentation
 from tests.bench.site import SHORT, Group, Site, Sizes, Workload, members_of
 from tests.members import rusd_command
 
 GROUPS = (*workloads.GROUPS, *three.GROUPS, *millions.GROUPS, *large.GROUPS)
 
 _ROOT = Path(__file__).parents[2]
-_PAGE = _ROOT / "docs" / "benchmarks.md"
-_RUNS = _PAGE.with_suffix(".json")
+_RUNS = _ROOT / "docs" / "benchmarks.json"
 _FLAGS = ("--quota-backend-bytes", str(8 << 30))
 _BUSY = 0.9
 
@@ -219,7 +218,7 @@ def main(given: Sequence[str] | None = None) -> int:
         if section in whole:
             kept = load_runs(_RUNS) | {section: runs[section]}
             save_runs(_RUNS, kept)
-            _PAGE.write_text(page(kept))
+            write_documentation(_RUNS.parent)
     print(f"{time.monotonic() - begin:.0f} s", file=sys.stderr)
     if arguments.short:
         print("A short run: sizes are smaller than the rows say.")

@@ -1,8 +1,13 @@
-"""The measured figures as a table for the terminal and as a page for the documentation."""
+"""Formats benchmark results as a terminal table and as docs/benchmarks.md.
+
+`python -m tests.bench.report` regenerates the page from docs/benchmarks.json without measuring.
+"""
 
 from collections.abc import Mapping, Sequence
+from pathlib import Path
 
-from tests.bench.figures import Figures, Run
+from tests.bench.chart import render_chart
+from tests.bench.figures import Figures, Run, load_runs
 from tests.bench.goals import (
     LARGE_STORE,
     LOOP_GOALS,
@@ -14,81 +19,96 @@ from tests.bench.goals import (
     Row,
 )
 
-_HEADINGS = ("work", "etcd", "rusd", "ratio", "goal", "met?", "µs a call")
-_UNEXPLAINED = "Nothing was tried for this row."
+_HEADINGS = ("workload", "etcd", "rusd", "ratio", "goal", "met?", "CPU µs per request")
+_UNEXPLAINED = "No optimization was attempted."
+
+_INTRODUCTION = """\
+The chart shows a selection of throughput, latency and memory results. The tables below have all of
+them, including those where etcd is ahead. Both servers ran in turn on the same machine, with fsync.
+
+* **Ratio**: above 1, rusd is that many times as fast, or as small. Absolute figures vary between
+  runs and machines, so compare the ratios.
+* **Goal**: the project's own target for the ratio, or for rusd's figure.
+* **CPU µs per request**: `etcd; rusd (rusd's event loop)`. The event loop limits the throughput of
+  a member.
+
+`make bench` runs the members from the [compiled build](install.md#compiled-and-interpreted-builds).
+In the machine tables, `interpreted` describes the benchmark driver, not the members.
+"""
 
 _LOADS = """\
-The load generators and the servers share the machine's cores. `h2load` (nghttp2) sends the rows
+The load generators and the servers share the machine's cores. `h2load` (nghttp2) drives the rows
 that repeat one request, as `h2load -D SECONDS --warm-up-time SECONDS -c CONNECTIONS -m 16 -d BODY
 -H 'content-type: application/grpc' -H 'te: trailers' http://127.0.0.1:PORT/etcdserverpb.KV/Range`.
-`tests/bench/load.c` sends those that h2load cannot: distinct keys, Txns that follow the revision of
-their key, a fixed rate, watchers, streams. With the same Put of one key and 64 connections, h2load
-got 42,600 answers a second from etcd and load.c 45,400; load.c itself takes half a microsecond of a
-core for a call.
+`tests/bench/load.c` drives the others: distinct keys, Txns that track the revision of their key,
+fixed rates, watchers and streams. With the same Put to one key and 64 connections, h2load got
+42,600 responses/s from etcd and load.c 45,400. load.c itself uses 0.5 µs of CPU time per request.
 
-* 31-byte keys, 256-byte values, 16 streams a connection unless the row says otherwise. Both servers
-  run with their defaults (fsync on), but for a quota of 8 GiB. A call that fails fails the row.
-* Each round starts fresh members on empty data directories, etcd and rusd in turn. A figure is the
-  median of the rounds, for "worst put" the worst of them.
-* The last column has the processor time that a call took, the least of the rounds: of all of etcd's
-  threads; of all of rusd's, and in brackets of its event loop, the thread that sets how much one
-  member can do.
+* Keys have 31 bytes and values 256, with 16 streams per connection, unless the row says otherwise.
+  Both servers use their defaults (fsync on), except for a quota of 8 GiB. A failed request fails
+  the row.
+* Each round starts new members on empty data directories, etcd and rusd in turn. A figure is the
+  median of the rounds; for maximum latency, it is the worst round.
+* CPU time per request is the minimum of the rounds, for all threads of etcd, all threads of rusd,
+  and (in parentheses) rusd's event loop.
 * Puts under periodic compaction: the values are random bytes, and overwrite 1,000 keys in turn.
   Once a second, a client compacts up to the revision of the previous second, as Kubernetes does
   every five minutes. The rate is measured for three times as long as in the other rows.
 * Ranges of many keys: 4 connections, one request at a time.
-* Kubernetes' update: 1,024 keys, each written by one stream that puts the revision of its last
-  write into the next comparison, so every one succeeds. Create: a new key each. Conflict: every
-  comparison fails, so every call is the range.
-* Pages: four clients, each with a list of its own, and 1,000 puts a second to keys of it.
-* Kubernetes' mix: 20,000 objects of 1 to 4 KB, in 20 resources with 5 namespaces each. 78 % are
-  gets, 2 % first pages of 500 of a resource, 20 % updates that follow the revision of their key:
-  64 calls at a time from one generator, so the shares hold however long a call takes. 200 watchers,
-  10 on a connection: 5 of each resource, and one of each namespace in it.
-* Heartbeats: 10,000 nodes' Leases, with keys of 60 bytes and values of 300 to 1,000, are updated in
-  turn by 1,000 clients on 100 connections; one watcher gets all events. A node sends one in ten
-  seconds. For the largest cluster, as many Leases are created as that rate would carry, and the
-  figure is the number of their updates in ten seconds.
-* Watchers sit on up to 10 streams, one connection each, and the writer has 8 connections. The rate
-  is all events of all watchers over the time from the first put to the last event of the last
-  watcher; each watcher is checked to have got each event once.
-* Put to event and worst put are open loop: a put counts from the moment when it was due.
-* Keep-alives: 10 connections with 10 streams, one message in flight on each.
-* Ready is `/health` answering true. Restart follows a SIGTERM. Resident memory is VmRSS of the
-  process and all that it started, two seconds after the load; etcd's holds the mapped pages of its
-  database file, so the anonymous part stands beside it.
-* Compaction removes 1,000,000 overwritten revisions (`physical`, so the call ends with the work).
+* Kubernetes update: 1,024 keys, each written by one stream that compares with the revision of its
+  last write, so every update succeeds. Create: a new key each time. Conflict: every comparison
+  fails, so every request runs the range.
+* Paginated list: four clients each page through their own list, while its keys get 1,000 puts/s.
+* Kubernetes mixed workload: 20,000 objects of 1 to 4 KB, in 20 resources with 5 namespaces each.
+  78 % of the requests are gets, 2 % first pages of 500 of a resource, and 20 % updates that track
+  the revision of their key. One generator keeps 64 requests in flight, so the shares do not depend
+  on latency. There are 200 watchers, 10 per connection: 5 for each resource, and one for each
+  namespace in it.
+* Node heartbeats: 1,000 clients on 100 connections update 10,000 Lease objects in turn, with keys
+  of 60 bytes and values of 300 to 1,000; one watcher receives all events. A node sends a heartbeat
+  every ten seconds. For the number of nodes, as many Leases are created as that rate would sustain,
+  and the figure is the number of their updates in ten seconds.
+* Watch events: the watchers use up to 10 streams, one connection each, and the writer has 8
+  connections. The rate is all events of all watchers, divided by the time from the first put to
+  the last event. Each watcher is checked to have received each event once.
+* Watch latency (from a put to its event) and maximum put latency are open loop: the time counts
+  from when the put was due.
+* Keep-alives: 10 connections with 10 streams, and one message in flight on each.
+* Startup and restart are timed until `/health` returns true. A restart follows a SIGTERM.
+* Resident memory is the VmRSS of the process and its children, two seconds after the load. etcd's
+  includes the mapped pages of its database file, so anonymous memory is shown too.
+* Compaction removes 1,000,000 overwritten revisions (`physical`, so the request waits for it).
 * Three members share the cores with each other and with the load. All load of a row goes to the
-  leader, or to one follower; a row fails if the leader changes meanwhile.
-* The leader killed (`kill -9`): a client of a follower tries to write, for 0.2 s each time. Each
-  figure is the median of three deaths.
-* Catching up: two members take 125,000 puts of 8 KiB of random bytes; the time is from the first
-  start of a third that was added, until it has applied what the leader had and answers with its
-  revision. Then it is removed, wiped and added again, and catches up under puts to the leader,
-  closed loop: their rate meanwhile, as a percentage of that in the seconds after, when the newcomer
-  takes its part of the cores too.
+  leader, or to one follower. A leader change fails the row.
+* Failover: after `kill -9` of the leader, a client of a follower retries a write with a timeout of
+  0.2 s until it succeeds. Each figure is the median of three failovers.
+* Catch-up: two members take 125,000 puts of 8 KiB of random bytes. The time runs from the first
+  start of an added third member until it has applied the leader's log and responds with its
+  revision. It is then removed, wiped and added again, and catches up during closed-loop puts to the
+  leader. Their rate is given as a percentage of the rate in the seconds afterwards, when the new
+  member also uses its share of the cores.
 """
 
 _LARGE = """\
-* One member takes the puts, then every tenth key again. Values are random bytes. Both servers run
-  with their defaults (fsync on), but for the quota.
-* Cold: the page cache was dropped before the row, if the table above says so; each call is for
-  other keys, one at a time. The kernel keeps what a process has mapped, so as long as memory
-  suffices etcd has all of its file that it read at its start: its store is warm then.
-* Restart: SIGTERM, the page cache dropped, and `/health` answering true.
-* Compaction is `physical`, so the call ends with the work. What both calls gave back is by what
-  Status says; the data directory is what its files take on the disk.
-* The backup goes to a client in Python (grpcio), which counts the bytes and drops them. The time
-  is from its call to the last byte. rusd reads its data twice: for the size, then for the content.
-  Resident memory is the largest VmRSS of the process and all that it started, of samples every
-  50 ms; etcd's holds the mapped pages of its file, so the anonymous part stands beside it.
-* Catching up: from the first start of a learner that was added, until it has applied what the
-  leader had and has all keys. Then it is made a voter, and its HashKV must be the leader's.
+* One member takes the puts, and then every tenth key is overwritten. Values are random bytes. Both
+  servers use their defaults (fsync on), except for the quota.
+* Cold: the page cache was dropped before the row, if the table above says so. Requests are sent one
+  at a time, each for different keys. The kernel keeps mapped pages, so while memory suffices, etcd
+  retains the file that it read at startup, and its store is warm.
+* Restart: SIGTERM, drop the page cache, and wait until `/health` returns true.
+* Compaction is `physical`, so the request waits for it. Reclaimed space is as reported by Status.
+  The data directory's size is the disk usage of its files.
+* The backup goes to a Python client (grpcio) that counts and discards the bytes. The time runs from
+  its request to the last byte. rusd reads its data twice, for the size and then for the content.
+  Resident memory is the peak VmRSS of the process and its children, sampled every 50 ms. etcd's
+  includes the mapped pages of its file, so anonymous memory is shown too.
+* Catch-up: from the first start of an added learner until it has applied the leader's log and has
+  all keys. It is then promoted, and its HashKV must equal the leader's.
 """
 
 
 def _cells(figures: Figures, row: Row) -> tuple[str, ...]:
-    """The row's line of the table."""
+    """Returns the table cells of one benchmark row."""
     etcd, rusd = figures.figure(row, "etcd"), figures.figure(row, "rusd")
     ratio = row.ratio(etcd, rusd) if etcd is not None and rusd is not None else None
     met = row.met(etcd, rusd) if rusd is not None else None
@@ -104,14 +124,14 @@ def _cells(figures: Figures, row: Row) -> tuple[str, ...]:
 
 
 def _work(figures: Figures, row: Row) -> str:
-    """Processor time a call: of etcd, and of rusd with its event loop's."""
+    """Formats the CPU time per request, in µs: etcd's, rusd's, and that of rusd's event loop."""
     etcd, rusd = figures.of_a_call(row, "etcd"), figures.of_a_call(row, "rusd")
     cells = [f"{etcd[0]:.0f}"] if etcd else []
     return "; ".join([*cells, f"{rusd[0]:.1f} ({rusd[1]:.1f})"] if rusd else cells)
 
 
 def shown(value: float | None, unit: str) -> str:
-    """A figure with its unit and about three digits."""
+    """Formats a result with its unit and about three significant digits; None becomes a dash."""
     if value is None:
         return "-"
     if unit == "/s":
@@ -120,7 +140,7 @@ def shown(value: float | None, unit: str) -> str:
 
 
 def table(figures: Figures, rows: Sequence[Row]) -> str:
-    """A table that is Markdown, and lined up for a terminal."""
+    """Returns the results as a Markdown table, padded so that it also reads well in a terminal."""
     lines = [_HEADINGS, *(_cells(figures, row) for row in rows)]
     widths = [max(len(line[column]) for line in lines) for column in range(len(_HEADINGS))]
     lines.insert(1, tuple("-" * width for width in widths))
@@ -133,7 +153,7 @@ def table(figures: Figures, rows: Sequence[Row]) -> str:
 
 
 def _missed(figures: Figures, rows: Sequence[Row]) -> list[str]:
-    """The goals that are missed, with what was tried."""
+    """Returns Markdown lines that list the missed goals, grouped by their explanation."""
     reasons: dict[str, list[str]] = {}
     for row in rows:
         etcd, rusd = figures.figure(row, "etcd"), figures.figure(row, "rusd")
@@ -141,10 +161,10 @@ def _missed(figures: Figures, rows: Sequence[Row]) -> list[str]:
             reasons.setdefault(TRIED.get(row.name, _UNEXPLAINED), []).append(row.work)
         times, most = figures.of_a_call(row, "rusd"), LOOP_GOALS.get(row.name)
         if times and most and times[1] > most:
-            work = f"{row.work}, {times[1]:.1f} µs of the event loop and not {most:g}"
+            work = f"{row.work}, {times[1]:.1f} µs of event loop time (goal: {most:g})"
             reasons.setdefault(LOOP_TRIED, []).append(work)
     lines = [f"* *{'; '.join(works)}:* {reason}" for reason, works in reasons.items()]
-    return ["Goals that are missed, and what was tried:", "", *lines, ""] if lines else []
+    return ["Missed goals:", "", *lines, ""] if lines else []
 
 
 def notes(figures: Figures) -> list[str]:
@@ -152,24 +172,22 @@ def notes(figures: Figures) -> list[str]:
     lines = [f"not measured: {failure}" for failure in figures.failures]
     if figures.generator_bound:
         rows = ", ".join(sorted(figures.generator_bound))
-        lines.append(f"the load generator used over 0.9 of a core, which may bound: {rows}")
+        lines.append(f"the load generator used over 90 % of a core, which may limit: {rows}")
     if disturbed := {label: share for label, share in figures.others.items() if share > 0.1}:
         rows = ", ".join(f"{label} ({share:.0%})" for label, share in disturbed.items())
         lines.append(
-            "other processes took over a tenth of the machine, which costs etcd, with more "
-            f"threads, more than rusd: run again on a quiet machine. It was during: {rows}"
+            "other processes used over 10 % of the machine, which hurts etcd, with its many "
+            f"threads, more than rusd. Rerun on an idle machine. Affected: {rows}"
         )
     return lines
 
 
 def page(runs: Mapping[str, Run]) -> str:
-    """The whole of docs/benchmarks.md, of the last runs of the sections."""
+    """Returns the text of docs/benchmarks.md for the latest run of each section."""
     lines = [
-        "# Benchmarks",
-        "",
-        "rusd beside real etcd. A ratio above 1 says that rusd is so many times as fast, or as "
-        "small. Absolute figures move from run to run and machine to machine; the ratios count.",
-        "",
+        *("# Benchmarks: throughput and latency compared with etcd", ""),
+        *("![Bar chart of rusd's results relative to etcd's](pictures/benchmarks.svg)", ""),
+        _INTRODUCTION,
     ]
     if run := runs.get("members"):
         lines += [
@@ -181,29 +199,29 @@ def page(runs: Mapping[str, Run]) -> str:
             *_missed(run.figures, THREE_MEMBERS),
             *_notes(run),
             *("### Machine", "", *_machine(run), ""),
-            *("## What is measured", "", _LOADS),
+            *("## Methodology", "", _LOADS),
         ]
     if run := runs.get("millions"):
         lines += [
             *("## Three million keys", ""),
             f"{_origin(run)}, by `make bench BENCH_ARGS=\"--only 'millions-*'\"`: one member, "
-            "values of 256 bytes, a third of the keys written twice, 1,000 puts a second "
-            "meanwhile.",
+            "values of 256 bytes, a third of the keys written twice, and a background load of "
+            "1,000 puts/s.",
             *("", table(run.figures, MILLIONS), ""),
             *_missed(run.figures, MILLIONS),
             *_notes(run),
-            *("### The machine with them", "", *_machine(run), ""),
+            *("### Machine for three million keys", "", *_machine(run), ""),
         ]
     if run := runs.get("large"):
         lines += [
             *("## A large store", ""),
-            f"{_origin(run)}, by `make bench LARGE=10`, 10 being the GB.",
-            *(f"It had {dict(run.machine)['store']}.", ""),
+            f"{_origin(run)}, by `make bench LARGE=10` (the size in GB).",
+            *(f"The store had {dict(run.machine)['store']}.", ""),
             *(table(run.figures, LARGE_STORE), ""),
             *_missed(run.figures, LARGE_STORE),
             *_notes(run),
             *("### Machine and store", "", *_machine(run), ""),
-            *("### How it is measured", "", _LARGE),
+            *("### Methodology for the large store", "", _LARGE),
         ]
     return "\n".join(lines)
 
@@ -220,3 +238,15 @@ def _notes(run: Run) -> list[str]:
 
 def _machine(run: Run) -> list[str]:
     return ["| | |", "| --- | --- |", *(f"| {name} | {value} |" for name, value in run.machine)]
+
+
+def write_documentation(docs: Path) -> None:
+    """Regenerates the benchmarks page and its chart from `benchmarks.json` in `docs`."""
+    runs = load_runs(docs / "benchmarks.json")
+    (docs / "benchmarks.md").write_text(page(runs))
+    if run := runs.get("members"):
+        (docs / "pictures" / "benchmarks.svg").write_text(render_chart(run, shown))
+
+
+if __name__ == "__main__":
+    write_documentation(Path(__file__).parents[2] / "docs")

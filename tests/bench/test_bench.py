@@ -3,6 +3,7 @@
 import re
 from collections.abc import Callable, Sequence
 from functools import partial
+from pathlib import Path
 
 import pytest
 
@@ -13,7 +14,7 @@ from tests.bench.__main__ import GROUPS
 from tests.bench.figures import SECTIONS, Figures, Run
 from tests.bench.goals import BY_NAME, ROWS, Bound, Ratio, Row
 from tests.bench.load import Generators, LoadError
-from tests.bench.report import page
+from tests.bench.report import page, write_documentation
 from tests.bench.site import SHORT, Group, Site, call, one
 from tests.members import Member
 
@@ -52,6 +53,16 @@ def test_each_section_of_the_page_names_its_own_etcd_version() -> None:
     }
     versions = re.findall(r"^## .*\n\nMeasured against etcd (\S+)", page(runs), re.MULTILINE)
     assert versions == ["3.0.0", "3.0.0", "3.1.0", "3.2.0"]
+
+
+def test_published_page_and_chart_match_the_recorded_results(tmp_path: Path) -> None:
+    """If this fails, run `python -m tests.bench.report`."""
+    docs = Path(__file__).parents[2] / "docs"
+    (tmp_path / "pictures").mkdir()
+    (tmp_path / "benchmarks.json").symlink_to(docs / "benchmarks.json")
+    write_documentation(tmp_path)
+    for name in ("benchmarks.md", "pictures/benchmarks.svg"):
+        assert (tmp_path / name).read_text() == (docs / name).read_text()
 
 
 @pytest.fixture(scope="module")
