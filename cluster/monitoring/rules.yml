@@ -1,6 +1,6 @@
-# Prometheus alert rules for rusd; those that name etcd's metrics hold for etcd as well.
-# They work with any name of the job. Members with the same job, namespace and cluster (labels that may be
-# missing) are one cluster to them.
+# Prometheus alert rules for rusd. Those that use only etcd's metrics also work for etcd.
+# Any job name works. Members with equal `job`, `namespace` and `cluster` labels (each may be absent) count as one cluster.
+# The `runbook` annotation is a path in rusd's repository.
 groups:
   - name: cluster
     rules:
@@ -13,9 +13,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.job }}: {{ $value }} members cannot be scraped'
+          summary: '{{ $labels.job }}: {{ $value }} member(s) cannot be scraped'
+          runbook: docs/runbooks.md#membersdown
 
-      - alert: QuorumAtRisk
+      - alert: InsufficientMembers
         expr: >-
           sum by (job, namespace, cluster)
           (up and on (job, instance) last_over_time(etcd_server_has_leader[1w]))
@@ -25,7 +26,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.job }}: {{ $value }} members are left, too few for writes'
+          summary: '{{ $labels.job }}: only {{ $value }} member(s) are up, too few for a quorum'
+          runbook: docs/runbooks.md#insufficientmembers
 
       - alert: NoLeader
         expr: etcd_server_has_leader == 0
@@ -33,22 +35,25 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} knows no leader'
+          summary: '{{ $labels.instance }} has no leader'
+          runbook: docs/runbooks.md#noleader
 
       - alert: AlarmRaised
         expr: max by (job, namespace, cluster, server_id, alarm_type) (etcd_debugging_server_alarms) > 0
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.job }} refuses writes: the alarm {{ $labels.alarm_type }} of member {{ $labels.server_id }}'
+          summary: '{{ $labels.job }} rejects writes: member {{ $labels.server_id }} has raised the {{ $labels.alarm_type }} alarm'
+          runbook: docs/runbooks.md#alarmraised
 
-      - alert: LeaderChangesOften
+      - alert: FrequentLeaderChanges
         expr: increase(etcd_server_leader_changes_seen_total[15m]) >= 4
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} saw {{ $value | humanize }} changes of leader in 15 minutes'
+          summary: '{{ $labels.instance }} saw {{ $value | humanize }} leader changes in 15 minutes'
+          runbook: docs/runbooks.md#frequentleaderchanges
 
       - alert: PeerUnreachable
         expr: etcd_network_active_peers == 0
@@ -56,9 +61,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} and member {{ $labels.Remote }} do not reach each other'
+          summary: '{{ $labels.instance }} has no connection to member {{ $labels.Remote }}'
+          runbook: docs/runbooks.md#peerunreachable
 
-      - alert: PeersSlow
+      - alert: HighPeerLatency
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, To, le)
           (rate(etcd_network_peer_round_trip_time_seconds_bucket[5m]))) > 0.15
@@ -66,26 +72,29 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} waits {{ $value | humanizeDuration }} for member {{ $labels.To }}'
+          summary: '{{ $labels.instance }}: p99 round-trip time to member {{ $labels.To }} is {{ $value | humanizeDuration }}'
+          runbook: docs/runbooks.md#highpeerlatency
 
-      - alert: ClockOfLeasesLate
+      - alert: LeaderHeartbeatsDelayed
         expr: increase(etcd_server_heartbeat_send_failures_total[10m]) > 3
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} leads and sends heartbeats late: the machine is overloaded'
+          summary: '{{ $labels.instance }} is the leader and sends heartbeats late; the machine is overloaded'
+          runbook: docs/runbooks.md#leaderheartbeatsdelayed
 
   - name: requests
     rules:
-      - alert: DefectMet
+      - alert: InternalErrors
         expr: increase(rusd_defective_requests_total[1h]) > 0
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} refused a request for a defect of rusd: please report what its log says'
+          summary: '{{ $labels.instance }}: a request failed because of a bug in rusd; please report it with the log'
+          runbook: docs/runbooks.md#internalerrors
 
       # Other programs have metrics of these names too: only etcd's services count.
-      - alert: CallsFail
+      - alert: HighRequestErrorRate
         expr: >-
           sum by (job, instance, grpc_service, grpc_method)
           (rate(grpc_server_handled_total{grpc_service=~"(etcdserver|v3lock|v3election)pb[.].+",
@@ -96,41 +105,46 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} fail'
+          summary: '{{ $labels.instance }}: {{ $value | humanizePercentage }} of {{ $labels.grpc_method }} requests fail'
+          runbook: docs/runbooks.md#highrequesterrorrate
 
-      - alert: ProposalsFail
+      - alert: FailedProposals
         expr: increase(etcd_server_proposals_failed_total[15m]) > 5
         for: 5m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value | humanize }} writes failed in 15 minutes'
+          summary: '{{ $labels.instance }}: {{ $value | humanize }} proposals failed in 15 minutes'
+          runbook: docs/runbooks.md#failedproposals
 
-      - alert: WritesWait
+      - alert: HighPendingProposals
         expr: etcd_server_proposals_pending > 10000
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value | humanize }} writes wait'
+          summary: '{{ $labels.instance }}: {{ $value | humanize }} proposals are pending'
+          runbook: docs/runbooks.md#highpendingproposals
 
-      - alert: WatchersLag
+      - alert: SlowWatchers
         expr: etcd_debugging_mvcc_slow_watcher_total > 0
         for: 10m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: {{ $value }} watchers do not keep up'
+          summary: '{{ $labels.instance }}: {{ $value }} watcher(s) are falling behind'
+          runbook: docs/runbooks.md#slowwatchers
 
-      - alert: ConnectionsWait
+      - alert: FileDescriptorsExhausted
         expr: rate(rusd_listener_full_seconds_total[5m]) > 0
         for: 5m
         labels:
           severity: warning
         annotations:
           summary: '{{ $labels.instance }} has too few file descriptors for its {{ $labels.listener }} connections'
+          runbook: docs/runbooks.md#filedescriptorsexhausted
 
-      - alert: EventLoopLate
+      - alert: HighEventLoopLag
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
           (rate(rusd_event_loop_lag_seconds_bucket[5m]))) > 0.1
@@ -138,11 +152,12 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} is late by {{ $value | humanizeDuration }}: it needs a faster core'
+          summary: '{{ $labels.instance }}: p99 event loop lag is {{ $value | humanizeDuration }}; the member is short of CPU'
+          runbook: docs/runbooks.md#higheventlooplag
 
   - name: disk
     rules:
-      - alert: LogSyncsSlow
+      - alert: HighFsyncLatency
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
           (rate(etcd_disk_wal_fsync_duration_seconds_bucket[5m]))) > 0.5
@@ -150,9 +165,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: syncs of the log take {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.instance }}: WAL fsync p99 is {{ $value | humanizeDuration }}'
+          runbook: docs/runbooks.md#highfsynclatency
 
-      - alert: CommitsSlow
+      - alert: HighCommitLatency
         expr: >-
           histogram_quantile(0.99, sum by (job, instance, le)
           (rate(etcd_disk_backend_commit_duration_seconds_bucket[5m]))) > 0.25
@@ -160,30 +176,34 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: writing to the database takes {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.instance }}: backend commit p99 is {{ $value | humanizeDuration }}'
+          runbook: docs/runbooks.md#highcommitlatency
 
       - alert: DiskFull
         expr: rusd_log_waits_for_disk_space == 1
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} has no disk space for its log and takes no writes: free some, or add some'
+          summary: '{{ $labels.instance }} has no disk space for its WAL and rejects writes'
+          runbook: docs/runbooks.md#diskfull
 
-      # With less than 256 MiB, the log has no room for its next segment.
+      # With less than 256 MiB, the WAL has no space for its next segment.
       - alert: DiskFullSoon
         expr: predict_linear(rusd_disk_free_bytes[4h], 4 * 3600) < 256 * 1024 * 1024
         for: 30m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: the disk of the {{ $labels.folder }} folder will be full in four hours'
+          summary: '{{ $labels.instance }}: the disk of the {{ $labels.folder }} directory is predicted to be full within four hours'
+          runbook: docs/runbooks.md#diskfullsoon
 
-      - alert: CertificateEndsSoon
+      - alert: CertificateExpiresSoon
         expr: rusd_certificate_expiry_timestamp_seconds - time() < 30 * 24 * 3600
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: the certificate in {{ $labels.file }} ends in {{ $value | humanizeDuration }}'
+          summary: '{{ $labels.instance }}: the certificate {{ $labels.file }} expires in {{ $value | humanizeDuration }}'
+          runbook: docs/runbooks.md#certificateexpiressoon
 
       - alert: ArchiveBehind
         expr: rusd_archive_behind_seconds > 300
@@ -191,7 +211,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: "{{ $labels.instance }}: the archive's newest restorable point is {{ $value | humanizeDuration }} old"
+          summary: '{{ $labels.instance }}: the newest restorable point of the continuous backup is {{ $value | humanizeDuration }} old'
+          runbook: docs/runbooks.md#archivebehind
 
       - alert: ArchiveFailing
         expr: rusd_archive_failing == 1
@@ -199,32 +220,36 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: archiving is failing; run `rusd archive status`'
+          summary: '{{ $labels.instance }}: continuous backup is failing; run `rusd archive status`'
+          runbook: docs/runbooks.md#archivefailing
 
-      - alert: ArchiveMemberUnable
+      - alert: ArchiveMemberMisconfigured
         expr: rusd_archive_member_unable == 1
         for: 2m
         labels:
           severity: warning
         annotations:
-          summary: "{{ $labels.instance }} could not write the cluster's archive if it were the leader"
+          summary: '{{ $labels.instance }} could not write the continuous backup if it became the leader'
+          runbook: docs/runbooks.md#archivemembermisconfigured
 
       - alert: ArchiveUnrestorable
         expr: rusd_archive_unrestorable == 1
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }}: the archive could not be restored'
+          summary: '{{ $labels.instance }}: the test restore of the continuous backup failed'
+          runbook: docs/runbooks.md#archiveunrestorable
 
-      - alert: QuotaNearlyUsed
+      - alert: QuotaNearlyExceeded
         expr: etcd_mvcc_db_total_size_in_bytes / etcd_server_quota_backend_bytes > 0.9
         for: 10m
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its quota'
+          summary: '{{ $labels.instance }} has used {{ $value | humanizePercentage }} of its space quota'
+          runbook: docs/runbooks.md#quotanearlyexceeded
 
-      - alert: QuotaUsedSoon
+      - alert: QuotaExceededSoon
         expr: >-
           predict_linear(etcd_mvcc_db_total_size_in_bytes[4h], 4 * 3600)
           > etcd_server_quota_backend_bytes
@@ -232,9 +257,10 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }} will have used its quota in four hours'
+          summary: '{{ $labels.instance }} is predicted to exceed its space quota within four hours'
+          runbook: docs/runbooks.md#quotaexceededsoon
 
-      - alert: MuchToDefragment
+      - alert: HighFragmentation
         expr: >-
           etcd_mvcc_db_total_size_in_use_in_bytes / etcd_mvcc_db_total_size_in_bytes < 0.5
           and etcd_mvcc_db_total_size_in_bytes > 500 * 1024 * 1024
@@ -242,22 +268,25 @@ groups:
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: a defragmentation would leave {{ $value | humanizePercentage }}'
+          summary: '{{ $labels.instance }}: only {{ $value | humanizePercentage }} of the database is in use; defragment it'
+          runbook: docs/runbooks.md#highfragmentation
 
-      - alert: DatabaseHoldsUpWrites
+      - alert: DatabaseWriteStall
         expr: rusd_rocksdb_write_stopped == 1 or rusd_rocksdb_delayed_write_rate_bytes > 0
         for: 1m
         labels:
           severity: warning
         annotations:
-          summary: '{{ $labels.instance }}: the disk is too slow for what is written'
+          summary: '{{ $labels.instance }}: RocksDB is stalling writes; the disk is too slow for the write load'
+          runbook: docs/runbooks.md#databasewritestall
 
       - alert: HistoryConflict
         expr: rusd_history_conflict == 1
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} conflicts with another member: run rusd conflict show'
+          summary: '{{ $labels.instance }} has a history conflict with another member; run `rusd conflict show`'
+          runbook: docs/runbooks.md#historyconflict
 
       - alert: MemberBlocked
         expr: rusd_blocked == 1
@@ -265,7 +294,8 @@ groups:
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }} does not serve, to protect data: /health says why'
+          summary: '{{ $labels.instance }} has stopped serving to protect its data; /health gives the reason'
+          runbook: docs/runbooks.md#memberblocked
 
       - alert: DataCorruption
         expr: rusd_checksum_failures_total > 0
@@ -273,10 +303,12 @@ groups:
           severity: critical
         annotations:
           summary: '{{ $labels.instance }} found corrupt data on its disk'
+          runbook: docs/runbooks.md#datacorruption
 
-      - alert: DatabaseErrors
+      - alert: DatabaseBackgroundErrors
         expr: rusd_rocksdb_background_errors > 0
         labels:
           severity: critical
         annotations:
-          summary: '{{ $labels.instance }}: the database could not be written'
+          summary: '{{ $labels.instance }}: a RocksDB flush or compaction failed'
+          runbook: docs/runbooks.md#databasebackgrounderrors

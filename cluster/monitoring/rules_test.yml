@@ -1,9 +1,9 @@
-# What the rules say of some hours of three members: `promtool test rules rules_test.yml`.
+# Unit tests of the alert rules. Run them with `promtool test rules rules_test.yml`.
 rule_files: [rules.yml]
 evaluation_interval: 1m
 
 tests:
-  - name: nothing is said of members that are well
+  - name: healthy members raise no alert
     interval: 1m
     input_series:
       - {series: 'up{job="rusd",instance="a"}', values: '1x120'}
@@ -18,11 +18,11 @@ tests:
     alert_rule_test:
       - {eval_time: 2h, alertname: DiskFullSoon}
       - {eval_time: 2h, alertname: MembersDown}
-      - {eval_time: 2h, alertname: QuorumAtRisk}
+      - {eval_time: 2h, alertname: InsufficientMembers}
       - {eval_time: 2h, alertname: NoLeader}
-      - {eval_time: 2h, alertname: QuotaNearlyUsed}
-      - {eval_time: 2h, alertname: QuotaUsedSoon}
-      - {eval_time: 2h, alertname: MuchToDefragment}
+      - {eval_time: 2h, alertname: QuotaNearlyExceeded}
+      - {eval_time: 2h, alertname: QuotaExceededSoon}
+      - {eval_time: 2h, alertname: HighFragmentation}
 
   - name: an alarm is raised, which all members show
     interval: 1m
@@ -34,7 +34,9 @@ tests:
         alertname: AlarmRaised
         exp_alerts:
           - exp_labels: {severity: critical, job: rusd, server_id: c3, alarm_type: NOSPACE}
-            exp_annotations: {summary: 'rusd refuses writes: the alarm NOSPACE of member c3'}
+            exp_annotations:
+              summary: 'rusd rejects writes: member c3 has raised the NOSPACE alarm'
+              runbook: docs/runbooks.md#alarmraised
 
   - name: one of three is down, then two
     interval: 1m
@@ -52,13 +54,17 @@ tests:
         alertname: MembersDown
         exp_alerts:
           - exp_labels: {severity: warning, job: infra}
-            exp_annotations: {summary: 'infra: 1 members cannot be scraped'}
-      - {eval_time: 30m, alertname: QuorumAtRisk}
+            exp_annotations:
+              summary: 'infra: 1 member(s) cannot be scraped'
+              runbook: docs/runbooks.md#membersdown
+      - {eval_time: 30m, alertname: InsufficientMembers}
       - eval_time: 35m
-        alertname: QuorumAtRisk
+        alertname: InsufficientMembers
         exp_alerts:
           - exp_labels: {severity: critical, job: infra}
-            exp_annotations: {summary: 'infra: 1 members are left, too few for writes'}
+            exp_annotations:
+              summary: 'infra: only 1 member(s) are up, too few for a quorum'
+              runbook: docs/runbooks.md#insufficientmembers
 
   - name: two clusters in one job, and one of them has lost two of three
     interval: 1m
@@ -77,12 +83,14 @@ tests:
       - {series: 'etcd_server_has_leader{job="pods",namespace="blue",instance="blue/2"}', values: '1x20'}
     alert_rule_test:
       - eval_time: 10m
-        alertname: QuorumAtRisk
+        alertname: InsufficientMembers
         exp_alerts:
           - exp_labels: {severity: critical, job: pods, namespace: red}
-            exp_annotations: {summary: 'pods: 1 members are left, too few for writes'}
+            exp_annotations:
+              summary: 'pods: only 1 member(s) are up, too few for a quorum'
+              runbook: docs/runbooks.md#insufficientmembers
 
-  - name: a member without a leader, and leaders that come and go
+  - name: a member without a leader, and frequent leader changes
     interval: 1m
     input_series:
       - {series: 'etcd_server_has_leader{job="rusd",instance="a"}', values: '1x10 0x10'}
@@ -93,14 +101,18 @@ tests:
         alertname: NoLeader
         exp_alerts:
           - exp_labels: {severity: critical, job: rusd, instance: a}
-            exp_annotations: {summary: 'a knows no leader'}
+            exp_annotations:
+              summary: 'a has no leader'
+              runbook: docs/runbooks.md#noleader
       - eval_time: 30m
-        alertname: LeaderChangesOften
+        alertname: FrequentLeaderChanges
         exp_alerts:
           - exp_labels: {severity: warning, job: rusd, instance: a}
-            exp_annotations: {summary: 'a saw 15 changes of leader in 15 minutes'}
+            exp_annotations:
+              summary: 'a saw 15 leader changes in 15 minutes'
+              runbook: docs/runbooks.md#frequentleaderchanges
 
-  - name: a tenth of the puts fail, no range does, and another program's calls do not count
+  - name: a tenth of the puts fail, no range does, and another program's requests do not count
     interval: 1m
     input_series:
       - {series: 'grpc_server_started_total{job="rusd",instance="a",grpc_type="unary",grpc_service="etcdserverpb.KV",grpc_method="Put"}', values: '0+100x20'}
@@ -112,7 +124,7 @@ tests:
       - {series: 'grpc_server_handled_total{job="shop",instance="b",grpc_type="unary",grpc_service="shop.Cart",grpc_method="Put",grpc_code="Unavailable"}', values: '0+100x20'}
     alert_rule_test:
       - eval_time: 15m
-        alertname: CallsFail
+        alertname: HighRequestErrorRate
         exp_alerts:
           - exp_labels:
               severity: warning
@@ -120,7 +132,9 @@ tests:
               instance: a
               grpc_service: etcdserverpb.KV
               grpc_method: Put
-            exp_annotations: {summary: 'a: 10% of Put fail'}
+            exp_annotations:
+              summary: 'a: 10% of Put requests fail'
+              runbook: docs/runbooks.md#highrequesterrorrate
 
   - name: a slow disk
     interval: 1m
@@ -130,24 +144,28 @@ tests:
       - {series: 'etcd_disk_wal_fsync_duration_seconds_bucket{job="rusd",instance="a",le="+Inf"}', values: '0+100x30'}
     alert_rule_test:
       - eval_time: 20m
-        alertname: LogSyncsSlow
+        alertname: HighFsyncLatency
         exp_alerts:
           - exp_labels: {severity: warning, job: rusd, instance: a}
-            exp_annotations: {summary: 'a: syncs of the log take 1.018s'}
+            exp_annotations:
+              summary: 'a: WAL fsync p99 is 1.018s'
+              runbook: docs/runbooks.md#highfsynclatency
 
-  - name: a certificate that ends in 30 days and an hour
+  - name: a certificate that expires in 30 days and an hour
     interval: 1m
     input_series:
       - {series: 'rusd_certificate_expiry_timestamp_seconds{job="rusd",instance="a",file="a.crt"}', values: '2595600x120'}
     alert_rule_test:
-      - {eval_time: 1h, alertname: CertificateEndsSoon}
+      - {eval_time: 1h, alertname: CertificateExpiresSoon}
       - eval_time: 2h
-        alertname: CertificateEndsSoon
+        alertname: CertificateExpiresSoon
         exp_alerts:
           - exp_labels: {severity: warning, job: rusd, instance: a, file: a.crt}
-            exp_annotations: {summary: 'a: the certificate in a.crt ends in 29d 23h 0m 0s'}
+            exp_annotations:
+              summary: 'a: the certificate a.crt expires in 29d 23h 0m 0s'
+              runbook: docs/runbooks.md#certificateexpiressoon
 
-  - name: a full disk, and space on it again
+  - name: a full disk, and its recovery
     interval: 1m
     input_series:
       - {series: 'rusd_log_waits_for_disk_space{job="rusd",instance="a"}', values: '0x5 1x5 0x5'}
@@ -157,7 +175,9 @@ tests:
         alertname: DiskFull
         exp_alerts:
           - exp_labels: {severity: critical, job: rusd, instance: a}
-            exp_annotations: {summary: 'a has no disk space for its log and takes no writes: free some, or add some'}
+            exp_annotations:
+              summary: 'a has no disk space for its WAL and rejects writes'
+              runbook: docs/runbooks.md#diskfull
       - {eval_time: 13m, alertname: DiskFull}
 
   - name: a disk that fills up by 20 MB a minute
@@ -170,9 +190,11 @@ tests:
         alertname: DiskFullSoon
         exp_alerts:
           - exp_labels: {severity: warning, job: rusd, instance: a, folder: data}
-            exp_annotations: {summary: 'a: the disk of the data folder will be full in four hours'}
+            exp_annotations:
+              summary: 'a: the disk of the data directory is predicted to be full within four hours'
+              runbook: docs/runbooks.md#diskfullsoon
 
-  - name: a quota that is nearly used, and data that could be half as large
+  - name: a quota that is nearly used, and a fragmented database
     interval: 1m
     input_series:
       - {series: 'etcd_mvcc_db_total_size_in_bytes{job="rusd",instance="a"}', values: '1.95e9x120'}
@@ -182,17 +204,23 @@ tests:
       - {series: 'etcd_server_quota_backend_bytes{job="rusd",instance="b"}', values: '1.4e9x120'}
     alert_rule_test:
       - eval_time: 90m
-        alertname: QuotaNearlyUsed
+        alertname: QuotaNearlyExceeded
         exp_alerts:
           - exp_labels: {severity: critical, job: rusd, instance: a}
-            exp_annotations: {summary: 'a has used 97.5% of its quota'}
+            exp_annotations:
+              summary: 'a has used 97.5% of its space quota'
+              runbook: docs/runbooks.md#quotanearlyexceeded
       - eval_time: 90m
-        alertname: QuotaUsedSoon
+        alertname: QuotaExceededSoon
         exp_alerts:
           - exp_labels: {severity: warning, job: rusd, instance: b}
-            exp_annotations: {summary: 'b will have used its quota in four hours'}
+            exp_annotations:
+              summary: 'b is predicted to exceed its space quota within four hours'
+              runbook: docs/runbooks.md#quotaexceededsoon
       - eval_time: 90m
-        alertname: MuchToDefragment
+        alertname: HighFragmentation
         exp_alerts:
           - exp_labels: {severity: warning, job: rusd, instance: a}
-            exp_annotations: {summary: 'a: a defragmentation would leave 40%'}
+            exp_annotations:
+              summary: 'a: only 40% of the database is in use; defragment it'
+              runbook: docs/runbooks.md#highfragmentation
