@@ -1,4 +1,4 @@
-"""Judges the four safety invariants (docs/promises.md), which also hold when disks lie.
+"""Judges the four safety invariants (docs/guarantees.md), which also hold when disks lie.
 
 The judge does not use rusd's epochs. Each write has a key of its own, so the states that ever
 existed form a tree: a key's parent is the key of the previous revision. A *tip*, the last key of a
