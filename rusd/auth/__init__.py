@@ -1,1 +1,1 @@
-"""Access control: users, roles, permissions, passwords and tokens."""
+"""Authentication and role-based access control: users, roles, permissions, passwords and tokens."""

@@ -1,13 +1,13 @@
-"""The process that hashes a member's passwords: `python -m rusd.auth.bcrypt_worker`.
+"""The worker process that runs bcrypt for a member: `python -m rusd.auth.bcrypt_worker`.
 
-Each line on stdin is a job, `[number, password in hexadecimal, hash or cost]`. The answer on stdout
-is `[number, whether the password matches]` for a hash, `[number, new hash]` for a cost, and
-`[number, null, text]` for an error. A line `[]` means that a thread is ready for one more job. The
-process ends when stdin ends, which is when the member ends.
+Each line on stdin is a job: `[job ID, password in hexadecimal, hash or cost]`. The reply on stdout
+is `[job ID, whether the password matches]` for a hash, `[job ID, new hash]` for a cost, and `[job
+ID, null, message]` for an error. A line `[]` means that a thread is ready for another job. The
+process exits when stdin closes, that is, when the member exits.
 
-Threads of the member itself would hold up its event loop on a busy machine. When such a thread asks
-for the interpreter lock, the event loop gives it up and waits until the thread has run. The thread
-first waits for a processor, behind all other work.
+Threads inside the member would stall its event loop on a busy machine. When such a thread requests
+the GIL, the event loop releases it and waits until the thread has run, but the thread must first
+wait for a CPU behind all other work.
 """
 
 import json
@@ -26,26 +26,26 @@ CORES: Final = syscalls.cores()
 THREADS: Final = min(4, CORES)
 
 _BURST: Final = 0.5
-"""Seconds of processor time that a thread may use at once: seven or eight hashes."""
+"""CPU time that a thread may use in a burst: seven or eight hashes."""
 _SHARE: Final = 0.125
-"""Part of a core by which a thread's allowance grows."""
+"""The rate at which a thread's budget refills, as a fraction of one core."""
 _BURSTS_SHARE: Final = 0.03
-"""The same for the thread that would take the event loop's core."""
+"""The refill rate for the thread that would take the event loop's core."""
 _CONTENDED: Final = 1.2
-"""A hash that took longer than this many times its processor time has competed with other work."""
+"""A hash competed for the CPU if its wall time exceeds its CPU time by this factor."""
 
 
 class Allowance:
-    """The processor time that a thread may use, so that a flood of logins leaves the rest free."""
+    """A token bucket of CPU time for one thread, so that a login flood cannot starve other work."""
 
     def __init__(self, now: float, only_bursts: bool) -> None:
-        """With `only_bursts`, processor time counts even if no other work wanted it."""
+        """With `only_bursts`, CPU time is charged even if no other work competed for it."""
         self._only_bursts = only_bursts
         self._share = _BURSTS_SHARE if only_bursts else _SHARE
         self._left, self._since = _BURST, now
 
     def spend(self, now: float, took: float, used: float) -> float:
-        """Counts a hash and its processor time. Returns the seconds for the thread to rest."""
+        """Charges one hash to the budget, and returns the seconds that the thread must sleep."""
         self._left = min(_BURST, self._left + (now - self._since) * self._share)
         self._since = now
         if not self._only_bursts and took <= _CONTENDED * used:
@@ -55,14 +55,14 @@ class Allowance:
 
 
 def main() -> None:
-    """Serves until the member is gone."""
+    """Serves jobs from stdin until the member closes it."""
     jobs: SimpleQueue[bytes] = SimpleQueue()
     for number in range(THREADS):
         only_bursts = 0 < number == CORES - 1
         threading.Thread(target=_work, args=(jobs, only_bursts), daemon=True).start()
     for line in sys.stdin.buffer:
         jobs.put(line)
-    os._exit(0)  # without waiting for hashes: one of the highest cost takes hours
+    os._exit(0)  # do not wait for running hashes: at the highest cost, one takes hours
 
 
 def _work(jobs: "SimpleQueue[bytes]", only_bursts: bool) -> None:
@@ -87,7 +87,7 @@ def _answer(number: int, password: str, against: str | int) -> list[object]:
 
 
 def _say(values: list[object]) -> None:
-    os.write(1, json.dumps(values).encode() + b"\n")  # short enough to be written in one piece
+    os.write(1, json.dumps(values).encode() + b"\n")  # short enough to be atomic
 
 
 if __name__ == "__main__":

@@ -1,8 +1,8 @@
-"""The errors of access control, one class for each of etcd's."""
+"""Authentication and authorization errors, one class for each of etcd's."""
 
 
 class AuthError(Exception):
-    """A request that users, roles or permissions do not allow; nothing has changed."""
+    """Base class for requests that auth rejects without changing anything."""
 
 
 class RootUserNotExistError(AuthError):
@@ -14,23 +14,23 @@ class RootRoleNotExistError(AuthError):
 
 
 class UserAlreadyExistsError(AuthError):
-    """There is a user of that name."""
+    """A user with this name already exists."""
 
 
 class UserEmptyError(AuthError):
-    """A user's name is empty, or a call that needs a user has none."""
+    """A user name is empty, or a call that requires authentication has no credentials."""
 
 
 class UserNotFoundError(AuthError):
-    """There is no user of that name."""
+    """No user with this name exists."""
 
 
 class RoleAlreadyExistsError(AuthError):
-    """There is a role of that name."""
+    """A role with this name already exists."""
 
 
 class RoleNotFoundError(AuthError):
-    """There is no role of that name."""
+    """No role with this name exists."""
 
 
 class RoleEmptyError(AuthError):
@@ -38,7 +38,7 @@ class RoleEmptyError(AuthError):
 
 
 class AuthFailedError(AuthError):
-    """Unknown user or wrong password; the client is not told which."""
+    """The user is unknown or the password is wrong. The client does not learn which."""
 
 
 class NoPasswordUserError(AuthError):
@@ -46,11 +46,11 @@ class NoPasswordUserError(AuthError):
 
 
 class PasswordTooLongError(AuthError):
-    """bcrypt sees no more than 72 bytes of a password."""
+    """A new password exceeds bcrypt's limit of 72 bytes."""
 
 
 class PermissionNotGivenError(AuthError):
-    """A grant without a permission."""
+    """A RoleGrantPermission request has no permission."""
 
 
 class PermissionDeniedError(AuthError):
@@ -58,27 +58,27 @@ class PermissionDeniedError(AuthError):
 
 
 class RoleNotGrantedError(AuthError):
-    """The user does not have the role."""
+    """The role to revoke is not granted to the user."""
 
 
 class PermissionNotGrantedError(AuthError):
-    """The role does not have the permission."""
+    """The permission to revoke is not granted to the role."""
 
 
 class AuthNotEnabledError(AuthError):
-    """A login while auth is off."""
+    """A client tried to log in while auth is disabled."""
 
 
 class InvalidAuthTokenError(AuthError):
-    """A token that is malformed or unknown, has expired, or was revoked."""
+    """The token is malformed, unknown, expired or revoked."""
 
 
 class InvalidAuthMgmtError(AuthError):
-    """A change that would take root's access away while auth is on, or an invalid range."""
+    """A change would remove root's access while auth is enabled, or has an invalid key range."""
 
 
 class AuthOldRevisionError(AuthError):
-    """Users, roles or permissions have changed since the token was made."""
+    """Users, roles or permissions have changed since the token was issued."""
 
 
 class VerifyOnlyError(AuthError):

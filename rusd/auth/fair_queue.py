@@ -1,5 +1,7 @@
-"""Logins that wait for a thread to hash their passwords: each client has its turn, and at each of
-its turns another of its users. So guesses from one address delay logins from others by one hash.
+"""A fair queue for logins that wait for a bcrypt thread.
+
+It is round-robin over client addresses, and within an address over users. So password guessing from
+one address delays a login from another by only one hash.
 """
 
 from collections import deque
@@ -9,14 +11,16 @@ T = TypeVar("T")
 
 
 class Source(NamedTuple):
+    """The client address and user name by which a login is queued."""
+
     client: str
-    """The client's address. People behind one gateway share it."""
+    """The client's address. Clients behind one gateway share it."""
     user: str
-    """Empty for all users that do not exist: guessed names must not gain turns."""
+    """Empty for all unknown users, so that guessing names gains no extra share."""
 
 
 class Turns(Generic[T]):
-    """A queue of jobs that is fair to the clients, and to the users of a client."""
+    """A job queue that is round-robin over clients, and over the users of each client."""
 
     def __init__(self) -> None:
         self._waiting: dict[str, dict[str, deque[T]]] = {}
@@ -26,10 +30,11 @@ class Turns(Generic[T]):
         return bool(self._waiting)
 
     def add(self, source: Source, job: T) -> None:
+        """Appends a job to the queue of its client and user."""
         self._waiting.setdefault(source.client, {}).setdefault(source.user, deque()).append(job)
 
     def take(self) -> T:
-        """The job whose turn it is. Its client and user go to the end."""
+        """Removes and returns the next job, and moves its client and user to the back."""
         client = next(iter(self._waiting))
         users = self._waiting.pop(client)
         user = next(iter(users))
@@ -42,11 +47,14 @@ class Turns(Generic[T]):
         return job
 
     def clear(self) -> None:
+        """Removes all jobs."""
         self._waiting.clear()
 
     def displaced_by(self, source: Source) -> Source | None:
-        """The source whose newest job makes room for one of `source` when the queue is full: that
-        with the most jobs. None when `source` itself has as many.
+        """Returns the source whose newest job to evict from a full queue in favor of `source`.
+
+        That is the source with the most jobs. Returns None unless it has at least two more than
+        `source`.
         """
         if not self._waiting:
             return None
@@ -60,7 +68,7 @@ class Turns(Generic[T]):
         return Source(client, user) if has_more else None
 
     def drop(self, source: Source) -> T:
-        """Takes out a source's newest job."""
+        """Removes and returns a source's newest job."""
         users = self._waiting[source.client]
         job = users[source.user].pop()
         if not users[source.user]:

@@ -1,5 +1,6 @@
-"""JSON web tokens (RFC 7519): signed by one member, verified by all, without an entry in the log. A
-token has the auth store's revision: after a change of users or roles, it is refused.
+"""JSON Web Tokens (RFC 7519), which one member signs and all can verify without a log entry.
+
+A token carries the auth revision, so any change to users or roles invalidates it.
 """
 
 import time
@@ -30,7 +31,7 @@ OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 _MOST_VERIFIED: Final = 10_000
 _MOST_REVISION: Final = 2**63
 _LONGEST: Final = 8192
-"""Characters; no token that etcd makes is near it."""
+"""Far longer than any token that etcd issues."""
 
 _CHECKS: Final[Options] = {
     # etcd's library does not check these claims.
@@ -47,16 +48,18 @@ class _Keys(NamedTuple):
 
 
 class JwtTokens:
-    """Makes and verifies tokens by one method and its keys."""
+    """The token provider that signs and verifies JWTs with one algorithm and its keys."""
 
     signs = True
 
     def __init__(self, options: dict[str, str], clock: Callable[[], float] = time.time) -> None:
-        """`clock` is wall-clock seconds. Raises TokenOptionsError."""
+        """`options` come from `--auth-token`; `clock` returns Unix time. Raises
+        `TokenOptionsError`.
+        """
         self._method = options.get("sign-method", "")
         if self._method not in METHODS:
             raise TokenOptionsError(
-                f'--auth-token: sign-method "{self._method}" is none of {", ".join(METHODS)}: '
+                f'--auth-token: sign-method "{self._method}" is not one of {", ".join(METHODS)}: '
                 "invalid auth options"
             )
         self._ttl = _ttl(options.get("ttl"))
@@ -64,7 +67,7 @@ class JwtTokens:
         keys = _load(self._method, options.get("pub-key", ""), options.get("priv-key", ""))
         self._sign_key, self._verify_key = keys
         self._verified: dict[str, tuple[Identity, float]] = {}
-        """Identity and expiry: to verify a signature takes 50 to 500 microseconds."""
+        """Identity and expiry by token. Cached because verifying a signature takes 50 to 500 us."""
 
     def resolve(self, token: str) -> Identity:
         known = self._verified.get(token)
@@ -107,7 +110,7 @@ class JwtTokens:
 
 
 def _identity(claims: dict[str, Any]) -> Identity:
-    """The identity in a token's claims. Raises InvalidAuthTokenError without a valid one."""
+    """Returns the identity in a token's claims. Raises `InvalidAuthTokenError` if it is invalid."""
     user, revision = claims.get("username"), claims.get("revision")
     if not isinstance(user, str) or not user or not isinstance(revision, int | float):
         raise InvalidAuthTokenError
@@ -126,12 +129,14 @@ def _ttl(text: str | None) -> float:
     except ValueError:
         ttl = 0
     if ttl <= 0:
-        raise TokenOptionsError(f'--auth-token: ttl "{text}" is no time: invalid auth options')
+        raise TokenOptionsError(
+            f'--auth-token: ttl "{text}" is not a positive duration: invalid auth options'
+        )
     return ttl
 
 
 def _load(method: str, public: str, private: str) -> _Keys:
-    """Reads a method's keys from the files `public` and `private`; "" for no file."""
+    """Loads a signing method's keys from the files `public` and `private`; "" means no file."""
     if method.startswith("HS"):
         secret = _read("priv-key", private)
         if not secret:
@@ -144,12 +149,12 @@ def _load(method: str, public: str, private: str) -> _Keys:
     if sign is not None:
         derived = sign.public_key()
         if verify is not None and derived != verify:
-            raise TokenOptionsError("--auth-token: pub-key and priv-key do not belong together")
+            raise TokenOptionsError("--auth-token: pub-key and priv-key do not match")
         verify = derived
     if verify is None:
         raise TokenOptionsError("--auth-token: pub-key or priv-key: missing key data")
     if not _fits(method, verify):
-        raise TokenOptionsError(f"--auth-token: the keys are not of a kind that {method} can use")
+        raise TokenOptionsError(f"--auth-token: the key type does not match sign-method {method}")
     return _Keys(sign, verify)
 
 
@@ -174,7 +179,7 @@ def _parsed(option: str, path: str, parse: Callable[[bytes], Any]) -> Any:
     try:
         return parse(pem)
     except (ValueError, TypeError, NotImplementedError) as error:
-        # Without the error's text, which could contain parts of the key.
+        # Omit the error's message, which could contain parts of the key.
         raise TokenOptionsError(
             f"--auth-token: {option}: {path} has no key in PEM format ({type(error).__name__})"
         ) from None

@@ -1,9 +1,9 @@
-"""Hashes passwords with bcrypt, in a separate process, so that the event loop never waits for it.
+"""Hashes passwords with bcrypt in a worker process, so that the event loop never blocks on it.
 
-A hash takes tens of milliseconds by design. A few logins may use all cores at once, even on a busy
-machine. A flood of logins gets only a small share of the processor time that other work wants
-(`rusd.auth.bcrypt_worker` has the rules). When the queue is full, logins of the clients with the
-most are refused.
+A hash takes tens of milliseconds by design. A short burst of logins may use all cores, even on a
+busy machine. A sustained flood gets only a small share of contended CPU time (see
+`rusd.auth.bcrypt_worker`). When the queue is full, the clients with the most queued logins are
+rejected.
 """
 
 import asyncio
@@ -22,48 +22,48 @@ LEAST_COST: Final = 4
 MOST_COST: Final = 31
 DEFAULT_COST: Final = 10
 _LONGEST: Final = 72
-"""Bytes of a password that bcrypt sees."""
+"""bcrypt ignores the bytes beyond this length."""
 
 _QUEUED: Final = 32
-"""Passwords for each thread, waiting or being hashed: as many as it can hash, at the default cost,
-before the waiting clients give up."""
+"""Queued and running jobs per thread: what it can hash at the default cost before clients
+time out.
+"""
 _ADMINISTRATOR: Final = Source("administrator", "")
-"""Has no logins in the queue, so that every client with two or more has more."""
+"""Has no logins in the queue, so it can evict a job of any client that has two or more."""
 
 
 class BusyError(Exception):
-    """More passwords wait to be hashed than the member takes."""
+    """The password hashing queue is full."""
 
 
 class _Job(NamedTuple):
-    """A password on its way to the process."""
+    """A numbered request line for the bcrypt worker process."""
 
     number: int
     line: bytes
 
 
 class Passwords:
-    """Hashes and compares passwords, for callers on one event loop."""
+    """Hashes and verifies passwords asynchronously, for callers on one event loop."""
 
     def __init__(self, cost: int = DEFAULT_COST, queued: int = _QUEUED) -> None:
-        """Each increment of `cost` doubles the work. A thread has up to `queued` passwords."""
+        """Each increment of the bcrypt `cost` doubles the work of a hash."""
         self._cost = cost
         self._most = THREADS * queued
-        # A hash of the same cost that no password matches: for users that do not exist.
+        # A hash that no password matches, so that unknown users take as long as known ones.
         self._nobody = b"$2b$%02d$" % cost + b"." * 53
         self._numbers = count()
         self._callers: dict[int, asyncio.Future[Any]] = {}
-        """The futures of waiting callers, by the number of their job."""
+        """The futures of waiting callers, by job ID."""
         self._new: deque[_Job] = deque()
-        """Passwords that administrators set. They go before the logins."""
+        """Jobs for passwords that are being set. They take priority over logins."""
         self._logins: Turns[_Job] = Turns()
         self._free = 0
-        """Threads that wait for a job."""
         self._process: _Process | None = None
         self._starting: asyncio.Task[None] | None = None
 
     def refuses(self, source: Source) -> bool:
-        """Whether one more login from `source` would be refused."""
+        """Returns whether another login from `source` would be rejected with `HasherBusyError`."""
         return self._full and self._logins.displaced_by(source) is None
 
     @property
@@ -71,26 +71,30 @@ class Passwords:
         return len(self._callers) >= self._most
 
     async def hash(self, password: str) -> bytes:
-        """A new hash of a password. Raises PasswordTooLongError and BusyError."""
+        """Returns a new salted hash. Raises `PasswordTooLongError` or `HasherBusyError`."""
         check_length(password)
         return cast(str, await self._ask(None, password.encode(), self._cost)).encode()
 
     async def is_same(self, password: str, hashed: bytes) -> bool:
-        """Whether a password that is to be set has this hash already. Raises BusyError."""
+        """Returns whether a password that is being set matches the current hash. Raises
+        `HasherBusyError`.
+        """
         return bool(hashed) and cast(
             bool, await self._ask(None, password.encode(), hashed.decode())
         )
 
     async def matches(self, password: str, hashed: bytes | None, source: Source) -> bool:
-        """Whether the password of a login matches a hash. For None (no such user) or b"" (no
-        password) it takes as long to say no. Raises BusyError.
+        """Returns whether a login's password matches a hash. Raises `HasherBusyError`.
+
+        With None (unknown user) or b"" (no password) it returns False after the same amount of
+        work.
         """
-        # bcrypt ignores the bytes after these. As in etcd, a login may have a longer password.
+        # As in etcd, a login may have a longer password, whose excess bytes are ignored.
         encoded = password.encode()[:_LONGEST]
         return cast(bool, await self._ask(source, encoded, (hashed or self._nobody).decode()))
 
     def stop(self) -> None:
-        """Ends the process, and cancels all waiting callers."""
+        """Terminates the worker process, and cancels all waiting callers."""
         if self._starting is not None:
             self._starting.cancel()
         if self._process is not None:
@@ -99,7 +103,7 @@ class Passwords:
             caller.cancel()
 
     async def _ask(self, source: Source | None, password: bytes, against: str | int) -> object:
-        """`source` is None for a password that is to be set."""
+        """Queues a job and awaits its result. `source` is None for a password that is being set."""
         if self._full:
             self._make_room(source)
         number = next(self._numbers)
@@ -120,7 +124,9 @@ class Passwords:
             self._callers.pop(number, None)
 
     def _make_room(self, source: Source | None) -> None:
-        """Refuses a waiting login in favour of another password. Raises BusyError without one."""
+        """Rejects a queued login in favor of a new job. Raises `HasherBusyError` if none
+        qualifies.
+        """
         displaced = self._logins.displaced_by(source or _ADMINISTRATOR)
         if displaced is None:
             raise BusyError
@@ -129,7 +135,9 @@ class Passwords:
             caller.set_exception(BusyError())
 
     async def _start(self) -> None:
-        """Starts the process. Only the first password does: a member without users needs none."""
+        """Starts the worker process. This waits for the first job: a member without users needs
+        none.
+        """
         command, descriptors = installation.command("rusd.auth.bcrypt_worker")
         try:
             _, process = await asyncio.get_running_loop().subprocess_exec(
@@ -171,10 +179,10 @@ class Passwords:
 
     def _ended(self) -> None:
         self._process, self._free = None, 0
-        self._fail(ChildProcessError("the process that hashes passwords has ended"))
+        self._fail(ChildProcessError("the bcrypt worker process exited"))
 
     def _fail(self, error: OSError) -> None:
-        """Fails all waiting callers. The next password starts a new process."""
+        """Fails all waiting callers. The next job starts a new worker process."""
         self._new.clear()
         self._logins.clear()
         for caller in self._callers.values():
@@ -183,6 +191,8 @@ class Passwords:
 
 
 class _Process(asyncio.SubprocessProtocol):
+    """The line-based pipe protocol to the bcrypt worker process."""
+
     transport: asyncio.SubprocessTransport
 
     def __init__(self, heard: Callable[[bytes], None], ended: Callable[[], None]) -> None:
@@ -205,6 +215,6 @@ class _Process(asyncio.SubprocessProtocol):
 
 
 def check_length(password: str) -> None:
-    """Raises PasswordTooLongError for a password that bcrypt would cut short."""
+    """Raises `PasswordTooLongError` for a password that bcrypt would truncate."""
     if len(password.encode()) > _LONGEST:
         raise PasswordTooLongError

@@ -1,5 +1,6 @@
-"""Intervals of keys: the union of the permissions that a user's roles grant. A permission for one
-key is the interval from that key to the next possible key.
+"""Key intervals, for checking a request against the union of a user's permissions.
+
+A permission for a single key is the interval from that key to the next possible key.
 """
 
 from bisect import bisect_right
@@ -7,24 +8,24 @@ from collections.abc import Iterable
 from typing import Final
 
 OPEN: Final = b"\0"
-"""As a range end: no end."""
+"""The `range_end` that means "all keys from `key` on"."""
 
 
 def is_range(key: bytes, range_end: bytes) -> bool:
-    """Whether a permission can have this range: a key, and no range end or one after the key."""
+    """Returns whether a permission's range is valid: a non-empty key, and any end after it."""
     return bool(key) and (range_end in (b"", OPEN) or key < range_end)
 
 
 class Intervals:
-    """The union of ranges. Two that touch are one: [a, b) and [b, c) cover [a, c)."""
+    """A union of key ranges. Adjacent ranges merge: [a, b) and [b, c) cover [a, c)."""
 
     __slots__ = ("_ends", "_starts")
 
     def __init__(self, ranges: Iterable[tuple[bytes, bytes]]) -> None:
-        """`ranges` are keys and range ends, in any order."""
+        """`ranges` are (key, range_end) pairs, in any order."""
         self._starts: list[bytes] = []
         self._ends: list[bytes | None] = []
-        """None for an interval without end, which only the last one can be."""
+        """None for an unbounded interval, which can only be the last one."""
         for start, end in sorted(map(_bounds, ranges), key=lambda bounds: bounds[0]):
             last = self._ends[-1] if self._ends else b""
             if self._ends and (last is None or start <= last):
@@ -35,7 +36,9 @@ class Intervals:
                 self._ends.append(end)
 
     def cover(self, key: bytes, range_end: bytes) -> bool:
-        """Whether the intervals contain every key of a range, and its first key in any case."""
+        """Returns whether the set contains a whole range. `key` must be in it even if the range is
+        empty.
+        """
         if not range_end:  # one key, as in nearly every request
             at = bisect_right(self._starts, key) - 1
             if at < 0:
@@ -51,7 +54,7 @@ class Intervals:
 
 
 def _bounds(given: tuple[bytes, bytes]) -> tuple[bytes, bytes | None]:
-    """The first key, and the first key after it that is not in the range; None if there is none."""
+    """Converts (key, range_end) to a start and an exclusive end, which is None if unbounded."""
     key, range_end = given
     if not range_end:
         return key, key + b"\0"

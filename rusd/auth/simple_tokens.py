@@ -1,5 +1,8 @@
-"""Simple tokens: 16 random letters, a dot, and the index of the log entry that made it known to all
-members. Only the client has the letters; the log and the table have their SHA-256.
+"""Simple tokens, and the interface of all token providers.
+
+A simple token is a secret of 16 random letters, a dot, and the index of the log entry that
+registered it on all members. Only the client has the secret; the log and the members have its
+SHA-256.
 """
 
 import re
@@ -15,19 +18,21 @@ from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
 from rusd.auth.store import AuthStore, Identity
 
 DEFAULT_TTL: Final = 300
-"""Seconds; etcd's."""
+"""etcd's default for `--auth-token-ttl`."""
 
 _LETTERS: Final = string.ascii_letters
 _SECRET_SIZE: Final = 16
 _INDEX: Final = re.compile(r"[1-9][0-9]{0,19}")
 _MOST_TOKENS: Final = 100_000
-"""Beyond this number, the tokens whose last use is the longest ago end before their time."""
+"""Beyond this number, the least recently used tokens are evicted before they expire."""
 
 _LOGIN: Final = Struct(">32s32s")
 
 
 class TokenAheadError(Exception):
-    """The token may become known with an entry that this member has not applied yet."""
+    """The token refers to a log entry that this member has not applied yet, so it may
+    become valid.
+    """
 
     def __init__(self, index: int) -> None:
         super().__init__(index)
@@ -35,45 +40,54 @@ class TokenAheadError(Exception):
 
 
 class Login(NamedTuple):
-    """A token as the log has it: with its user, but without its letters."""
+    """A simple token as it is stored in the log: with its user, but without its secret."""
 
     user: str
     digest: bytes
-    """SHA-256 of the token's letters."""
+    """SHA-256 of the token's secret."""
     checked: bytes
     """SHA-256 of the password hash that the login was checked against."""
 
     def encode(self) -> bytes:
+        """Serializes the record for a log entry."""
         return _LOGIN.pack(self.digest, self.checked) + self.user.encode()
 
     @classmethod
     def decode(cls, message: bytes) -> "Login":
+        """Parses a record that `encode` serialized."""
         letters, checked = _LOGIN.unpack_from(message)
         return cls(message[_LOGIN.size :].decode(), letters, checked)
 
 
 class Tokens(Protocol):
+    """Issues, resolves and revokes auth tokens of one type."""
+
     signs: bool
-    """Whether `sign` makes the tokens. Otherwise a login's log entry has the token, for `add`."""
+    """True if `sign` issues the tokens; False if a log entry registers each through `add`."""
 
     def resolve(self, token: str) -> Identity:
-        """Raises InvalidAuthTokenError, or TokenAheadError when the token may be valid later."""
+        """Returns the identity that a token stands for.
+
+        Raises `InvalidAuthTokenError`, or `TokenAheadError` if the token may become valid later.
+        """
 
     def sign(self, identity: Identity) -> str:
-        """Makes a token. May take milliseconds; any thread may call it. Raises an AuthError."""
+        """Issues a signed token. Thread-safe, and may take milliseconds. Raises `AuthError`."""
 
     def add(self, login: Login, index: int) -> None:
-        """Makes the token of a login known. `index` is that of the login's log entry."""
+        """Registers a login's token. `index` is the index of the login's log entry."""
 
     def forget(self, user: str) -> None:
-        """Ends a user's tokens. JSON web tokens cannot be ended: they live until they expire."""
+        """Revokes a user's tokens. JWTs cannot be revoked; they stay valid until they expire."""
 
     def clear(self) -> None:
-        """Ends all tokens that can be ended."""
+        """Revokes all tokens that can be revoked."""
 
 
 class NoTokens:
-    """For `--auth-token ''`: only certificates name users, and every login fails."""
+    """The provider for `--auth-token ''`: every login fails, so only certificates
+    identify users.
+    """
 
     signs = True
 
@@ -94,7 +108,7 @@ class NoTokens:
 
 
 class SimpleTokens:
-    """The valid simple tokens. Not thread-safe."""
+    """The token provider that keeps valid simple tokens in memory. Not thread-safe."""
 
     signs = False
 
@@ -105,7 +119,7 @@ class SimpleTokens:
         clock: Callable[[], float],
         ttl: float = DEFAULT_TTL,
     ) -> None:
-        """`clock` has monotonic seconds; a token lives for `ttl` of them without use."""
+        """A token expires after `ttl` seconds without use, measured by the monotonic `clock`."""
         self._store, self._applied, self._clock, self._ttl = store, applied, clock, ttl
         self._live: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
         """User and expiry of each token, by digest and index. Ordered by expiry."""
@@ -148,9 +162,10 @@ class SimpleTokens:
 
 
 def new_secret() -> str:
+    """Returns the random secret for a new simple token."""
     return "".join(secrets.choice(_LETTERS) for _ in range(_SECRET_SIZE))
 
 
 def digest(secret: str) -> bytes:
-    """The SHA-256 of a token's letters. It needs no salt: the letters have 91 random bits."""
+    """Returns the SHA-256 of a token's secret. It needs no salt: the secret has 91 random bits."""
     return sha256(secret.encode("utf-8", "surrogatepass")).digest()

@@ -1,5 +1,6 @@
-"""The users, roles and permissions of a cluster, and the checks of requests against them. Changes
-come from the log and are deterministic. Each returns the rows of the state table to write.
+"""The auth store: a cluster's users, roles and permissions, and the checks against them.
+
+Changes come from the Raft log and are deterministic. Each returns the state table rows to write.
 """
 
 import struct
@@ -17,10 +18,12 @@ from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 M = TypeVar("M", User, Role)
 
 ROOT: Final = "root"
-"""The user that must exist while auth is on, and the role that has all permissions."""
+"""The name of the user that must exist while auth is enabled, and of the role with all
+permissions.
+"""
 
 ENABLED_ROW: Final = b"auth/enabled"
-"""This row exists while auth is on."""
+"""This row exists while auth is enabled."""
 REVISION_ROW: Final = b"auth/revision"
 USER_PREFIX: Final = b"auth/user/"
 ROLE_PREFIX: Final = b"auth/role/"
@@ -36,6 +39,8 @@ Rows = list[tuple[bytes, bytes | None]]
 
 
 class Access(IntEnum):
+    """The type of access to keys that a request requires."""
+
     READ = 0
     WRITE = 1
 
@@ -58,19 +63,28 @@ class Identity(NamedTuple):
 
 
 class AuthStore:
-    """Users and roles by name, sorted as bytes. Only changes set `enabled` and `revision`."""
+    """The in-memory users and roles of a cluster, with permission checks.
+
+    Methods that change them return the rows to persist, or raise an `AuthError` without changing
+    anything. Only these methods and `reload` may set `enabled` and `revision`.
+    """
 
     def __init__(self) -> None:
         self.enabled = False
         self.revision = _FIRST_REVISION
-        """Counts the changes. An identity with an older revision gets AuthOldRevisionError."""
+        """The auth revision, which counts changes. An older identity gets
+        `AuthOldRevisionError`.
+        """
         self.has_news = False
-        """Whether there was a change since `announce`."""
+        """Whether anything has changed since the last `notify_listeners`."""
         self.on_change: list[Callable[[], None]] = []
-        """Called by `announce`."""
+        """Listeners that `notify_listeners` calls after any change."""
         self.on_invalidate: list[Callable[[str], None]] = []
-        """Called before `on_change`, with the name of each user that was deleted or got another
-        password: a client may log in again, which is no use when a permission is missing."""
+        """Listeners called with the name of each user that was deleted or whose password changed.
+
+        They run before `on_change`, because logging in again may help such a client, but not one
+        that lacks a permission.
+        """
         self._invalid: list[str] = []
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
@@ -79,12 +93,15 @@ class AuthStore:
 
     @classmethod
     def load(cls, state: Rdict) -> "AuthStore":
+        """Returns a store with the users and roles in a state table."""
         store = cls()
         store.reload(state)
         return store
 
     def reload(self, state: Rdict) -> None:
-        """Replaces everything, in place, with a state table's content: after a snapshot."""
+        """Replaces the store's content with that of a state table, as after installing a
+        snapshot.
+        """
         self.enabled = state.get(ENABLED_ROW) is not None
         revision: bytes | None = state.get(REVISION_ROW)
         self.revision = _FIRST_REVISION if revision is None else _REVISION.unpack(revision)[0]
@@ -101,13 +118,13 @@ class AuthStore:
     # Queries.
 
     def identity(self, user: str) -> Identity:
-        """A user's identity at the present revision."""
+        """Returns a user's identity at the current auth revision."""
         return Identity(user, self.revision)
 
     def check(
         self, identity: Identity | None, access: Access, key: bytes, range_end: bytes
     ) -> None:
-        """Raises an AuthError unless auth is off or the user may access all of a range."""
+        """Raises an `AuthError` unless auth is disabled or the user may access the whole range."""
         if not self.enabled:
             return
         if identity is None:
@@ -125,7 +142,7 @@ class AuthStore:
             raise errors.PermissionDeniedError
 
     def check_admin(self, identity: Identity | None) -> None:
-        """Raises an AuthError unless auth is off or the user has the role root now."""
+        """Raises an `AuthError` unless auth is disabled or the user currently has the root role."""
         if not self.enabled:
             return
         if identity is None:
@@ -134,30 +151,39 @@ class AuthStore:
             raise errors.PermissionDeniedError
 
     def is_root(self, identity: Identity | None) -> bool:
-        """Whether the user has the role root now, whatever the identity's revision is."""
+        """Returns whether the user currently has the root role, regardless of the identity's
+        revision.
+        """
         user = self._users.get(identity.user) if identity is not None else None
         return user is not None and ROOT in user.roles
 
     def find(self, name: str) -> User | None:
+        """Returns the user with this name, or None."""
         return self._users.get(name)
 
     def roles_of(self, name: str) -> list[str]:
+        """Returns the names of a user's roles. Raises `UserNotFoundError`."""
         return list(self._user(name).roles)
 
     def users(self) -> list[str]:
+        """Returns all user names, sorted bytewise."""
         return sorted(self._users, key=str.encode)
 
     def roles(self) -> list[str]:
+        """Returns all role names, sorted bytewise."""
         return sorted(self._roles, key=str.encode)
 
     def permissions(self, role: str) -> list[Permission]:
-        """A role's permissions, sorted by key. The role root has one permission for all keys."""
+        """Returns a role's permissions, sorted by key. The root role has a single one for
+        all keys.
+        """
         granted = self._role(role).keyPermission
         return [_ROOTS] if role == ROOT else list(granted)
 
     # Changes.
 
     def enable(self) -> Rows:
+        """Enables auth. The root user must exist and have the root role."""
         if self.enabled:
             return []
         root = self._users.get(ROOT)
@@ -170,13 +196,14 @@ class AuthStore:
         return [(ENABLED_ROW, _ENABLED)]
 
     def disable(self) -> Rows:
+        """Disables auth. Does nothing if it is already disabled."""
         if not self.enabled:
             return []
         self.enabled = False
         return self._commit([(ENABLED_ROW, None)])
 
     def add_user(self, name: str, password: bytes, options: UserAddOptions) -> Rows:
-        """`password` is its hash."""
+        """Adds a user with a bcrypt password hash. The name must be new and not empty."""
         if not name:
             raise errors.UserEmptyError
         if name in self._users:
@@ -184,6 +211,7 @@ class AuthStore:
         return self._put_users([User(name=name.encode(), password=password, options=options)])
 
     def delete_user(self, name: str) -> Rows:
+        """Deletes a user. The root user cannot be deleted while auth is enabled."""
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthMgmtError
         self._user(name)
@@ -192,7 +220,7 @@ class AuthStore:
         return self._commit([(USER_PREFIX + name.encode(), None)])
 
     def change_password(self, name: str, password: bytes) -> Rows:
-        """`password` is its hash."""
+        """Sets a user's password hash. If it differs, the user's tokens are invalidated."""
         user = _copy(self._user(name))
         if user.password != password:
             user.password = password
@@ -200,6 +228,7 @@ class AuthStore:
         return self._put_users([user])
 
     def grant_role(self, name: str, role: str) -> Rows:
+        """Grants a role to a user. Does nothing if the user already has it."""
         user = _copy(self._user(name))
         if role != ROOT:  # the role root can be granted before it exists
             self._role(role)
@@ -209,6 +238,7 @@ class AuthStore:
         return self._put_users([user])
 
     def revoke_role(self, name: str, role: str) -> Rows:
+        """Revokes a role from a user. Root cannot lose the root role while auth is enabled."""
         if self.enabled and name == role == ROOT:
             raise errors.InvalidAuthMgmtError
         user = _copy(self._user(name))
@@ -218,6 +248,7 @@ class AuthStore:
         return self._put_users([user])
 
     def add_role(self, name: str) -> Rows:
+        """Adds a role without permissions. The name must be new and not empty."""
         if not name:
             raise errors.RoleEmptyError
         if name in self._roles:
@@ -225,7 +256,7 @@ class AuthStore:
         return self._put_role(Role(name=name.encode()))
 
     def delete_role(self, name: str) -> Rows:
-        """Deletes a role, and takes it from all users that have it."""
+        """Deletes a role, and revokes it from all users."""
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthMgmtError
         self._role(name)
@@ -237,7 +268,7 @@ class AuthStore:
         return [(ROLE_PREFIX + name.encode(), None), *self._put_users(having)]
 
     def grant_permission(self, name: str, permission: Permission) -> Rows:
-        """Adds a permission, or changes the existing one for exactly the same range."""
+        """Adds a permission to a role, or changes the type of its permission for the same range."""
         if not is_range(permission.key, permission.range_end):
             raise errors.InvalidAuthMgmtError
         role = _copy(self._role(name))
@@ -252,6 +283,9 @@ class AuthStore:
         return self._put_role(role)
 
     def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> Rows:
+        """Removes a role's permission for exactly this range. Raises
+        `PermissionNotGrantedError`.
+        """
         role = _copy(self._role(name))
         revoked = Permission(key=key, range_end=range_end)
         kept = [each for each in role.keyPermission if not _is_for(each, revoked)]
@@ -274,7 +308,9 @@ class AuthStore:
         return role
 
     def _merged(self, user: User) -> tuple[Intervals, ...]:
-        """A user's permissions, by access. Missing roles and unknown types grant nothing."""
+        """Merges a user's permissions by access type. Missing roles and unknown types grant
+        nothing.
+        """
         if ROOT in user.roles:
             return tuple(_EVERYTHING for _ in Access)
         granted = [
@@ -313,8 +349,10 @@ class AuthStore:
         self.has_news = True
 
     def announce(self) -> None:
-        """Tells the listeners about changes. A change must not depend on the listeners: they serve
-        this member's clients, but the change must be the same on every member.
+        """Notifies the listeners of the changes since the last call.
+
+        This is separate from applying a change, which must have the same result on every member,
+        whereas listeners serve only this member's clients.
         """
         invalid, self._invalid, self.has_news = self._invalid, [], False
         for name in invalid:

@@ -1,4 +1,4 @@
-"""Reads the flag `--auth-token`, and makes the kind of tokens that it names."""
+"""Parses the `--auth-token` flag into a factory for the token provider that it selects."""
 
 import time
 from collections.abc import Callable
@@ -14,17 +14,22 @@ class TokenOptionsError(ConfigError):
 
 
 class Provider(NamedTuple):
-    """A kind of token. Its keys are already read from their files."""
+    """The parsed `--auth-token` flag. Any key files have already been read."""
 
     kind: str
     notices: list[str]
     """Warnings about the flag, for the operator."""
     tokens: Callable[[AuthStore, Callable[[], int]], Tokens]
-    """Makes the tokens of a store; the other argument is the index of the last applied entry."""
+    """Creates the token provider from an auth store and a function that returns the
+    applied index.
+    """
 
 
 def provider(text: str, ttl: int) -> Provider:
-    """`ttl` is in seconds, for simple tokens; 0 for the default. Raises TokenOptionsError."""
+    """Parses the value of `--auth-token`. Raises `TokenOptionsError`.
+
+    `ttl` is the lifetime of simple tokens in seconds, or 0 for the default.
+    """
     kind, *pairs = text.split(",")
     options: dict[str, str] = {}
     for pair in pairs:

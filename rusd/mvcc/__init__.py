@@ -1,1 +1,1 @@
-"""The keyspace: revisions, ranges, transactions, compaction and watchers."""
+"""The multi-version key-value store: revisions, ranges, transactions, compaction and watchers."""

@@ -1,5 +1,7 @@
-"""The RocksDB tables that a keyspace lives in; `records` has their layout. A read through this
-module gives all that was written, or an error that names the file.
+"""The RocksDB backend of a keyspace, and read functions that detect corruption.
+
+A table is a RocksDB column family; `encoding` describes their layout. A read through this module
+returns everything that was written or raises `CorruptBackendError`. It never ends early in silence.
 """
 
 from collections.abc import Iterator
@@ -21,12 +23,16 @@ LATEST, EVENTS, HISTORY = "latest", "events", "history"
 
 
 class DamagedTableError(Exception):
-    """The data on disk is not what was written. The text is RocksDB's: it names the file."""
+    """The data on disk is corrupt. If RocksDB detected it, the message names the file."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tables:
-    """An open database. `state` is its default column family: small rows by name."""
+    """An open RocksDB database with its column families.
+
+    `state` is the default column family, which holds small named rows such as metadata, leases and
+    users.
+    """
 
     state: Rdict
     latest: Rdict
@@ -39,6 +45,7 @@ class Tables:
 
     @classmethod
     def of(cls, db: Rdict) -> "Tables":
+        """Returns the backend for an open database that has the three column families."""
         unlogged: Any = WriteOptions()  # in the stubs, its attributes are methods
         unlogged.disable_wal = True
         return cls(
@@ -53,16 +60,17 @@ class Tables:
         )
 
     def write(self, batch: WriteBatch) -> None:
-        """Writes without RocksDB's own log: the Raft log has everything that is not flushed yet."""
+        """Writes a batch without RocksDB's WAL: the Raft log has every unflushed change."""
         self.state.write(batch, self.unlogged)
 
 
 def new_batch() -> WriteBatch:
+    """Returns an empty write batch for raw byte keys and values."""
     return WriteBatch(raw_mode=True)
 
 
 def get(table: Rdict, key: bytes) -> bytes | None:
-    """The value of a row. Raises DamagedTableError."""
+    """Returns the value of a row, or None if it is missing. Raises `CorruptBackendError`."""
     try:
         value: bytes | None = table.get(key)
     except Exception as error:
@@ -71,7 +79,10 @@ def get(table: Rdict, key: bytes) -> bytes | None:
 
 
 def get_all(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
-    """The values of rows: for keys in order, faster than one by one. Raises DamagedTableError."""
+    """Returns the values of several rows, with None for each missing row.
+
+    For sorted keys this is faster than one `get` per key. Raises `CorruptBackendError`.
+    """
     try:
         found: Any = table.get(keys)  # type: ignore[arg-type]  # the stubs want a list of any keys
     except Exception as error:
@@ -80,7 +91,7 @@ def get_all(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
 
 
 def row_in(moment: Snapshot, key: bytes) -> bytes:
-    """The value of a row that is there. Raises DamagedTableError."""
+    """Returns the value of a row that must exist in a snapshot. Raises `CorruptBackendError`."""
     try:
         value: bytes = moment[key]
     except Exception as error:
@@ -89,7 +100,10 @@ def row_in(moment: Snapshot, key: bytes) -> bytes:
 
 
 def row_if_any(moment: Snapshot, key: bytes) -> bytes | None:
-    """The value of a row, None if it is not there. Raises DamagedTableError."""
+    """Returns the value of a row in a snapshot, or None if it is missing.
+
+    Raises `CorruptBackendError`.
+    """
     try:
         value: bytes = moment[key]
     except Exception as error:
@@ -100,7 +114,7 @@ def row_if_any(moment: Snapshot, key: bytes) -> bytes | None:
 
 
 def damage_in(error: Exception) -> Exception:
-    """A DamagedTableError if the text of a rocksdict error is about corruption, else the error."""
+    """Converts a rocksdict corruption error to `CorruptBackendError`; returns others unchanged."""
     if isinstance(error, DamagedTableError) or not str(error).startswith("Corruption"):
         return error
     return DamagedTableError(str(error))
@@ -109,14 +123,15 @@ def damage_in(error: Exception) -> Exception:
 def rows(
     table: Rdict, start: bytes, end: bytes | None, *, again: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The rows of [start, end), as of this moment, in key order. `again`: who reads them may do so
-    again soon. Raises DamagedTableError.
+    """Iterates over the rows in [start, end) in key order, as of the time of the call.
+
+    Set `fill_cache` if the rows are likely to be read again soon. Raises `CorruptBackendError`.
     """
-    options: Any = _up_to(end)  # the stubs know no argument of `fill_cache`
-    # Long scans would push the blocks of keys that are in use out of the cache, and take up to an
-    # eighth longer for it.
+    options: Any = _up_to(end)  # the stubs lack the argument of `fill_cache`
+    # Filling the block cache makes a long scan up to an eighth slower, and evicts the blocks of hot
+    # keys.
     options.fill_cache(again)
-    # An iterator shows its own moment: a later one of the same snapshot shows a later moment.
+    # Despite the snapshot, each iterator sees the table as of that iterator's creation.
     moment = table.snapshot()
     items: Any = moment.items(from_key=start, read_opt=options)
     # The snapshot is taken here: a generator would take it only at its first step.
@@ -126,8 +141,10 @@ def rows(
 def _to_the_end(
     items: Iterator[tuple[bytes, bytes]], start: bytes, walk: Any, options: ReadOptions
 ) -> Iterator[tuple[bytes, bytes]]:
-    """Yields the items, then raises if an unreadable block ended them: rocksdict's iterators say
-    nothing. They point into the bound of `options`, so it is kept here.
+    """Yields the rows, then raises if the scan stopped at an unreadable block.
+
+    rocksdict's iterators do not report such errors. They also point into the upper bound stored in
+    `options`, so this generator keeps `options` alive.
     """
     last: tuple[bytes, bytes] | None = None
     for last in items:
@@ -140,7 +157,7 @@ def _to_the_end(
 
 
 def _check(walked: RdictIter) -> None:
-    """Raises DamagedTableError if damage is the reason why a cursor is at no row."""
+    """Raises `CorruptBackendError` if a cursor is invalid because of corruption."""
     if not walked.valid():
         try:
             walked.status()
@@ -149,13 +166,15 @@ def _check(walked: RdictIter) -> None:
 
 
 def rows_under(table: Rdict, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The rows whose keys begin with a prefix that ends in a slash, as `rows` gives them."""
+    """Iterates over the rows with a key prefix, which must end in a slash. See `scan`."""
     return rows(table, prefix, prefix[:-1] + b"0")
 
 
 def forwards(table: Rdict, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """Like `rows`, but slower per row and without a snapshot, whose release makes RocksDB rewrite
-    files. For frequent short reads. Raises DamagedTableError.
+    """Iterates over the rows in [start, end) without taking a snapshot.
+
+    Meant for frequent short reads: it is slower per row than `scan`, but releasing a snapshot makes
+    RocksDB rewrite files. Raises `CorruptBackendError`.
     """
     walked = table.iter()
     walked.seek(start)
@@ -170,8 +189,11 @@ def _forwards(walked: RdictIter, end: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def backwards(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
-    """The rows of [start, last] as of now, the last first. Raises DamagedTableError."""
-    # With a lower bound, rocksdict 0.3.29 sets the upper one.
+    """Iterates over the rows in [start, last] in descending key order, as of the time of the call.
+
+    Raises `CorruptBackendError`.
+    """
+    # No bound is set: given a lower bound, rocksdict 0.3.29 sets the upper bound instead.
     walked = table.iter()
     walked.seek_for_prev(last)
     return _backwards(walked, start)
@@ -185,18 +207,24 @@ def _backwards(walked: RdictIter, start: bytes) -> Iterator[tuple[bytes, bytes]]
 
 
 def values(table: Rdict, start: bytes, end: bytes | None, number: int) -> Iterator[bytes]:
-    """The `number` values in [start, end), as of this moment. Raises DamagedTableError."""
+    """Iterates over the values in [start, end), as of the time of the call.
+
+    Raises `CorruptBackendError` if there are fewer than `expected_count`.
+    """
     options = _up_to(end)
     found = table.values(from_key=start, read_opt=options)
     numbers = count(1)
-    # Counting the values in this way costs nothing, unlike a step in Python for each.
+    # Counting with itertools is free, unlike running Python code for each value.
     return chain(compress(found, numbers), _all(numbers, number, table, start, options))
 
 
 def _all(
     numbers: "count[int]", number: int, table: Rdict, start: bytes, options: ReadOptions
 ) -> Iterator[bytes]:
-    """Yields nothing, but checks that `number` values came. Keeps `options` as `_to_the_end`."""
+    """Raises `CorruptBackendError` if a scan returned too few values; yields nothing.
+
+    It also keeps `options` alive, for the reason given in `_checked_scan`.
+    """
     came = next(numbers) - 1
     if came < number:
         walked = table.iter(options)
@@ -204,7 +232,7 @@ def _all(
         while walked.valid():
             walked.next()
         _check(walked)
-        raise DamagedTableError(f"a table has {came} rows where there are {number} keys")
+        raise DamagedTableError(f"a table has only {came} rows for {number} indexed keys")
     yield from ()
 
 

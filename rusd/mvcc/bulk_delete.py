@@ -1,9 +1,9 @@
-"""Deletes very many keys in steps: at once, that would hold the event loop for seconds.
+"""Deletes many keys incrementally, since a single step would block the event loop for seconds.
 
-The events of the delete are written ahead as packs, step by step, at the next revision. No reader
-sees them there, since none looks beyond the keyspace's revision. Then all keys are removed from
-memory and from the latest table together. A member that stops in between applies the same request
-again after its restart, and writes the same packs.
+The delete's events are staged first: they are written as tombstone blocks at the next revision,
+where they are invisible because no reader goes beyond the keyspace's revision. Then all keys are
+removed from memory and from the latest table in one step. A member that crashes in between applies
+the same request again after its restart, and writes the same blocks.
 """
 
 from collections import deque
@@ -20,24 +20,27 @@ from rusd.mvcc.state import Content
 T = TypeVar("T")
 
 Steps = Generator[None, None, T]
-"""Work that takes long. The next step is taken when other work has had a turn."""
+"""A long computation as a generator, which yields wherever the event loop may run other work."""
 
-# The next two are not Final: the simulation lowers them, also where they are compiled.
+# The next two are not Final, so that the simulation can lower them even in a compiled module.
 LARGE = 2000
-"""More keys than this are deleted in steps; fewer take less than 10 ms."""
+"""Deletes of more keys than this are incremental; smaller ones take less than 10 ms."""
 
 _STEP = 4000
-"""Keys a step: about 2 ms."""
+"""Keys handled per step, which then takes about 2 ms."""
 
 _PACK_BYTES: Final = 1 << 20
-"""Bytes of keys that a pack has, about, if they are long."""
+"""Approximate limit on the total size of the keys in one tombstone block."""
 
 _NO_LEASE: Final = bytes(8)
 
 
 class NotAtOnceError(Exception):
-    """A request that takes long, or reads the tables. Its `steps` are to be taken once the tables
-    hold all earlier changes. The request has changed nothing yet.
+    """Signals that a request must be applied incrementally, because it is slow or reads the
+    backend.
+
+    The request has changed nothing yet. The caller runs `steps` once all earlier changes are
+    written to the backend.
     """
 
     def __init__(self, steps: Steps[tuple[int, bytes]]) -> None:
@@ -46,24 +49,24 @@ class NotAtOnceError(Exception):
 
 
 class Deletion:
-    """Live keys that are deleted together, in order."""
+    """The live keys that one bulk delete removes, in key order, with their tombstone blocks."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.spans: list[tuple[bytes, bytes]] = []
-        """First and last key of each run of these keys that has no other live key in between."""
+        """First and last key of each contiguous run: one that has no other live key in between."""
         self._end = -1
-        """Position after the last span, among the live keys before the delete."""
+        """Position just past the last span, in the list of live keys before the delete."""
         self.scattered: list[bytes] = []
         """The keys that are in no span."""
         self.again: list[bytes] = []
-        """Keys that the same transaction has put before, and that are deleted one by one."""
+        """Keys put earlier in the same transaction. They are deleted individually."""
         self.packs: list[tombstone_blocks.Place] = []
         self.leased: dict[bytes, list[bytes]] = {}
-        """Keys that have a lease, by its id in 8 bytes."""
+        """The keys that have a lease, by lease ID (8 bytes, big-endian)."""
 
     def add(self, keys: list[bytes], first: int, last: int) -> None:
-        """Adds a step's keys, which lie between two positions among the live keys."""
+        """Adds sorted keys that lie at positions [first, last) in the list of live keys."""
         self.keys += keys
         if last - first > len(keys):
             self.scattered += keys
@@ -73,9 +76,10 @@ class Deletion:
         self._end = last
 
     def detach(self, keys: list[bytes], metas: bytes) -> None:
-        """Notes which leases lose some of the keys. `metas` has the META of each."""
+        """Records the lease of each key. `metas` is the keys' concatenated `META` records."""
         lease = metas[META_SIZE - 8 : META_SIZE]
-        # Mostly all have the same lease, or none: to compare the bytes in columns takes no time.
+        # Usually all keys have the same lease, or none. Comparing byte columns detects that
+        # cheaply.
         if all(
             metas[META_SIZE - 8 + place :: META_SIZE] == lease[place : place + 1] * len(keys)
             for place in range(8)
@@ -88,16 +92,20 @@ class Deletion:
                 self.leased.setdefault(metas[end - 8 : end], []).append(key)
 
     def beside(self, again: list[bytes]) -> None:
-        """Adds keys that the same transaction has put, and deletes after the others. They may
-        lie within spans, which are removed as a whole: then no key may be in a span.
+        """Records keys that the same transaction has put and will delete after the others.
+
+        Such keys may lie inside a span, and spans are removed whole. So if there are any, all spans
+        are dissolved.
         """
         if again:
             self.again, self.spans, self.scattered = again, [], self.keys
 
 
 def write_ahead(content: Content, keys: Iterable[bytes], sub: int) -> Steps[Deletion]:
-    """Writes the events of a delete of live keys, which are given in order, as packs. `sub` is the
-    number of changes before them in their transaction.
+    """Writes the tombstone blocks for deleting `keys`, which must be live and sorted.
+
+    `sub` is the number of earlier changes in the same transaction. The keys stay live until
+    `Keyspace.bulk_delete` is called with the result.
     """
     index, live, tables = content.index, content.keys, content.tables
     deletion = Deletion()
@@ -123,7 +131,7 @@ def write_ahead(content: Content, keys: Iterable[bytes], sub: int) -> Steps[Dele
 
 
 def erase_ahead(content: Content) -> None:
-    """Removes the packs that an abandoned delete has written ahead."""
+    """Removes the tombstone blocks that an abandoned bulk delete has staged."""
     tables = content.tables
     written = tombstone_blocks.places(tables.state)
     batch = new_batch()
@@ -134,9 +142,9 @@ def erase_ahead(content: Content) -> None:
 
 
 def in_order(content: Content, keys: set[bytes]) -> Steps[Iterable[bytes]]:
-    """Sorts live keys."""
+    """Sorts a set of live keys incrementally."""
     if len(keys) * _SPARSE > len(content):
-        # To pick them from all live keys takes a tenth of the time.
+        # Filtering the sorted list of all live keys takes a tenth of the time of sorting.
         return filter(keys.__contains__, content.keys)
     left = iter(keys)
     runs: deque[list[bytes]] = deque()
@@ -147,3 +155,4 @@ def in_order(content: Content, keys: set[bytes]) -> Steps[Iterable[bytes]]:
 
 
 _SPARSE: Final = 20
+"""A set is sorted, not filtered out of all live keys, if those are this many times more."""

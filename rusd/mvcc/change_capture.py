@@ -1,4 +1,4 @@
-"""Copies the events of a keyspace as they are written, for the archive."""
+"""Change data capture: copies a keyspace's events as they are written, for the archive."""
 
 from collections.abc import Callable, Iterable, Iterator
 from io import BytesIO
@@ -11,29 +11,33 @@ from rusd.mvcc.encoding import varint
 from rusd.mvcc.tombstone_blocks import Place
 
 PUT_MARK: Final = 0x12
-"""Follows the first 12 bytes of a put's value. No value has this size, so in a piece it shows that
-a row's key and size are left out.
+"""The byte at offset 12 of a put's value in the events table.
+
+No value has this size, so in `EncodedEvents` it shows that a row's key and size are omitted.
 """
 _FULL: Final = 4 << 20
-"""Bytes of a piece. Handing a piece to a thread costs the event loop 0.3 ms, whatever its size."""
+"""Size at which a buffer is flushed. Passing it to a thread costs the event loop 0.3 ms at any
+size.
+"""
 _MORE: Final = 512 << 10
-"""Room for the last write to a buffer, mostly."""
+"""Spare buffer capacity, which usually holds the write that crosses the flush threshold."""
 _KEPT: Final = 3
-"""Buffers that wait to be used again, at most."""
+"""Maximum number of idle buffers kept for reuse."""
 
 
 class Piece(NamedTuple):
-    """Some events, as rows of their table: of each its key, the varint of its value's size, and the
-    value. A put that begins the revision after that of the event before may be its value alone.
+    """Consecutive rows of the events table, each encoded as key, value size (a varint) and value.
+
+    Key and size may be omitted for a put that starts the revision after the previous event's.
     """
 
     data: bytes | memoryview
     buffer: BytesIO | None = None
-    """Has the data, if a recorder wants it back."""
+    """The buffer behind `data`, if it should be returned with `ChangeCapture.recycle`."""
 
 
 def piece_of(events: Iterable[tuple[bytes, bytes]]) -> Piece:
-    """Makes a piece of rows that were read from the table."""
+    """Encodes rows that were read from the events table."""
     parts: list[bytes] = []
     for row, value in events:
         parts += row, varint(len(value)), value
@@ -41,48 +45,53 @@ def piece_of(events: Iterable[tuple[bytes, bytes]]) -> Piece:
 
 
 class Packs(NamedTuple):
-    """Rows of the events table that a large delete has written. They go on with a revision."""
+    """References to the tombstone blocks of a bulk delete. They may continue a revision."""
 
     rows: list[bytes]
     events: Snapshot
-    """The table with these rows."""
+    """A snapshot of the events table that contains these rows."""
 
     def pieces(self) -> Iterator[Piece]:
-        """Reads them, one after the other. Raises DamagedTableError."""
+        """Reads the blocks lazily, one chunk per block. Raises `CorruptBackendError`."""
         for row in self.rows:
             yield piece_of([(row, row_in(self.events, row))])
 
 
 class Recorder:
-    """Notes all events since it was made. Events are copied at once: soon, their memory would have
-    left the processor's cache.
+    """Captures every event of a keyspace, and passes the events to a consumer in chunks.
+
+    Each event is copied immediately, while it is still in the CPU cache.
     """
 
     def __init__(self, take: Callable[[Piece | Packs], None]) -> None:
-        """`take` gets events that were written, some at a time."""
+        """`consume` is called with each chunk of events, after they are written to the backend."""
         self._take = take
         self._free: list[BytesIO] = []
-        """Buffers that were used. The kernel needs longer to give new memory than it takes to fill
-        it.
+        """Buffers for reuse. The kernel takes longer to supply new memory than we take to
+        fill it.
         """
         self._packs: list[tuple[int, Packs]] = []
-        """Packs among the events of the buffer, each with its place there."""
+        """Tombstone blocks among the buffered events, each with its offset in the buffer."""
         self._written = 0
-        """Bytes of the buffer that `undo` leaves."""
+        """Size of the buffer's committed part, which `rollback` keeps."""
         self._following = 0
-        """The revision after that of the last event in the buffer; 0 if a key has to be written."""
+        """The revision after that of the last buffered event; 0 if the next event needs its row
+        key.
+        """
         self._buffer: BytesIO
         self._write: Callable[[bytes], int]
         self._next_buffer()
 
     def _next_buffer(self) -> None:
-        # Python would make an empty one larger in many steps, and copy what is there in each.
+        # Preallocate: an empty BytesIO grows in many steps, and copies its content in each.
         self._buffer = self._free.pop() if self._free else BytesIO(bytes(_FULL + _MORE))
         self._buffer.seek(0)
         self._write, self._following = self._buffer.write, 0
 
     def add(self, revision: int, row: bytes, value: bytes) -> None:
-        """Notes an event of a revision. Each call of the buffer costs a put about 1 % more time."""
+        """Captures one row of the events table. Each buffer write adds about 1 % to a
+        put's time.
+        """
         if revision != self._following or value[12] != PUT_MARK:
             self._write(row)
             self._write(varint(len(value)))
@@ -90,25 +99,27 @@ class Recorder:
         self._following = revision + 1
 
     def add_packs(self, packs: list[Place], events: Snapshot) -> None:
-        """Notes packs, which are read later: `events` is the table with them."""
+        """Captures tombstone blocks by reference. They are read later from the snapshot
+        `events`.
+        """
         found = Packs([place.row for place in packs], events)
         self._packs.append((self._buffer.tell(), found))
         self._following = 0
 
     def undo(self) -> None:
-        """Forgets the events since `settle`."""
+        """Discards the events captured since the last `commit`."""
         self._packs.clear()
         self._buffer.seek(self._written)
         self._following = 0
 
     def settle(self) -> None:
-        """The changes so far are written: `undo` goes back to here."""
+        """Marks the captured events as written to the backend, so that `rollback` keeps them."""
         self._written = self._buffer.tell()
         if self._written > _FULL or self._packs:
             self.cut()
 
     def cut(self) -> None:
-        """Gives away the events in the buffer, which are all written."""
+        """Passes the buffered events to the consumer. All of them must be committed."""
         if not (self._written or self._packs):
             return
         start, buffer, size = 0, self._buffer, self._written
@@ -125,7 +136,7 @@ class Recorder:
         self._take(Piece(rest, buffer))
 
     def reuse(self, piece: Piece) -> None:
-        """Takes the buffer of a piece back, which nobody reads any more; on any thread."""
+        """Takes back the buffer of a chunk that is no longer read. Safe to call from any thread."""
         if piece.buffer is not None and isinstance(piece.data, memoryview):
             piece.data.release()
             if len(self._free) < _KEPT:

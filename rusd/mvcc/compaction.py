@@ -1,9 +1,9 @@
-"""Sweeps from the tables the rows that a compaction has made unreachable.
+"""Physical compaction: deletes the backend rows that a compaction has made unreachable.
 
-Every event names the event that it replaced. So the events up to the compacted revision tell
-exactly which rows to remove: the replaced events, and the deletes. Deletes at the compacted
-revision itself stay until the next compaction, since a watcher may start there. No other row that
-stays is visited twice.
+Every event refers to the event that it replaced. So the events up to the compacted revision
+identify exactly which rows to delete: the replaced events and the tombstones. Tombstones at the
+compacted revision itself stay until the next compaction, since a watcher may start there. No other
+surviving row is visited twice.
 """
 
 from collections.abc import Iterator
@@ -16,13 +16,16 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.tombstone_blocks import events_in
 
 SLICE: Final = 500
-"""Events a slice: about a millisecond."""
+"""Events per step, which then takes about a millisecond."""
 _SLICE_BYTES: Final = 1 << 20
-"""Bytes of events after which a slice ends in any case: values may be large, and not cached."""
+"""A step also ends after this many bytes of events: values may be large and not cached."""
 
 
 def sweep(keyspace: Keyspace, most: int = SLICE) -> Iterator[int]:
-    """Removes the rows that compaction frees, in slices of `most` events; yields their numbers."""
+    """Physically compacts the backend up to the compacted revision, `max_events` per step.
+
+    Yields the number of events visited in each step but the last.
+    """
     tables = keyspace.tables
     goal = keyspace.compacted
     row, end = REVISION.pack(max(0, keyspace.swept), 0), REVISION.pack(goal + 1, 0)

@@ -1,43 +1,48 @@
-"""How keys and their changes are laid out in bytes.
+"""The storage format of keys and their history, and helpers to encode protobuf by hand.
 
-An *item* is one stored KeyValue with its protobuf field head (field 2, length-delimited): the same
-bytes are an element of RangeResponse.kvs and the body of a put's Event, so answers and watch events
-are joins of stored bytes. An *event* is a serialized mvccpb.Event.
+An *encoded KeyValue* (`kv` below) is a serialized KeyValue preceded by its protobuf tag and length
+(field 2). The same bytes are an element of RangeResponse.kvs and the body of a put's Event, so
+responses and watch events are built by concatenating stored bytes. An *event* is a serialized
+mvccpb.Event. `main` and `sub` are the main revision and the sub-revision, as in etcd.
 
 Tables (column families; integers are big-endian):
 
 ======== ============================== ==========================================================
 table    key                            value
 ======== ============================== ==========================================================
-latest   key                            META (36 bytes), item unless it is large
+latest   key                            META (36 bytes), kv unless it is large
 events   main (8), sub (4)              the event that it replaced: main (8), sub (4); event
 history  escaped key, main (8)          main of the revision that replaced it (8), its own sub (4)
 ======== ============================== ==========================================================
 
-A large item is written once, in its event: META says where. Large deletes are in `packs`.
+A large KeyValue is stored only in its event, which META points to. Bulk deletes use a format of
+their own: see `tombstone_blocks`.
 """
 
 import struct
 from typing import Final
 
 META: Final = struct.Struct(">QIQQq")
-"""mod revision, sub-revision, create revision, version, lease. The first 12 bytes are the row of
-the key's newest event in the events table."""
+"""A key's metadata record: mod revision, sub-revision, create revision, version and lease ID.
+
+The first 12 bytes are the row key of the key's newest event in the events table.
+"""
 
 META_SIZE: Final = META.size
 LARGE: Final = 1024
-"""Items of this many bytes or more are not in the latest table. Smaller items are written twice, to
-save a second look-up (4 us). Larger copies, as of objects of Kubernetes, were half of what a member
-wrote to disk, and syncs of the log waited for them.
+"""Encoded KeyValues of this size or more are not copied into the latest table.
+
+Smaller ones are stored twice, to save a second lookup (4 us). Copies of larger ones, such as
+Kubernetes objects, made up half of a member's disk writes and delayed WAL fsyncs.
 """
 REVISION: Final = struct.Struct(">QI")
 """Main and sub-revision: a key of the events table."""
 
 NO_LEASE: Final = bytes(8)
-"""The last bytes of a META without a lease."""
+"""The last 8 bytes of the `META` record of a key without a lease."""
 
 NO_REVISION: Final = bytes(12)
-"""In place of the replaced event's row, for an event whose key did not exist before."""
+"""Stands for the replaced event's row key in an event whose key did not exist before."""
 
 U64: Final = struct.Struct(">Q")
 DELETED: Final = 0x08
@@ -51,17 +56,17 @@ _U64: Final = [i.to_bytes(8, "big") for i in range(128)]
 
 
 def u32(number: int) -> bytes:
-    """A number in four bytes; a small one is looked up."""
+    """Encodes a number as 4 big-endian bytes, with a lookup table for small numbers."""
     return _U32[number] if number < 128 else number.to_bytes(4, "big")
 
 
 def u64(number: int) -> bytes:
-    """A number in eight bytes; a small one is looked up."""
+    """Encodes a number as 8 big-endian bytes, with a lookup table for small numbers."""
     return _U64[number] if number < 128 else number.to_bytes(8, "big")
 
 
 def varint(number: int) -> bytes:
-    """A non-negative protobuf varint. Tables of 14 bits make it a look-up or two."""
+    """Encodes a non-negative number as a protobuf varint, 14 bits per table lookup."""
     if number < 128:
         return _ONE[number]
     if number < 16384:
@@ -70,8 +75,10 @@ def varint(number: int) -> bytes:
 
 
 def varint_at(message: bytes, position: int, most: int = 9) -> tuple[int, int]:
-    """The number at a position, and the position after it. Raises IndexError at the end, and for a
-    number of more than `most` bytes: with nine, it is less than 2^63.
+    """Decodes the varint at `position`, and returns it with the position after it.
+
+    Raises IndexError if the varint is truncated or longer than `max_bytes`. The default of 9 bytes
+    keeps the result below 2^63.
     """
     number = message[position]
     if number < 128:
@@ -87,7 +94,7 @@ def varint_at(message: bytes, position: int, most: int = 9) -> tuple[int, int]:
 
 
 def u64_at(data: bytes, position: int) -> int:
-    """A number of eight bytes: in compiled modules, in a tenth of the time that `Struct` takes."""
+    """Decodes 8 big-endian bytes at `position`. Compiled, this is ten times as fast as `Struct`."""
     return (
         data[position] << 56
         | data[position + 1] << 48
@@ -101,17 +108,17 @@ def u64_at(data: bytes, position: int) -> int:
 
 
 def signed_varint(number: int) -> bytes:
-    """An int64 varint: negative numbers take ten bytes, as two's complement."""
+    """Encodes an int64 as a varint. Negative numbers take ten bytes, in two's complement."""
     return varint(number if number >= 0 else number + (1 << 64))
 
 
 def field(tag: bytes, body: bytes) -> bytes:
-    """A length-delimited protobuf field."""
+    """Encodes a length-delimited protobuf field."""
     return tag + varint(len(body)) + body
 
 
 def item_of(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
-    """The item of a KeyValue, with fields in protobuf's order and zero values left out."""
+    """Encodes a KeyValue as field 2, in protobuf's field order and without empty fields."""
     return field(
         b"\x12",
         b"".join(
@@ -128,17 +135,20 @@ def item_of(key: bytes, create: int, mod: int, version: int, value: bytes, lease
 
 
 def delete_event(key: bytes, mod: int) -> bytes:
-    """The Event of a delete: its KeyValue has only the key and the revision that deleted it."""
+    """Encodes a DELETE Event, whose KeyValue has only the key and the deleting revision."""
     return b"\x08\x01" + field(b"\x12", b"\x0a" + varint(len(key)) + key + b"\x18" + varint(mod))
 
 
 def escape(key: bytes) -> bytes:
-    """A key as a prefix in the history table: order is kept and no escaped key starts another."""
+    """Escapes a key for use as a row key prefix in the history table.
+
+    Escaping preserves the order of keys, and no escaped key is a prefix of another.
+    """
     return key.replace(b"\x00", b"\x00\xff") + b"\x00\x01"
 
 
 def history_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]:
-    """Bounds in the history table of a range of keys."""
+    """Returns the bounds in the history table that cover the key range [start, end)."""
 
     def bound(key: bytes) -> bytes:
         return key.replace(b"\x00", b"\x00\xff")
@@ -147,12 +157,12 @@ def history_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]
 
 
 def unescape(row: bytes) -> bytes:
-    """The key in a row's key of the history table."""
+    """Extracts the client's key from a row key of the history table."""
     return row[:-10].replace(b"\x00\xff", b"\x00")
 
 
 def event_key(event: bytes) -> bytes:
-    """The key that an event, or an item, is about."""
+    """Extracts the key from a serialized Event or an encoded KeyValue."""
     position = 3 if event[0] == DELETED else 1
     while event[position] > 127:
         position += 1
@@ -168,5 +178,5 @@ def event_key(event: bytes) -> bytes:
 
 
 def range_end(end: bytes) -> bytes | None:
-    r"""The exclusive end of a range request, None for "to the last key" (`\0`)."""
+    r"""Returns the exclusive end for a request's `range_end`, or None for `\0` (unbounded)."""
     return None if end == b"\x00" else end

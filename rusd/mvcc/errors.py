@@ -1,20 +1,20 @@
-"""Errors of requests to the keyspace. `rusd/api/errors.py` gives each its etcd text and code."""
+"""Errors raised by keyspace requests. `rusd.api.errors` maps each to a gRPC code and message."""
 
 
 class KeyspaceError(Exception):
-    """A request that the keyspace refuses; the keyspace is unchanged."""
+    """Base class for requests that the keyspace rejects without changing anything."""
 
 
 class CompactedError(KeyspaceError):
-    """The revision asked for was compacted."""
+    """The requested revision has been compacted."""
 
 
 class FutureRevisionError(KeyspaceError):
-    """The revision asked for does not exist yet."""
+    """The requested revision does not exist yet."""
 
 
 class KeyNotFoundError(KeyspaceError):
-    """ignore_value or ignore_lease on a key that does not exist."""
+    """A put sets `ignore_value` or `ignore_lease` for a key that does not exist."""
 
 
 class LeaseNotFoundError(KeyspaceError):
@@ -22,16 +22,16 @@ class LeaseNotFoundError(KeyspaceError):
 
 
 class TooManyKeysError(KeyspaceError):
-    """A transaction covers more keys than a member can handle while other writes wait."""
+    """A transaction covers so many keys that it would block other writes for too long."""
 
 
 class UnknownTimeError(KeyspaceError):
-    """It is not known which revision was the latest at the time asked for."""
+    """No revision is known for the requested point in time."""
 
 
 class TooManyGroupsError(KeyspaceError):
-    """The keys have too many prefixes of the depth asked for."""
+    """Grouping the keys by prefix at the requested depth gives too many groups."""
 
 
 class AnswerTooLargeError(Exception):
-    """A response larger than gRPC can carry. The caller must undo its transaction."""
+    """A response exceeds gRPC's message size limit. The caller must roll back its transaction."""

@@ -1,6 +1,7 @@
-"""Three writes that have a path of their own, since nearly all are one of them: Kubernetes' update,
-a put of a key and a value, and a transaction of puts alone. They are recognized by their bytes,
-without protobuf.
+"""Fast paths for the three kinds of write that make up nearly all traffic.
+
+These are a put with only key and value, Kubernetes' compare-and-put transaction, and a transaction
+of only puts. They are parsed directly from the wire bytes, without the protobuf library.
 """
 
 from typing import Final
@@ -12,8 +13,9 @@ from rusd.mvcc.txn import PUT, RANGE, Need, PlainPut, Plan, Result, response
 
 
 def plain_put(message: bytes) -> PlainPut | None:
-    """The put in a serialized PutRequest with a key and a value alone, in a fourth of the time that
-    protobuf takes; None if there is something else, or no key.
+    """Parses a PutRequest that has only a key and a value, four times as fast as protobuf.
+
+    Returns None for any other request, including one without a key.
     """
     try:
         if message[0] != 0x0A:
@@ -30,7 +32,10 @@ def plain_put(message: bytes) -> PlainPut | None:
 
 
 class GuardedPut:
-    """Kubernetes' update. Does what its `Plan` would do, in about half the time."""
+    """Kubernetes' update transaction: put if a key's mod revision matches, else optionally get.
+
+    Equivalent to the request's `TxnPlan`, and about twice as fast.
+    """
 
     __slots__ = ("expected", "guard", "key", "lease", "read", "value")
 
@@ -46,12 +51,14 @@ class GuardedPut:
         """The key to read if the compare fails; empty for none."""
 
     def needs(self) -> list[Need]:
-        """As those of a `Plan`."""
+        """Returns the permissions that the transaction requires, like
+        `TxnPlan.required_permissions`.
+        """
         needs = [(False, self.guard, b"", 0), (True, self.key, b"", self.lease)]
         return needs if self.read in (b"", self.guard) else [*needs, (False, self.read, b"", 0)]
 
     def apply(self, keyspace: Keyspace) -> Result:
-        """Raises LeaseNotFoundError; then nothing has changed."""
+        """Applies the transaction. Raises `LeaseNotFoundError` without changing anything."""
         content = keyspace.content
         counters = keyspace.counters
         counters.txns += 1
@@ -75,11 +82,14 @@ class GuardedPut:
 _PUT_DONE: Final = [
     b"\x10\x01\x1a" + bytes((size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)
 ]
-"""TxnResponse: succeeded, and a put's response whose header has a revision of so many bytes."""
+"""The TxnResponse of one successful put up to its revision, by the size of that varint."""
 
 
 class ManyPuts:
-    """Puts of different keys, as one revision. Does what its `Plan` would do, in half the time."""
+    """A transaction of unconditional puts to distinct keys.
+
+    Equivalent to the request's `TxnPlan`, and twice as fast.
+    """
 
     __slots__ = ("requests",)
 
@@ -87,14 +97,18 @@ class ManyPuts:
 
     def __init__(self, requests: list[tuple[bytes, bytes, int]]) -> None:
         self.requests = requests
-        """Key, value and lease of each."""
+        """Key, value and lease ID of each put."""
 
     def needs(self) -> list[Need]:
-        """As those of a `Plan`."""
+        """Returns the permissions that the transaction requires, like
+        `TxnPlan.required_permissions`.
+        """
         return [(True, key, b"", lease) for key, _, lease in self.requests]
 
     def apply(self, keyspace: Keyspace) -> Result:
-        """Raises LeaseNotFoundError; then nothing has changed."""
+        """Applies all puts as one revision. Raises `LeaseNotFoundError` without changing
+        anything.
+        """
         requests, leases = self.requests, keyspace.leases
         counters = keyspace.counters
         counters.txns += 1
@@ -109,13 +123,15 @@ class ManyPuts:
 
 
 Txn = Plan | GuardedPut | ManyPuts
-"""A transaction, as it is applied."""
+"""A parsed transaction in any of its forms, ready to be applied."""
 
 
 def known_txn(message: bytes, most: int = 1 << 62) -> GuardedPut | ManyPuts | None:
-    """The transaction of one of these kinds in a serialized one, in a tenth of the time that
-    protobuf and `Plan` take. None if the message has not the fields, in the order, that are
-    expected, and for more than `most` puts.
+    """Parses a serialized TxnRequest that has a fast path, ten times as fast as protobuf and
+    `TxnPlan`.
+
+    Returns None if the message lacks the expected fields in the expected order, or has more than
+    `max_puts` puts.
     """
     try:
         return _guarded_put(message) if message[0] == 0x0A else _many_puts(message, most)
@@ -137,8 +153,10 @@ def _many_puts(message: bytes, most: int) -> ManyPuts | None:
 
 
 def _put_at(message: bytes, position: int) -> tuple[bytes, bytes, int, int]:
-    """Key, value and lease of the put in the RequestOp whose size is at a position, and the
-    position after it. Raises IndexError if anything else is there.
+    """Parses a RequestOp that holds a put, starting at its length prefix.
+
+    Returns key, value, lease ID and the position after the RequestOp. Raises IndexError for
+    anything but a simple put.
     """
     size, position = varint_at(message, position)
     end = position + size
@@ -181,7 +199,7 @@ def _guarded_put(message: bytes) -> GuardedPut | None:
     key, value, lease, end = _put_at(message, end + 1)
     read = b""
     if end < len(message):
-        # The range, in a RequestOp: a key alone.
+        # The failure branch: a RequestOp with a range that has only a key.
         size, position = varint_at(message, end + 1)
         if message[end] != 0x1A or position + size != len(message) or message[position] != 0x0A:
             return None

@@ -1,9 +1,9 @@
-"""Two hashes of a keyspace, by which members are compared.
+"""Hashes of a keyspace, used to detect corruption by comparing members.
 
-`hash_keys` covers the keys that can be read at one revision. Compaction does not change that, so
-members agree no matter when each of them compacts. `hash_history` covers all stored events, old
-revisions included. It finds more differences, but can be compared only between members that have
-compacted up to the same revision.
+`hash_keys` covers the keys visible at one revision. Compaction does not change those, so members
+agree whenever each of them compacts. `hash_history` covers all stored events, including old
+revisions. It detects more differences, but is comparable only between members with the same
+compacted revision.
 """
 
 from collections.abc import Generator, Iterator
@@ -20,13 +20,13 @@ from rusd.mvcc.ranges import check_revision
 from rusd.mvcc.tombstone_blocks import events_in
 
 _SLICE_BYTES: Final = 1 << 18
-"""Bytes that are hashed between two pauses: half a millisecond. A put waits for several of them."""
+"""Bytes hashed per step: half a millisecond. A concurrent put waits for several steps."""
 _ROW_BYTES: Final = 500
-"""A step to the next row takes as long as hashing so many bytes."""
+"""The cost of advancing to the next row, expressed as bytes hashed in the same time."""
 
 
 class HashResult(NamedTuple):
-    """A hash, the revision up to which it was taken, and the compacted revision below it."""
+    """A keyspace hash, with the revision that it covers and the compacted revision at that time."""
 
     hash: int
     revision: int
@@ -34,14 +34,16 @@ class HashResult(NamedTuple):
 
 
 def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashResult]:
-    """Hash of a range over all keys at a revision (0 or less: the latest), as of the first step,
-    which raises CompactedError and FutureRevisionError.
+    """Incrementally hashes all keys and values visible at `revision` (0 or less: the latest).
+
+    The first step fixes the state that is hashed, and raises `CompactedError` or
+    `FutureRevisionError`.
     """
     revision, compacted = _bounds(keyspace, revision)
-    # Beyond the keyspace's revision there may be events that a large delete writes ahead.
+    # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
     end, now = (REVISION.pack(each + 1, 0) for each in (revision, keyspace.revision))
     tables = keyspace.tables
-    # All three show the tables as of now, whatever is written or swept before the last step.
+    # All three see the backend as of now, regardless of later writes and physical compaction.
     latest, later = rows(tables.latest, b"", None), events_in(tables.events, end, now)
     events = tables.events.snapshot()
     # A sum does not depend on the order: keys that changed after the revision come last here. The
@@ -59,14 +61,16 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashRe
 
 
 Found = tuple[bytes, bytes | memoryview]
-"""The row of an event and the item there, which is empty if it does not count. No part of a value
-is copied: that took as long as its checksum."""
+"""The row key of an event and its encoded KeyValue, which is empty if it is not to be hashed.
+
+A memoryview avoids copying the value, which took as long as checksumming it.
+"""
 
 
 def _unchanged(
     latest: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
 ) -> Iterator[Found]:
-    """Each live key, unless its last change is not before `end`."""
+    """Yields each live key's KeyValue, or an empty one if it was modified at or after `end`."""
     for _, value in latest:
         row = value[: REVISION.size]
         if row >= end:
@@ -80,7 +84,9 @@ def _unchanged(
 def _replaced(
     later: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
 ) -> Iterator[Found]:
-    """For each event the one that it replaced, unless there was none, or it is before `end`."""
+    """Yields the KeyValue that each later event replaced if it predates `end`, else an
+    empty one.
+    """
     for _, value in later:
         row = value[: REVISION.size]
         is_found = NO_REVISION != row < end
@@ -88,8 +94,10 @@ def _replaced(
 
 
 def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, HashResult]:
-    """CRC-32 of all events up to a revision (0 or less: the latest) that no compaction has removed;
-    to be started when all is swept. Raises CompactedError and FutureRevisionError.
+    """Incrementally computes the CRC-32 of all uncompacted events up to `revision`.
+
+    A revision of 0 or less means the latest. Physical compaction must have finished before the
+    first step. Raises `CompactedError` or `FutureRevisionError`.
     """
     revision, compacted = _bounds(keyspace, revision)
     events = events_in(keyspace.tables.events, b"", REVISION.pack(revision + 1, 0))
@@ -104,6 +112,6 @@ def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, Has
 
 
 def _bounds(keyspace: Keyspace, revision: int) -> tuple[int, int]:
-    """The revision that is meant, and the compacted one."""
+    """Validates a requested revision, and returns the effective and the compacted revision."""
     check_revision(keyspace, revision)
     return revision if revision > 0 else keyspace.revision, keyspace.compacted

@@ -1,5 +1,7 @@
-"""Deletes and transactions about thousands of keys: in steps, with other work in between, but no
-other request. What takes long is done ahead; then the operations take effect at once.
+"""Applies deletes and transactions that cover thousands of keys incrementally.
+
+The event loop runs between steps, but no other request is applied. The slow parts are prepared
+first; then all operations take effect in one step.
 """
 
 from collections.abc import Iterable, Iterator
@@ -17,22 +19,28 @@ from rusd.mvcc.txn import DELETE_RANGE, PUT, TXN, Operation, Path, Plan, Prepare
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
 
 _READ: Final = 500
-"""Keys whose items are read in a step."""
+"""Keys whose values are read per step."""
 
 _FEW: Final = 100
-"""An operation about no more keys than this is carried out at once."""
+"""An operation on at most this many keys is executed without preparation."""
 
 _MOST_AT_ONCE: Final = 200_000
-"""The most keys that a transaction may read again after it has changed some of them: that takes a
-tenth of a second, and cannot be done ahead."""
+"""Limit on the keys that a transaction reads in ranges that it has modified.
+
+Such reads cannot be prepared, and this many keys block the event loop for 0.1 s.
+"""
 
 _MOST_KEYS: Final = 5_000_000
-"""The most keys that a transaction's ranges may cover, summed. So many take seconds, and other
-writes wait meanwhile."""
+"""Limit on the total number of keys in a transaction's ranges.
+
+This many take seconds, during which other writes wait.
+"""
 
 
 def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Result:
-    """Applies a DeleteRangeRequest. Raises NotAtOnceError for very many keys."""
+    """Applies a DeleteRangeRequest. Raises `IncrementalApplyRequiredError` if it covers
+    many keys.
+    """
     number = count(keyspace.content, request)
     if number and number + len(keyspace.content.unwritten.changed) > LARGE:
         raise NotAtOnceError(_delete_in_steps(keyspace, request))
@@ -50,7 +58,11 @@ def _delete_in_steps(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[R
 
 
 def apply(keyspace: Keyspace, plan: Plan) -> Result:
-    """Applies a transaction. Raises NotAtOnceError for one about very many keys, or the past."""
+    """Applies a transaction, and returns its revision and response body.
+
+    Raises `IncrementalApplyRequiredError` if it covers many keys or reads at a given revision, and
+    `TooManyKeysError` beyond `_MAX_TXN_KEYS`.
+    """
     content = keyspace.content
     number = _span(content, plan.spans)
     if number > _MOST_KEYS:
@@ -71,19 +83,20 @@ def _apply_in_steps(keyspace: Keyspace, plan: Plan) -> Steps[Result]:
 
 
 def compares_many(keyspace: Keyspace, plan: Plan) -> bool:
-    """Whether the compares of a transaction of ranges are about very many keys. Such a transaction
-    is to be applied like one that writes: in steps, between which no key changes.
+    """Returns whether the compares of a read-only transaction cover many keys.
+
+    Such a transaction must be applied like a write, so that no key changes between its steps.
     """
     return _span(keyspace.content, plan.compares) > LARGE
 
 
 def _span(content: Content, requests: Iterable[txn.Span]) -> int:
-    """Number of keys that ranges cover, summed."""
+    """Returns the total number of live keys in the ranges of `requests`."""
     return sum(count(content, request) for request in requests)
 
 
 def _choose(content: Content, plan: Plan) -> Steps[Path]:
-    """Evaluates the compares, and returns a path whose operations may be replaced."""
+    """Evaluates the compares incrementally, and returns a copy of the chosen branch."""
     succeeded = True
     for compare in plan.compares:
         if not (yield from _holds(content, compare)):
@@ -106,7 +119,7 @@ def _holds(content: Content, compare: Compare) -> Steps[bool]:
 
 
 def _prepare(keyspace: Keyspace, path: Path) -> Steps[None]:
-    """Puts a `Prepared` in place of each operation that takes long."""
+    """Replaces each slow operation of a branch with a `PreparedOp`."""
     content = keyspace.content
     # The keys that the operations so far put, and those that they delete.
     put: set[bytes] = set()
@@ -146,7 +159,7 @@ def _prepare(keyspace: Keyspace, path: Path) -> Steps[None]:
 
 
 def _in_order(path: Path) -> Iterator[tuple[list[Operation], int]]:
-    """The places of all operations of a path, nested ones too, in the order of execution."""
+    """Yields the list and index of each operation, including nested ones, in execution order."""
     for place, (kind, request) in enumerate(path.operations):
         if kind == TXN:
             yield from _in_order(request)
@@ -155,7 +168,7 @@ def _in_order(path: Path) -> Iterator[tuple[list[Operation], int]]:
 
 
 def _sees(request: RangeRequest, put: set[bytes], clears: list[DeleteRangeRequest]) -> bool:
-    """Whether a read is about keys that operations before it change."""
+    """Returns whether a read overlaps earlier puts or deletes of its transaction."""
     end = range_end(request.range_end)
     return any(_is_in(request, key) for key in put) or any(
         (end is None or clear.key < end)
@@ -165,7 +178,7 @@ def _sees(request: RangeRequest, put: set[bytes], clears: list[DeleteRangeReques
 
 
 def _is_in(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
-    """Whether a request is about a key."""
+    """Returns whether a request's key or range contains `key`."""
     if not request.range_end:
         return key == request.key
     end = range_end(request.range_end)
@@ -175,7 +188,7 @@ def _is_in(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
 def _items_in(
     content: Content, request: RangeRequest, put: set[bytes]
 ) -> Steps[dict[bytes, bytes]]:
-    """The items of a range's keys, but for those that the transaction has put."""
+    """Reads a range's encoded KeyValues by key, except those that the transaction has put."""
     items: dict[bytes, bytes] = {}
     keys = txn.keys_in(content, request)
     size = 0
@@ -193,7 +206,7 @@ def _items_in(
 
 
 def _read_again(keyspace: Keyspace, request: RangeRequest, known: dict[bytes, bytes]) -> bytes:
-    """Reads a range that the transaction has changed. `known` has the items that it has not."""
+    """Reads a range that the transaction has modified. `prefetched` holds its unmodified keys."""
     return run(read_range(keyspace, request, known))
 
 
@@ -204,8 +217,10 @@ def _delete_ahead(
     again: list[bytes],
     before: int,
 ) -> Steps[tuple[Deletion, bytes]]:
-    """Prepares a large delete of `keys`, after `before` changes of the same transaction, which has
-    put the keys `again`. Returns the deletion, and the response's body without their values.
+    """Stages a bulk delete of `keys` that follows `earlier_changes` changes in its transaction.
+
+    Returns the bulk delete and the response body, which still lacks the previous values of
+    `keys_put_in_txn`.
     """
     content = keyspace.content
     keyspace.counters.deletes += len(keys)

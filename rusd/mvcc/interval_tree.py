@@ -1,4 +1,4 @@
-"""Finds the ranges that hold a key among many, in O(log n) and a little for each one found."""
+"""An interval tree that finds the k of n key ranges that contain a key, in about O(log n + k)."""
 
 from bisect import bisect_left, bisect_right
 from typing import Final, Generic, TypeVar
@@ -6,27 +6,33 @@ from typing import Final, Generic, TypeVar
 T = TypeVar("T")
 
 _WIDTH: Final = 32
-"""Parts of a node, at most."""
+"""Maximum number of entries in a tree node."""
 _MOST_APART: Final = 1 << 14
-"""Ranges in one list, at most: adding one moves those after it."""
+"""Limit on the sorted list of disjoint ranges, in which an insert takes linear time."""
 
 
 class RangeIndex(Generic[T]):
-    """Items by range. An `end` is exclusive; None for all keys from `start` on."""
+    """Maps key ranges [start, end) to items, and finds the ranges that contain a key.
+
+    An `end` of None means unbounded. Only overlapping ranges need the tree; the common kinds are
+    kept in faster structures.
+    """
 
     def __init__(self) -> None:
         self._keys: dict[bytes, T] = {}
-        """Items of ranges that hold one key."""
+        """Items of single-key ranges, by key."""
         self._open_starts: list[bytes] = []
         self._open: list[T] = []
-        """Items of ranges without an end, in the order of their starts."""
+        """Items of unbounded ranges, sorted by start key."""
         self._apart_starts: list[bytes] = []
         self._apart: dict[bytes, tuple[bytes, T]] = {}
-        """End and item, by start, of ranges that do not overlap each other. Most clusters' watchers
-        have no other ranges. A key's range is found in 0.3 us here, in 4 us in the tree.
+        """End and item of mutually disjoint ranges, by start key.
+
+        In most clusters, watchers have no other ranges. A lookup takes 0.3 us here and 4 us in the
+        tree.
         """
         self._root: _Node[T] = _Node([], [], [], [])
-        """All other ranges, in a tree."""
+        """The B-tree with all other ranges."""
 
     def add(self, start: bytes, end: bytes | None, item: T) -> None:
         """Adds a range, which must be new and not empty."""
@@ -46,8 +52,8 @@ class RangeIndex(Generic[T]):
             if before[0] < end:
                 self._add_to_tree(start, end, item)
                 return
-            # The earlier range is the wider one, and goes to the tree: so a single range over all
-            # others does not drive them all there.
+            # Move the enclosing range to the tree instead. Otherwise one range that covers all
+            # others would force them all into the tree.
             position -= 1
             wide = starts.pop(position)
             del apart[wide]
@@ -67,6 +73,7 @@ class RangeIndex(Generic[T]):
             )
 
     def remove(self, start: bytes, end: bytes | None) -> None:
+        """Removes a range, which must be present."""
         if end is None:
             position = bisect_left(self._open_starts, start)
             del self._open_starts[position], self._open[position]
@@ -80,7 +87,7 @@ class RangeIndex(Generic[T]):
                 self._root = self._root.children[0]
 
     def find(self, key: bytes) -> list[T]:
-        """The items of all ranges that hold a key."""
+        """Returns the items of all ranges that contain `key`."""
         found = self._open[: bisect_right(self._open_starts, key)]
         if key in self._keys:
             found.append(self._keys[key])
@@ -94,13 +101,15 @@ class RangeIndex(Generic[T]):
 
 
 def is_single(start: bytes, end: bytes | None) -> bool:
-    """Whether a range holds one key."""
+    """Returns whether the range [start, end) contains exactly one key."""
     return end == start + b"\x00"
 
 
 class _Node(Generic[T]):
-    """A node of a B-tree of ranges in order, with the greatest end in each of its parts. A search
-    looks into at most one part a level in vain. A node stays small until it is empty.
+    """A node of a B-tree of sorted ranges, augmented with the greatest end in each entry.
+
+    A search visits at most one child per level without a match. Underfull nodes are not merged;
+    they are removed when empty.
     """
 
     __slots__ = ("children", "ends", "items", "ranges")
@@ -113,13 +122,13 @@ class _Node(Generic[T]):
         items: list[T] | None = None,
     ) -> None:
         self.ranges = ranges
-        """The first range of each part."""
+        """The first range of each entry."""
         self.ends = ends
-        """The greatest end in each part."""
+        """The greatest range end in each entry."""
         self.children = children
-        """The parts of an inner node."""
+        """The entries of an inner node."""
         self.items = items or []
-        """The parts of a leaf."""
+        """The entries of a leaf."""
 
     def add(self, new: tuple[bytes, bytes], item: T) -> "_Node[T] | None":
         """Adds a range. Returns the right half of the node if it had to be split."""
@@ -164,8 +173,9 @@ class _Node(Generic[T]):
         self.ends[position] = max(child.ends)
 
     def find(self, key: bytes, after: tuple[bytes], found: list[T]) -> None:
-        """Adds the items of all ranges that hold a key. `after` sorts after all ranges that begin
-        at the key or before it, and before all others.
+        """Appends to `found` the items of all ranges that contain `key`.
+
+        `upper_bound` sorts after all ranges that start at or before the key, and before all others.
         """
         last = bisect_left(self.ranges, after)
         if self.children:

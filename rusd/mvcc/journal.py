@@ -38,10 +38,10 @@ _CHANGE_KEY: Final = Struct(">QQ")
 
 
 class Mark(NamedTuple):
-    """The end of a log entry."""
+    """The journal record that ends a log entry, with the revision reached by then."""
 
     entry: int
-    """Its log index."""
+    """The entry's log index."""
     revision: int
     checksum: int
     """CRC-32C of the data of all entries since the journal was started."""

@@ -1,5 +1,7 @@
-"""The META of each live key, in many dictionaries. Python copies a whole dictionary when it is
-full: with 1.4 million keys in one, all members stood still for 260 ms (decision 0058).
+"""The in-memory index from each live key to its metadata.
+
+The index is sharded because Python copies a whole dictionary when it grows: with 1.4 million keys
+in one, all members stalled for 260 ms (decision 0058).
 """
 
 from collections.abc import Iterator
@@ -11,16 +13,19 @@ _SHARDS: Final = 31
 
 
 class Index:
-    """A mapping of keys to their `records.META`. Its order differs from process to process."""
+    """Maps live keys to their `encoding.META` records. Iteration order differs between
+    processes.
+    """
 
     def __init__(self) -> None:
         self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]
 
     def shard(self, key: bytes) -> dict[bytes, bytes]:
-        """The dictionary that has a key, or is to get it."""
+        """Returns the dictionary in which `key` belongs."""
         return self._shards[hash(key) % _SHARDS]
 
     def get(self, key: bytes) -> bytes | None:
+        """Returns the `META` record of a key, or None if the key is not live."""
         return self.shard(key).get(key)
 
     def __contains__(self, key: bytes) -> bool:
@@ -30,10 +35,10 @@ class Index:
         return chain.from_iterable(self._shards)
 
     def metas(self, keys: list[bytes]) -> list[bytes]:
-        """The META of each of some live keys. Raises KeyError."""
+        """Returns the `META` records of live keys. Raises KeyError for any other key."""
         return [self.shard(key)[key] for key in keys]
 
     def remove_all(self, keys: list[bytes]) -> None:
-        """Removes some live keys. Raises KeyError."""
+        """Removes live keys. Raises KeyError for any other key."""
         for key in keys:
             del self.shard(key)[key]

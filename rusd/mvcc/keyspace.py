@@ -1,5 +1,7 @@
-"""The keyspace: its content, changed in transactions. A transaction is some calls of `put` and
-`delete`, then `end`; `write` hands the changes to RocksDB, `undo` takes them back.
+"""The MVCC keyspace and its write transactions.
+
+A transaction is a series of `put` and `delete` calls followed by `end_txn`. Changes accumulate in a
+batch until `write` passes them to RocksDB or `rollback` discards them.
 """
 
 from collections import deque
@@ -47,12 +49,11 @@ from rusd.mvcc.sorted_keys import Keys
 from rusd.mvcc.state import Change, Content
 
 Transaction = tuple[int, Iterable[Change]]
-"""A revision and its changes, in the order in which they were made: a list, or for a very large
-transaction `StoredChanges`."""
+"""A revision and its changes in order: a list, or `StoredChanges` for a very large transaction."""
 
 
 class StoredChanges:
-    """The changes of one revision, read back from the events table each time."""
+    """The changes of one revision, read from the events table on each iteration."""
 
     def __init__(self, tables: Tables, revision: int) -> None:
         self._tables, self._revision = tables, revision
@@ -65,34 +66,42 @@ class StoredChanges:
 
 
 class Attachments(Protocol):
-    """The leases as the keyspace needs them: which keys are attached to which lease."""
+    """The keyspace's view of the lessor: which leases exist, and which keys are attached
+    to each.
+    """
 
-    def attach(self, lease: int, key: bytes) -> None: ...
-    def detach(self, lease: int, key: bytes) -> None: ...
-    def detach_all(self, lease: int, keys: list[bytes]) -> None: ...
+    def attach(self, lease: int, key: bytes) -> None:
+        """Attaches a key to a lease."""
+
+    def detach(self, lease: int, key: bytes) -> None:
+        """Detaches a key from its lease."""
+
+    def detach_all(self, lease: int, keys: list[bytes]) -> None:
+        """Detaches several keys from one lease."""
+
     def settle(self) -> None:
-        """The changes so far are written: `undo` goes back to here."""
+        """Marks the changes so far as written, so that `rollback` keeps them."""
 
     def undo(self) -> None:
-        """Takes back all changes since `settle`."""
+        """Reverts all changes since the last `commit`."""
 
     def __contains__(self, lease: int) -> bool: ...
 
 
 @dataclass(slots=True)
 class Counters:
-    """Numbers of operations since the start, for metrics."""
+    """Operation counts since the member started, for metrics."""
 
     puts: int = 0
     deletes: int = 0
     ranges: int = 0
     txns: int = 0
     swept: int = 0
-    """Events that compaction has looked at."""
+    """Events visited by physical compaction."""
 
 
 class Keyspace:
-    """The keyspace of one member. Not thread-safe: the event loop owns it."""
+    """One member's multi-version key-value store. Not thread-safe: the event loop owns it."""
 
     def __init__(
         self,
@@ -102,15 +111,15 @@ class Keyspace:
         now: Callable[[], float] = monotonic,
     ) -> None:
         self.content = Content(tables, cache_bytes, leases.attach)
-        """Replaced by a snapshot, between two entries of the log."""
+        """Replaced when a snapshot is installed, which happens only between two log entries."""
         self.now = now
-        """Seconds: a read that takes long pauses after some."""
+        """Monotonic clock in seconds, by which long reads decide when to yield."""
         self.leases = leases
         self.counters = Counters()
         self.on_damage: Callable[[DamagedTableError], None] = lambda _: None
         """Called when a read is answered with an error because the tables are damaged."""
         self.transactions: list[Transaction] = []
-        """Transactions that the watchers were not given yet; kept only while `watched`."""
+        """Transactions not yet passed to the watchers. Collected only while `has_watchers`."""
         self.watched = False
         self.recorder: Recorder | None = None
         """Copies all events while this member writes the archive."""
@@ -118,7 +127,7 @@ class Keyspace:
         """Set while the cluster has an archive."""
 
     def exchange(self, other: "Keyspace") -> None:
-        """Swaps contents with another keyspace. Reads under way finish on the old one."""
+        """Swaps state with another keyspace. Reads in progress finish on the old state."""
         assert self.content.unwritten.batch.is_empty(), "an entry is being applied"
         self.content, other.content = other.content, self.content
 
@@ -128,34 +137,42 @@ class Keyspace:
 
     @property
     def revision(self) -> int:
+        """The current revision."""
         return self.content.revision
 
     @property
     def compacted(self) -> int:
+        """The revision of the last compaction, or `NEVER_COMPACTED`."""
         return self.content.compacted
 
     @property
     def swept(self) -> int:
+        """The last compacted revision whose physical compaction has finished."""
         return self.content.swept
 
     @property
     def log_extent(self) -> LogExtent:
+        """How much of the Raft log has been applied to this keyspace."""
         return self.content.log_extent
 
     def get(self, key: bytes) -> bytes | None:
+        """Returns a key's encoded KeyValue, or None if it is not live. Raises
+        `CorruptBackendError`.
+        """
         return self.content.get(key)
 
     def live(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+        """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""
         return self.content.live(start, end)
 
     def inner_header(self) -> bytes:
-        """Field 1 of a response inside a transaction: a header with the read revision alone."""
+        """Returns the header field of a response inside a transaction. It has only the revision."""
         under_way = self.content.unwritten
         packed = under_way.revision_varint if under_way.sub else varint(self.content.revision)
         return b"\x0a" + varint(len(packed) + 1) + b"\x18" + packed
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
-        """Writes a key in the transaction under way. The lease must exist, or be 0."""
+        """Writes a key in the current transaction. `lease` must be 0 or an existing lease ID."""
         content = self.content
         unwritten, tables = content.unwritten, content.tables
         unwritten.changed.append(key)
@@ -179,8 +196,8 @@ class Keyspace:
             lease_field = b"\x30" + signed_varint(lease)
             lease_bytes = lease.to_bytes(8, "big", signed=True)
             self.leases.attach(lease, key)
-        # Compiled, a format of %b alone only copies its parts: a join makes a view of each, and
-        # `META.pack` an object of each number.
+        # When compiled, a format of only %b just copies its parts. A join would allocate a view per
+        # part, and `META.pack` an object per number.
         meta = b"%b%b%b%b" % (place, create, u64(version), lease_bytes)
         head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
             varint(len(key)),
@@ -209,7 +226,7 @@ class Keyspace:
             self.recorder.add(unwritten.revision, place, event)
 
     def delete(self, key: bytes) -> None:
-        """Deletes a live key in the transaction under way."""
+        """Deletes a live key in the current transaction."""
         content = self.content
         unwritten, tables = content.unwritten, content.tables
         unwritten.changed.append(key)
@@ -234,7 +251,7 @@ class Keyspace:
             self.recorder.add(unwritten.revision, revision, stored)
 
     def delete_together(self, deletion: Deletion) -> None:
-        """Deletes very many live keys, whose events `deletion.write_ahead` has written."""
+        """Deletes many live keys in the current transaction, after `stage_tombstones` has run."""
         content, keys = self.content, deletion.keys
         unwritten, live, latest = content.unwritten, content.keys, content.tables.latest_family
         unwritten.changed += keys
@@ -250,7 +267,8 @@ class Keyspace:
         else:
             deque(map(live.remove, deletion.scattered), maxlen=0)
         if unwritten.sub:
-            # Items that this transaction has put are not in the tables yet: keep them.
+            # Values that this transaction has put are not in the backend yet, so they must stay
+            # cached.
             for items in (content.recent, content.older):
                 deque(map(items.pop, keys, repeat(None)), maxlen=0)
         else:
@@ -263,7 +281,9 @@ class Keyspace:
         unwritten.sub += len(keys)
 
     def end(self) -> int:
-        """Ends the transaction under way. Returns the revision: a new one after a change."""
+        """Ends the current transaction and returns the revision, which is new if anything
+        changed.
+        """
         content = self.content
         ended = content.unwritten
         if ended.sub:
@@ -278,15 +298,17 @@ class Keyspace:
         return content.revision
 
     def compact(self, revision: int) -> None:
-        """Makes reads below `revision` fail from now on; the tables are swept later."""
+        """Makes reads below `revision` fail from now on. Physical compaction follows later."""
         self.content.compacted = revision
         self.set_state(COMPACTED_ROW, U64.pack(revision))
 
     def mark_swept(self, batch: WriteBatch, revision: int) -> None:
-        """Writes the last removals of a sweep and, in the same batch, that the sweep is done."""
+        """Writes the last batch of a physical compaction, atomically with the record that it
+        finished.
+        """
         content = self.content
         batch.put(SWEPT_ROW, U64.pack(revision))
-        # Only reads at older revisions look for packs.
+        # Only reads at older revisions need the handles of these tombstone blocks.
         old = tombstone_blocks.up_to(content.packs, revision)
         for place in content.packs[:old]:
             tombstone_blocks.forget(batch, place)
@@ -295,13 +317,16 @@ class Keyspace:
         content.swept = revision
 
     def note_logged(self, logged: Logged | None) -> None:
-        """Notes what of the log is on disk, before a later entry is applied; None for all."""
+        """Records how much of the WAL is durable, before an entry beyond that is applied.
+
+        None means that every applied entry is durable.
+        """
         self.content.logged = logged
         if logged is None:
             self.set_state(LOGGED_ROW, None)
 
     def set_state(self, name: bytes, row: bytes | None) -> None:
-        """Sets a row of the state table, or removes it with None, in the next `write`."""
+        """Adds a write of a state table row to the pending batch. None deletes the row."""
         batch = self.content.unwritten.batch
         if self.journal is not None:
             self.journal.add_change(
@@ -313,7 +338,9 @@ class Keyspace:
             batch.put(name, row)
 
     def write(self) -> None:
-        """Hands all ended transactions to RocksDB, with the other rows of their batch."""
+        """Writes the pending batch to RocksDB, atomically with the revision and the consistent
+        index.
+        """
         content = self.content
         unwritten = content.unwritten
         batch = unwritten.batch
@@ -331,7 +358,7 @@ class Keyspace:
         content.age()
 
     def undo(self) -> None:
-        """Takes back all changes since `write`."""
+        """Discards all changes since the last `write`."""
         self.content.undo()
         revision = self.content.revision
         self.transactions = [each for each in self.transactions if each[0] <= revision]
@@ -341,4 +368,4 @@ class Keyspace:
 
 
 _REBUILT: Final = 20
-"""To remove a key from the list of live keys takes as long as to put 20 keys into a new list."""
+"""Removing one key from the sorted list costs as much as adding this many to a new list."""

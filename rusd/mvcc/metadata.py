@@ -1,4 +1,4 @@
-"""A keyspace's revisions and its place in the log, and the rows of the state table with them."""
+"""A keyspace's revisions and consistent index, and the state table rows that store them."""
 
 from struct import Struct
 from typing import Final, NamedTuple
@@ -16,15 +16,17 @@ APPLIED_ROW, REVISION_ROW, COMPACTED_ROW, SWEPT_ROW = (
     b"swept",
 )
 LOGGED_ROW: Final = b"logged"
-"""Only while the tables are ahead of the member's own log: a `Logged`."""
+"""Holds a `DurableLogPosition`. Exists only while the backend is ahead of the member's WAL."""
 
 NEVER_COMPACTED: Final = -1
 """The compacted revision of a keyspace that was not compacted yet, as etcd reports it."""
 
 
 class LogExtent(NamedTuple):
-    """How much of the log the tables hold: all entries up to `position`, whose term is `term`, and
-    the first `requests` requests of the next entry.
+    """How much of the Raft log the backend reflects, like etcd's consistent index.
+
+    That is every entry up to `position`, whose term is `term`, and the first `requests` requests of
+    the next entry.
     """
 
     term: int = 0
@@ -33,24 +35,24 @@ class LogExtent(NamedTuple):
 
 
 class Logged(NamedTuple):
-    """How far the member's log was on disk when it applied an entry that was not."""
+    """The last durable WAL entry at the time when the member applied an entry beyond it."""
 
     up_to: int
     term: int
-    """Of that entry."""
+    """The term of the entry at `last_index`."""
 
 
 class Marks(NamedTuple):
-    """A keyspace's revisions and its place in the log."""
+    """A keyspace's current revision, compaction progress and consistent index."""
 
     revision: int = 1
     compacted: int = NEVER_COMPACTED
     swept: int = NEVER_COMPACTED
-    """The last compacted revision whose old rows are all removed from the tables."""
+    """The last compacted revision whose physical compaction has finished."""
     log_extent: LogExtent = LogExtent()
 
     def rows(self) -> list[tuple[bytes, bytes]]:
-        """The state rows, for a keyspace that is made from a backup."""
+        """Returns the state table rows that store this metadata, for restoring a backup."""
         numbers = zip((REVISION_ROW, COMPACTED_ROW, SWEPT_ROW), self[:3], strict=True)
         return [
             *((name, U64.pack(number)) for name, number in numbers if number >= 0),
@@ -59,7 +61,7 @@ class Marks(NamedTuple):
 
 
 def marks_in(state: Rdict) -> Marks:
-    """The marks of the keyspace that a state table belongs to."""
+    """Reads a keyspace's metadata from its state table."""
     revision, compacted, swept = (
         U64.unpack(row)[0] if (row := state.get(name)) else default
         for name, default in (
@@ -72,12 +74,12 @@ def marks_in(state: Rdict) -> Marks:
 
 
 def logged_in(state: Rdict) -> Logged | None:
-    """What the state table says of the member's log; None while that has all that is applied."""
+    """Reads the durable WAL position from a state table; None if every applied entry is durable."""
     row: bytes | None = state.get(LOGGED_ROW)
     return None if row is None else Logged._make(LOGGED.unpack(row))
 
 
 def extent_in(state: Rdict) -> LogExtent:
-    """How much of the log a database holds, by its state table."""
+    """Reads the consistent index from a state table."""
     row: bytes | None = state.get(APPLIED_ROW)
     return LogExtent() if row is None else LogExtent._make(APPLIED.unpack(row))

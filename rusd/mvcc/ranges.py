@@ -1,9 +1,7 @@
-"""Answers range requests: the right items, in the right order, as of the right revision.
+"""Serves Range requests: filters, sorts, limits and counts the keys that `read_view` provides.
 
-A read is a generator: it yields now and then, so that its caller can let other work go on, and
-returns the body of a RangeResponse (without a header). It shows the keyspace as of its start.
-
-`views` finds the items; this module selects, sorts and counts them.
+A read is a generator. It yields periodically so that the event loop can run other work, and returns
+the body of a RangeResponse. It sees the keyspace as of its first step.
 """
 
 from collections.abc import Callable, Generator, Iterator
@@ -18,15 +16,15 @@ from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import RangeRequest
 
 Slices = Generator[None, None, bytes]
-"""A read in slices: yields between them, returns a RangeResponse's body."""
+"""An incremental read: a generator that yields between steps and returns a response body."""
 
 T = TypeVar("T")
 
 _SLICE: Final = 1000
-"""Items between two yields: about half a millisecond."""
+"""Maximum number of keys per step: about half a millisecond."""
 
 _CHUNK_BYTES: Final = 512 << 10
-"""A chunk of a streamed range ends with the item that makes it larger than this."""
+"""A chunk of a streamed range ends with the KeyValue that takes it over this size."""
 
 
 def read_range(
@@ -35,22 +33,25 @@ def read_range(
     known: dict[bytes, bytes] | None = None,
     header: bytes = b"",
 ) -> Slices:
-    """Reads a range. The response begins with `header`. `known` has items that were read and not
-    changed since; with it, the read sees the changes of the transaction under way. Raises
-    CompactedError and FutureRevisionError at the first step.
+    """Reads a range incrementally, and returns the RangeResponse, which starts with `header`.
+
+    If `prefetched` is given, the read sees the changes of the current transaction; it holds encoded
+    KeyValues that were read earlier and have not changed since. The first step raises
+    `CompactedError` or `FutureRevisionError`.
     """
     view = yield from _view(keyspace, request, known)
     return header if view is None else (yield from _answer(request, view, header, keyspace.now))
 
 
 def stream_range(keyspace: Keyspace, request: RangeRequest) -> Generator[bytes, None, bytes]:
-    """Reads a range in chunks: yields bodies of RangeResponses with items alone, and returns the
-    body of the last one, with the last items, `more` and `count`. An empty chunk is a pause.
+    """Reads a range as a series of RangeResponse bodies, for RangeStream.
 
-    The last items must come together with `more` and `count`: a client stops reading when it has as
-    many items as it asked for, and needs these fields (Kubernetes pages its lists so).
+    Yields bodies that have only `kvs`; an empty body means that the caller should let other work
+    run. Returns the final body, with the last `kvs`, `more` and `count`. These must arrive
+    together, because a client stops reading once it has reached its limit and still needs both
+    fields. Kubernetes pages its lists this way.
 
-    Raises as `read_range`.
+    Raises the same errors as `read_range`.
     """
     view = yield from _pausing(_view(keyspace, request, None))
     if view is None:
@@ -91,7 +92,9 @@ def _pausing(slices: Generator[None, None, T]) -> Generator[bytes, None, T]:
 def _view(
     keyspace: Keyspace, request: RangeRequest, known: dict[bytes, bytes] | None
 ) -> Generator[None, None, "View | None"]:
-    """The view that a request reads; None for a range that ends before it begins."""
+    """Opens the view that a request reads. Returns None if the range's end is not after
+    its start.
+    """
     check_revision(keyspace, request.revision)
     keyspace.counters.ranges += 1
     start, end = request.key, range_end(request.range_end)
@@ -107,7 +110,10 @@ def _view(
 
 
 def check_revision(keyspace: Keyspace, revision: int) -> None:
-    """0 or less is the latest. Raises FutureRevisionError, CompactedError."""
+    """Raises `FutureRevisionError` or `CompactedError` if `revision` cannot be read.
+
+    A revision of 0 or less means the latest.
+    """
     if revision > keyspace.revision:
         raise FutureRevisionError
     if 0 < revision < keyspace.compacted:
@@ -124,11 +130,11 @@ _SORT_FIELD: Final[dict[int, Callable[[KeyValue], Any]]] = {
 
 
 def _answer(request: RangeRequest, view: View, header: bytes, clock: Callable[[], float]) -> Slices:
-    """The header, the items that the request selects, `more`, and `count`."""
+    """Builds a RangeResponse from the header, the selected KeyValues, `more` and `count`."""
     if request.count_only:
         return header + _totals(more=False, view=view)
     selected, more = yield from _select(request, view, clock)
-    selected.insert(0, header)  # here, so that the response is put together once
+    selected.insert(0, header)  # so that the response is joined only once
     selected.append(_totals(more, view))
     return b"".join(selected)
 
@@ -136,7 +142,7 @@ def _answer(request: RangeRequest, view: View, header: bytes, clock: Callable[[]
 def _select(
     request: RangeRequest, view: View, clock: Callable[[], float]
 ) -> Generator[None, None, tuple[list[bytes], bool]]:
-    """The items that the request selects, and whether its limit left some out."""
+    """Returns the encoded KeyValues that a request selects, and whether its limit cut any off."""
     order, target = request.sort_order, request.sort_target
     sorts = order == RangeRequest.DESCEND or target != RangeRequest.KEY
     filters = (
@@ -146,7 +152,7 @@ def _select(
         or request.max_create_revision
     )
     limit = max(0, request.limit)
-    # One item over the limit shows that there are more.
+    # One key beyond the limit shows that there are more.
     most = limit + 1 if limit else view.count
     bare = request.keys_only and not (sorts and target == RangeRequest.VALUE)
     if sorts or filters:
@@ -172,7 +178,7 @@ def _select(
 
 
 def _totals(more: bool, view: View) -> bytes:
-    """The `more` and `count` fields of a RangeResponse."""
+    """Encodes the `more` and `count` fields of a RangeResponse."""
     count = b"\x20" + varint(view.count) if view.count else b""
     return b"\x18\x01" + count if more else count
 
@@ -180,6 +186,7 @@ def _totals(more: bool, view: View) -> bytes:
 def _take(
     items: Iterator[bytes], limit: int, clock: Callable[[], float]
 ) -> Generator[None, None, list[bytes]]:
+    """Collects up to `limit` KeyValues, and yields about once per millisecond."""
     taken: list[bytes] = []
     step, size, summed = min(_FEW, _SLICE), 0, 0
     began = since = clock()
@@ -189,7 +196,7 @@ def _take(
         if len(taken) in (before, limit):
             return taken
         now = clock()
-        # Values may have a megabyte each.
+        # Slow progress suggests large values, up to a megabyte each: check the clock more often.
         step = min(_MANY if now - since < _SLICE_SECONDS else _LARGE, _SLICE)
         if now - since > _SLICE_SECONDS or len(taken) - before == _SLICE:
             if now - began > _LONG:
@@ -202,22 +209,24 @@ def _take(
 
 
 _FEW, _MANY, _LARGE = 16, 500, 4
-"""Items between two looks at the clock: at first, as a rule, and when they take long."""
+"""Keys read between two clock checks: initially, normally, and when reading is slow."""
 
 _SLICE_SECONDS: Final = 0.001
 
 _LONG: Final = 0.1
-"""Seconds after which a read may have reached `MOST_BYTES`: from then on its size is checked."""
+"""Only a read that has run this long can have reached `MAX_RESPONSE_BYTES`, and is checked."""
 
 MOST_BYTES: Final = (1 << 31) - 1
-"""The largest response that gRPC can carry. A larger one would only fill the memory: in a
-transaction that writes, that of every member."""
+"""The largest response that gRPC can carry.
+
+Building a larger one would only waste memory, and in a write transaction on every member.
+"""
 
 
 def _sorted_and_filtered(
     request: RangeRequest, items: Iterator[bytes], most: int
 ) -> Generator[None, None, list[bytes]]:
-    """The first `most` items that pass the filters, in the order that is asked for."""
+    """Returns the first `max_keys` KeyValues that pass the filters, in the requested order."""
     field = _SORT_FIELD[request.sort_target]
     least_mod, most_mod = request.min_mod_revision, request.max_mod_revision
     least_create, most_create = request.min_create_revision, request.max_create_revision
@@ -253,12 +262,13 @@ def _sorted_and_filtered(
 
 
 _SORTED_BYTES: Final = 16 << 20
-"""When the selected items have more bytes than this, those behind the limit are dropped while the
-rest of the range is read."""
+"""Once the selected KeyValues exceed this size, those beyond the limit are dropped during
+the scan.
+"""
 
 
 def run(slices: Generator[None, None, T]) -> T:
-    """Runs a read to its end without a pause."""
+    """Runs an incremental computation to completion without yielding, and returns its result."""
     try:
         while True:
             next(slices)

@@ -1,9 +1,9 @@
-"""The items of a range as of one moment, as a read sees them.
+"""Consistent views of a key range, at the current or an earlier revision.
 
-An earlier revision is seen as the present with all later changes taken back. There are two ways to
-find these changes: the events after that revision, or the replaced revisions of the keys in the
-range. The way that is expected to be shorter is taken. Kubernetes reads a list in pages, all at the
-first page's revision: what has changed since is kept for the next page.
+An earlier revision is reconstructed by reverting all later changes on top of the current state.
+These changes are found by scanning either the events after that revision or the history of the keys
+in the range, whichever is expected to be shorter. Kubernetes reads a list in pages, all at the
+first page's revision, so the changes are cached for the next page.
 """
 
 from abc import ABC, abstractmethod
@@ -34,35 +34,35 @@ from rusd.mvcc.state import Content
 from rusd.pb.kv_pb2 import KeyValue
 
 _SLICE: Final = 1000
-"""Events or keys between two yields: about half a millisecond."""
+"""Events or keys per step: about half a millisecond."""
 
 _EVENTS_AT_LEAST: Final = 2000
-"""Up to this many later events are walked in any case, however small the range is."""
+"""With at most this many later revisions, their events are scanned however small the range is."""
 
 
 class View(ABC):
-    """The items of a range as of one moment."""
+    """The keys and values of a range at one revision. `count` is the number of keys."""
 
     count: int
 
     @abstractmethod
     def items(self) -> Iterator[bytes]:
-        """The items in key order."""
+        """Iterates over the encoded KeyValues in key order."""
 
     def bare_items(self) -> Iterator[bytes]:
-        """The items in key order, without their values."""
+        """Iterates over the encoded KeyValues in key order, with their values omitted."""
         return map(without_value, self.items())
 
     def from_memory(self, number: int) -> list[bytes] | None:  # noqa: ARG002
-        """The first items, if they are in memory."""
+        """Returns the first `count` encoded KeyValues if the cache can serve them, else None."""
         return None
 
     def keep(self, items: list[bytes]) -> None:  # noqa: B027
-        """Takes the first items, which were read from the tables, into memory."""
+        """Offers the range's first encoded KeyValues, just read from the backend, to the cache."""
 
 
 class Present(View):
-    """The keys that are live now, from the tables."""
+    """A view of a range at the current revision."""
 
     def __init__(self, keyspace: Keyspace, start: bytes, end: bytes | None) -> None:
         self._keyspace, self.content = keyspace, keyspace.content
@@ -76,7 +76,7 @@ class Present(View):
         return self.content.items_from_memory(self.start, number)
 
     def keep(self, items: list[bytes]) -> None:
-        # Not the content that was read: once a snapshot has replaced that, a thread frees it.
+        # Do not use `self.content`: if a snapshot has replaced it, another thread is freeing it.
         content = self._keyspace.content
         if content.revision == self._revision and not content.unwritten.changed:
             content.keep_items(self.start, items)
@@ -88,10 +88,10 @@ class Present(View):
             item = content.get(key)
             assert item is not None
             return iter((item,))
-        # The iterator is a view of this moment, whatever is written while it is walked.
+        # The iterator sees the backend as of now, regardless of later writes.
         tables = content.tables
-        # Keys that a transaction has put are in the count, but not in the tables yet: then the
-        # number of rows is not checked.
+        # Pending puts are in the count but not in the backend yet, so the number of rows cannot be
+        # checked while there are any.
         number = 0 if content.unwritten.changed else self.count
         latest = values(tables.latest, self.start, self.end, number)
         if not content.has_large:
@@ -114,17 +114,19 @@ class Present(View):
 
 
 _ITEM: Final = itemgetter(slice(META_SIZE, None))
-"""Takes the item out of a row's value."""
+"""Extracts the encoded KeyValue from a value of the latest table."""
 
 
 def _items(latest: Iterator[bytes], events: Snapshot) -> Iterator[bytes]:
-    """The items of rows, of which large ones are in the events table."""
+    """Yields the KeyValues of rows of the latest table, fetching large ones from the
+    events table.
+    """
     for value in latest:
         yield value[META_SIZE:] or row_in(events, value[: REVISION.size])[REVISION.size :]
 
 
 def _bare_item(key: bytes, value: bytes) -> bytes:
-    """The item without its value, from a key's row or its metadata."""
+    """Encodes a KeyValue without its value, from bytes that start with the key's `META` record."""
     mod, _, create, version, lease = META.unpack_from(value)
     return item_of(key, create, mod, version, b"", lease)
 
@@ -132,7 +134,9 @@ def _bare_item(key: bytes, value: bytes) -> bytes:
 def _fill_bare_items(
     content: Content, cached: list[bytes | None], keys: Iterator[bytes], metas: Iterator[bytes]
 ) -> Iterator[bytes]:
-    """Yields the cached items, and builds and caches the missing ones from `keys` and `metas`."""
+    """Yields the cached KeyValues, and builds and caches the missing ones from `keys` and
+    `metas`.
+    """
     for item in cached:
         if item is None:
             key, meta = next(keys), next(metas)
@@ -146,19 +150,23 @@ def _fill_bare_items(
 
 
 _MAX_CACHED_BARE_ITEMS: Final = 1 << 16
-"""Kubernetes lists the same keys again and again, to count its objects."""
+"""Size of the `keys_only` cache. Kubernetes lists the same keys repeatedly, to count its
+objects.
+"""
 
 _FROM_MEMORY: Final = 20_000
-"""Up to so many keys are listed from memory, which takes 2 ms at once."""
+"""Ranges up to this size may be served from memory in a single step, which takes 2 ms."""
 
 
 class Transactional(View):
-    """The keys that are live now, with the changes of the transaction under way."""
+    """A view of a range that includes the changes of the current transaction."""
 
     def __init__(
         self, content: Content, start: bytes, end: bytes | None, known: dict[bytes, bytes]
     ) -> None:
-        """`known` has items that were read before, and that the transaction has not changed."""
+        """`prefetched` holds KeyValues that were read earlier and that the transaction has not
+        changed.
+        """
         self.content, self.start, self.end, self.known = content, start, end, known
         self.count = content.count(start, end)
 
@@ -171,7 +179,7 @@ class Transactional(View):
 
 
 class Past(View):
-    """The keys that were live at an earlier revision: the present, with the changes taken back."""
+    """A view of a range at an earlier revision: the current state with later changes reverted."""
 
     def __init__(
         self, present: Iterator[bytes], count: int, changed: "Changed", events: Snapshot
@@ -195,7 +203,7 @@ class Past(View):
             yield from self._before(row)
 
     def _before(self, row: bytes) -> Iterator[bytes]:
-        """The item that a changed key had, if any."""
+        """Yields the KeyValue in the event at `row`, or nothing for `NO_REVISION`."""
         if row != NO_REVISION:
             yield row_in(self.events, row)[REVISION.size :]
 
@@ -203,9 +211,9 @@ class Past(View):
 def past(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> Generator[None, None, Past]:
-    """The view of [start, end) at an earlier revision."""
+    """Incrementally builds the view of [start, end) at an earlier revision."""
     now, content = Present(keyspace, start, end), keyspace.content
-    # Iterators and snapshots stand for this moment: all are opened before the first yield.
+    # Open all iterators and snapshots before the first yield, so that they see the same state.
     present, events = now.items(), content.tables.events.snapshot()
     changes = content.pasts.take(revision)
     if content.revision - changes.until <= max(_EVENTS_AT_LEAST, now.count):
@@ -221,7 +229,11 @@ def past(
 def _replaced_since(
     content: Content, start: bytes, end: bytes | None, revision: int, events: Snapshot
 ) -> Generator[None, None, tuple[Changed, int]]:
-    """The changed keys of [start, end), and how many live, found by the range's keys."""
+    """Finds the keys in [start, end) that changed after `revision`, by scanning the range's
+    history.
+
+    Returns them, and how many of them are live now.
+    """
     latest = rows(content.tables.latest, start, end, again=True)
     later = content.packs[tombstone_blocks.up_to(content.packs, revision) :]
     replaced = rows(content.tables.history, *history_range(start, end), again=True)
@@ -234,7 +246,7 @@ def _replaced_since(
             yield
     live = len(changed)
     for number, (row, value) in enumerate(replaced):
-        # Only up to now: a large delete may be writing history rows ahead.
+        # Stop at the current revision: a bulk delete may be staging rows beyond it.
         if row[-8:] <= bound < value[:8] <= now:
             changed[unescape(row)] = row[-8:] + value[8:]
         if number % _SLICE == _SLICE - 1:
@@ -254,16 +266,18 @@ def _replaced_since(
 
 
 def without_value(item: bytes) -> bytes:
-    """An item whose value is left out."""
+    """Returns an encoded KeyValue with its value removed."""
     kv = parse(item)
     return item_of(kv.key, kv.create_revision, kv.mod_revision, kv.version, b"", kv.lease)
 
 
 def item_value(item: bytes) -> bytes:
+    """Returns the value of an encoded KeyValue."""
     return parse(item).value
 
 
 def parse(item: bytes) -> KeyValue:
+    """Decodes an encoded KeyValue, skipping its tag and length."""
     position = 1
     while item[position] > 127:
         position += 1

@@ -1,5 +1,7 @@
-"""Changes since a revision, for reads of the past. Kubernetes reads a list in pages, all at the
-first page's revision: what was found for one page is kept for the next.
+"""Tracks the keys that have changed since a revision, for reads at that revision.
+
+Kubernetes reads a list in pages, all at the first page's revision, so the result for one page is
+cached for the next.
 """
 
 from bisect import bisect_left
@@ -15,31 +17,33 @@ from rusd.mvcc.sorted_keys import merged
 from rusd.mvcc.tombstone_blocks import events_in
 
 _SLICE: Final = 1000
-"""Events between two yields: about half a millisecond."""
+"""Events per step: about half a millisecond."""
 
 _KEPT_REVISIONS: Final = 8
 _KEPT_KEYS: Final = 50_000
-"""Up to so many changed keys are kept for a revision."""
+"""A delta with more changed keys than this is not cached."""
 
 
 class Changed(NamedTuple):
-    """Keys that have changed since a revision, in order."""
+    """The keys that have changed since a revision, sorted, with their state at that revision."""
 
     keys: list[bytes]
     rows: list[bytes]
-    """For each key, the row of its event as of that revision; NO_REVISION if it was not live."""
+    """For each key, the row key of its event as of that revision; `NO_REVISION` if it was
+    not live.
+    """
 
 
 class Changes:
-    """All that has changed since a revision."""
+    """All changes to the keyspace between a base revision and `last_revision`."""
 
     def __init__(self, revision: int) -> None:
         self.until = revision
-        """The last revision whose changes are here."""
+        """The last revision whose changes are included."""
         self._rows: dict[bytes, bytes] = {}
-        """By key, the row of the event that its first change replaced."""
+        """For each key, the row key of the event that its first change replaced."""
         self._deleted: set[bytes] = set()
-        """The changed keys that are not live at the revision `until`."""
+        """The changed keys that are not live at `last_revision`."""
         self._keys: list[bytes] = []
 
     @property
@@ -47,9 +51,11 @@ class Changes:
         return len(self._keys)
 
     def follow(self, events: Rdict, now: int) -> Generator[None, None, None]:
-        """Adds the changes up to the revision `now`. Other reads must wait for the last step."""
+        """Incrementally adds the changes up to `revision`. The delta is unusable until the last
+        step.
+        """
         rows, deleted = self._rows, self._deleted
-        # Beyond the keyspace's revision there may be events that a large delete writes ahead.
+        # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
         bounds = REVISION.pack(self.until + 1, 0), REVISION.pack(now + 1, 0)
         later = events_in(events, *bounds)
         runs = deque([self._keys])
@@ -70,7 +76,7 @@ class Changes:
         self.until = now
 
     def within(self, start: bytes, end: bytes | None) -> tuple[Changed, int]:
-        """The changed keys of [start, end), and how many of them are live at `until`."""
+        """Returns the changed keys in [start, end), and how many are live at `last_revision`."""
         first = bisect_left(self._keys, start)
         keys = self._keys[first : None if end is None else bisect_left(self._keys, end, first)]
         live = len(keys) - len(self._deleted.intersection(keys))
@@ -78,17 +84,18 @@ class Changes:
 
 
 class Pasts:
-    """The changes since the revisions that were read last: the next page of a list needs them."""
+    """An LRU cache of deltas by base revision, which serves the next page of a paginated list."""
 
     def __init__(self) -> None:
         self._kept: OrderedDict[int, Changes] = OrderedDict()
 
     def take(self, revision: int) -> Changes:
-        """The known changes since a revision. The caller gives them back with `keep`."""
+        """Removes and returns the delta for a revision, or a new one. Return it with `put`."""
         kept = self._kept.pop(revision, None)
         return Changes(revision) if kept is None else kept
 
     def keep(self, revision: int, changes: Changes) -> None:
+        """Caches a delta unless it is too large, evicting the least recently used one if needed."""
         if changes.number <= _KEPT_KEYS:
             self._kept[revision] = changes
             if len(self._kept) > _KEPT_REVISIONS:

@@ -1,4 +1,4 @@
-"""The live keys in order."""
+"""The sorted in-memory list of live keys."""
 
 from collections import deque
 from collections.abc import Callable, Generator
@@ -7,10 +7,10 @@ from sortedcontainers import SortedList
 
 
 class Keys(SortedList[bytes]):
-    """A sorted list of keys that can remove a long run of neighbours at once."""
+    """A sorted list of keys that can remove a long contiguous slice quickly."""
 
-    # The library's own attributes: the keys in short lists, the largest key of each, and an index
-    # of positions that is built when it is needed.
+    # Private attributes of sortedcontainers: the keys in short lists, the largest key of each list,
+    # and a lazily built positional index.
     _lists: list[list[bytes]]
     _maxes: list[bytes]
     _index: list[int]
@@ -19,8 +19,9 @@ class Keys(SortedList[bytes]):
     _expand: Callable[[int], None]
 
     def remove_slice(self, first: int, last: int) -> None:
-        """Removes positions [first, last) in microseconds, however many they are: `del` of a slice
-        looks up each key, or builds the whole list anew.
+        """Removes the keys at positions [first, last) in microseconds, however many they are.
+
+        By contrast, `del` on a slice looks up each key or rebuilds the whole list.
         """
         if first >= last:
             return
@@ -34,7 +35,7 @@ class Keys(SortedList[bytes]):
 
 
 def merged(runs: deque[list[bytes]]) -> Generator[None, None, list[bytes]]:
-    """Merges sorted lists, two in each step: in a tenth of the time that `heapq.merge` takes."""
+    """Merges sorted lists incrementally, two per step. Ten times as fast as `heapq.merge`."""
     while len(runs) > 1:
         runs.append(sorted(runs.popleft() + runs.popleft()))
         yield

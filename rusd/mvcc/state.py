@@ -1,5 +1,7 @@
-"""What is stored: the live keys, and the tables with all that the last compaction has left. Memory
-has the key order, 36 bytes a key (`records.META`), and the values used last.
+"""The stored state of a keyspace: its backend, in-memory index and value cache.
+
+The backend holds the live keys and all uncompacted history. Memory holds the sorted keys, 36 bytes
+of metadata per key (`encoding.META`), and recently used values.
 """
 
 from bisect import bisect_left, insort
@@ -18,7 +20,7 @@ from rusd.mvcc.sorted_keys import Keys
 
 
 class Meta(NamedTuple):
-    """A live key's revisions, version and lease: all but its value."""
+    """The metadata of a live key: its revisions, version and lease ID."""
 
     mod: int
     sub: int
@@ -28,13 +30,15 @@ class Meta(NamedTuple):
 
 
 Change = tuple[bytes, bytes, bytes]
-"""One change of a transaction, as watchers need it: its key, its event, and the row key, in the
-events table, of the event that this one replaced; NO_REVISION for none. A plain tuple, because to
-make a named one takes compiled modules a microsecond."""
+"""One change of a transaction, for watchers: key, event, and the row key of the replaced event.
+
+The last is `NO_REVISION` for a new key. This is a plain tuple because constructing a named tuple
+takes a microsecond in compiled code.
+"""
 
 
 class Unwritten:
-    """The changes since the last write, those of the transaction under way too."""
+    """The changes not yet written to the backend, including those of the current transaction."""
 
     __slots__ = (
         "batch",
@@ -56,36 +60,42 @@ class Unwritten:
         self.begin(revision)
 
     def clear(self) -> None:
-        """Begins a new batch: the changes so far are written."""
+        """Starts a new batch, after the previous one was written."""
         self.batch = new_batch()
         self.put = self.batch.put
         self.changed.clear()
 
     def begin(self, revision: int) -> None:
-        """Begins a transaction, which makes a revision if it changes anything."""
+        """Starts a transaction, which creates `revision` if it changes anything."""
         self.revision, self.revision_varint = revision, varint(revision)
         self.revision_bytes = revision.to_bytes(8, "big")
         self.sub = 0
-        """Number of changes of the transaction."""
+        """The next sub-revision, which is the number of changes in the current transaction."""
         self.changes: list[Change] = []
-        """These changes, if there are watchers."""
+        """The changes of the current transaction. Collected only if there are watchers."""
         self.is_large = False
-        """Whether the changes are so many that watchers read them from the tables."""
+        """True after a bulk delete: watchers then read the transaction's changes from the
+        backend.
+        """
 
 
 class Content:
-    """The content of a keyspace. The index, `get`, `live` and `count` see changes at once, and the
-    tables after they are written.
+    """The part of a keyspace that installing a snapshot replaces: backend, index and caches.
+
+    The index, `get`, `live_keys` and `count` reflect a change immediately. The backend reflects it
+    only after `Keyspace.write`.
     """
 
     def __init__(
         self, tables: Tables, cache_bytes: int, attach: Callable[[int, bytes], None]
     ) -> None:
-        """`attach` is called with lease and key, for each live key that has a lease."""
+        """Loads the index from the backend, and calls `attach(lease, key)` for each leased key."""
         self.tables = tables
         self.index = Index()
         self.has_large = False
-        """Whether there may be rows in the latest table whose item is in the events table."""
+        """True if the latest table may have rows whose KeyValue is stored only in the
+        events table.
+        """
         keys: list[bytes] = []
         for key, value in rows(tables.latest, b"", None):
             keys.append(key)
@@ -97,38 +107,44 @@ class Content:
         self.keys = Keys(keys)
         self.pasts = Pasts()
         self.recent: dict[bytes, bytes] = {}
-        """Items that were written or read last; when they are too many, they become the older."""
+        """The young generation of the value cache. When it is full, it becomes the old
+        generation.
+        """
         self.older: dict[bytes, bytes] = {}
         self.recent_bytes = 0
         self.bare_items: dict[bytes, bytes] = {}
-        """Cached items without values, for `keys_only` ranges. They match the tables: a key is
-        evicted when its change is written, and the cache is not used while changes are unwritten.
+        """Cached KeyValues without values, for `keys_only` ranges.
+
+        They always match the backend: a key is evicted when its change is written, and the cache is
+        bypassed while changes are pending.
         """
         self._generation_bytes = cache_bytes // 2
         self.logged = logged_in(tables.state)
-        """What of the member's log is on disk, if entries after that are applied; else None."""
+        """The last durable WAL entry if later entries have been applied, else None."""
         self._take_marks()
 
     def _take_marks(self) -> None:
         state = self.tables.state
         self.revision, self.compacted, self.swept, self.log_extent = marks_in(state)
         self.unwritten = Unwritten(self.revision + 1)
-        # A delete that did not finish has written packs ahead, with the revision after this one.
+        # Ignore blocks that an unfinished bulk delete has staged at the next revision.
         found = tombstone_blocks.places(state)
         self.packs = found[: tombstone_blocks.up_to(found, self.revision)]
-        """The packs with deletes after the compacted revision, in the order of revisions."""
+        """The tombstone blocks after the compacted revision, in revision order."""
 
     def __len__(self) -> int:
         return len(self.keys)
 
     def forget(self) -> None:
-        """Frees the memory key by key: for a worker thread, once the content is out of use."""
+        """Frees the index key by key. Meant for a worker thread, once this state is no
+        longer used.
+        """
         while self.keys:
             key = self.keys.pop()
             self.index.shard(key).pop(key, None)
 
     def insert(self, key: bytes) -> None:
-        """Adds a new key to the list of live ones: `keys.add`, but compiled."""
+        """Adds a new key to the sorted list. Equivalent to `keys.add`, but compiled."""
         keys = self.keys
         lists, largest = keys._lists, keys._maxes
         if not largest:
@@ -145,15 +161,19 @@ class Content:
             keys._len += 1
             if keys._index or len(lists[place]) > _LONG:
                 keys._expand(place)
-        except BaseException:  # halfway, `undo` could not find the key
+        except BaseException:  # after a partial insert, `rollback` could not find the key
             self.keys = Keys(self.index)
             raise
 
     def meta(self, key: bytes) -> Meta | None:
+        """Returns the metadata of a key, or None if it is not live."""
         row = self.index.get(key)
         return None if row is None else Meta._make(META.unpack(row))
 
     def get(self, key: bytes) -> bytes | None:
+        """Returns a key's encoded KeyValue, or None if it is not live. Raises
+        `CorruptBackendError`.
+        """
         item = self.recent.get(key)
         if item is not None:
             return item
@@ -175,16 +195,18 @@ class Content:
         return row[REVISION.size :]
 
     def live(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
-        """The live keys of [start, end) in order; an end of None is past the last key."""
+        """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""
         return self.keys.irange(start, end, inclusive=(True, False))
 
     def count(self, start: bytes, end: bytes | None) -> int:
-        """Number of live keys in [start, end), found without a walk over them."""
+        """Returns the number of live keys in [start, end), without iterating over them."""
         last = len(self.keys) if end is None else self.keys.bisect_left(end)
         return max(0, last - self.keys.bisect_left(start))
 
     def items_from_memory(self, start: bytes, number: int) -> list[bytes] | None:
-        """The items of the first `number` live keys from `start` on, if in memory."""
+        """Returns the KeyValues of the first `count` live keys from `start`; None if too few are
+        cached.
+        """
         first = self.keys.bisect_left(start)
         found: list[bytes] = []
         for begin in range(first, first + number, _BLOCK):
@@ -199,8 +221,10 @@ class Content:
         return found
 
     def keep_items(self, start: bytes, items: list[bytes]) -> None:
-        """Keeps the items of the first live keys from `start` on in memory, unless they are so many
-        that they would displace most others. They must be of this moment.
+        """Caches the KeyValues of the first live keys from `start`, unless they are too large in
+        total.
+
+        They must be up to date.
         """
         if sum(map(len, items)) * _MOST_KEPT <= self._generation_bytes:
             first = self.keys.bisect_left(start)
@@ -213,7 +237,9 @@ class Content:
         self.age()
 
     def evict_changed_bare_items(self) -> None:
-        """Must be called when the unwritten changes are written."""
+        """Evicts changed keys from the `keys_only` cache. Must run whenever pending changes are
+        written.
+        """
         cached, changed = self.bare_items, self.unwritten.changed
         if len(changed) > len(cached):
             cached.clear()
@@ -222,14 +248,18 @@ class Content:
                 cached.pop(key, None)
 
     def age(self) -> None:
-        """Drops the older items in memory if the recent ones are too many."""
+        """Drops the value cache's old generation if the young one is full and no change is
+        pending.
+        """
         size = self.recent_bytes + len(self.recent) * _ITEM_OVERHEAD
         if size > self._generation_bytes and not self.unwritten.changed:
             self.older, self.recent, self.recent_bytes = self.recent, {}, 0
 
     def undo(self) -> None:
-        """Drops the unwritten changes, also those of a transaction that was interrupted halfway:
-        memory then agrees with the tables again. Takes about 5 us a changed key.
+        """Discards the pending changes, so that memory matches the backend again.
+
+        This also works for a transaction that was interrupted halfway. It takes about 5 us per
+        changed key.
         """
         changed, is_large = set(self.unwritten.changed), self.unwritten.is_large
         self._take_marks()
@@ -243,7 +273,7 @@ class Content:
             else:
                 index.shard(key)[key] = row[:META_SIZE]
         if is_large:
-            # `delete_together` may have been interrupted while it changed the list.
+            # `bulk_delete` may have been interrupted while it changed the list.
             self.keys = Keys(index)
             return
         for key in changed:
@@ -252,17 +282,18 @@ class Content:
 
 
 _LONG: Final = 2000
-"""Keys in one of the lists of `Keys` from which on it is split."""
+"""A sublist of `SortedKeys` is split when it grows beyond this length."""
 
 _ITEM_OVERHEAD: Final = 200
-"""Bytes of memory, about, that a cached item takes beside its own: its key, two heads of objects,
-and its place in a dictionary."""
+"""Approximate extra memory per cached KeyValue: its key, two object headers and a
+dictionary slot.
+"""
 
 _BLOCK: Final = 500
-"""Keys that are looked up in memory together."""
+"""Keys that are looked up in the cache together."""
 
 _FEW: Final = 16
-"""To read so many single items from the tables is quicker than to walk over 500."""
+"""Up to this many point reads from the backend are faster than scanning a batch of 500 keys."""
 
 _MOST_KEPT: Final = 8
-"""A read is cached if its items take at most an eighth of a cache generation's bytes."""
+"""A read is cached only if it fits this many times into one cache generation."""

@@ -1,7 +1,7 @@
-"""Packs: rows of the events table with the deletes of up to a thousand keys.
+"""Tombstone blocks: rows of the events table that each record up to a thousand deleted keys.
 
-A large delete writes packs in place of an event row and a history row for each key. The two
-rows take 1.3 us a key in Python, a pack takes 0.2 us. `events_in` reads packs like single events.
+A bulk delete writes blocks instead of an event row and a history row per key, which takes 0.2 us
+per key instead of 1.3 us. `scan_events` expands blocks into individual events.
 
 ====== ===================================== =====================================================
 table  key                                   value
@@ -25,28 +25,31 @@ from rusd.mvcc.backend import Tables, rows, rows_under
 from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, delete_event
 
 MOST: Final = 1000
-"""Keys in a pack."""
+"""Maximum number of keys in a tombstone block."""
 _MARK: Final = NO_REVISION + b"\0"
-"""How the value of a pack begins. No event begins with a 0."""
+"""The start of a tombstone block's value. No event starts with a zero byte."""
 _U32: Final = Struct(">I")
 _PLACES: Final = b"packs/"
 
 
 class Place(NamedTuple):
-    """Where a pack is, and the range of its keys."""
+    """The location of a tombstone block, and its first and last key."""
 
     row: bytes
-    """Its key in the events table."""
+    """The block's row key in the events table."""
     first: bytes
     last: bytes
 
     @property
-    def main(self) -> int:
+    def revision(self) -> int:
+        """The revision of the block's deletes."""
         return int.from_bytes(self.row[:8], "big")
 
 
 class Pack(NamedTuple):
-    """The deleted keys in order, and the META that each had before."""
+    """The sorted keys of a tombstone block, and their concatenated `META` records before the
+    delete.
+    """
 
     keys: list[bytes]
     metas: bytes
@@ -55,7 +58,10 @@ class Pack(NamedTuple):
 def add(
     batch: WriteBatch, tables: Tables, main: int, sub: int, keys: list[bytes], metas: bytes
 ) -> Place:
-    """Adds a pack to a write. `sub` is that of its last delete."""
+    """Adds a tombstone block and its handle to a write batch.
+
+    `main` and `sub` are the revision and sub-revision of the block's last delete.
+    """
     lengths = pack(f">{len(keys)}I", *map(len, keys))
     place = Place(REVISION.pack(main, sub), keys[0], keys[-1])
     value = (_MARK, _U32.pack(len(keys)), lengths, metas, *keys)
@@ -65,12 +71,12 @@ def add(
 
 
 def forget(batch: WriteBatch, place: Place) -> None:
-    """Removes the place of a pack. To be called when no revision before its deletes can be read."""
+    """Deletes a block's handle. Call it only when no revision before the block can be read."""
     batch.delete(_PLACES + place.row)
 
 
 def places(state: Rdict) -> list[Place]:
-    """The places of all packs, in the order of their revisions."""
+    """Reads the handles of all tombstone blocks from the state table, in revision order."""
     found = []
     for name, value in rows_under(state, _PLACES):
         end = 4 + _U32.unpack_from(value)[0]
@@ -79,12 +85,12 @@ def places(state: Rdict) -> list[Place]:
 
 
 def up_to(found: list[Place], revision: int) -> int:
-    """Number of packs with deletes up to a revision. `found` is in the order of revisions."""
-    return bisect_right(found, revision, key=attrgetter("main"))
+    """Returns how many of `handles`, which are in revision order, are at or before `revision`."""
+    return bisect_right(found, revision, key=attrgetter("revision"))
 
 
 def unpack(value: bytes) -> Pack:
-    """Reads a pack from its row's value."""
+    """Decodes a tombstone block from its value in the events table."""
     start = len(_MARK) + 4
     number = _U32.unpack_from(value, start - 4)[0]
     lengths = unpack_from(f">{number}I", value, start)
@@ -95,15 +101,17 @@ def unpack(value: bytes) -> Pack:
 
 
 def events_in(table: Rdict, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
-    """The events in [start, end) of the events table, each with its row, and those in packs."""
-    # A generator function would look at the table only at its first step.
+    """Iterates over the rows in [start, end) of the events table, expanding tombstone blocks."""
+    # Not a generator function: the scan must see the table as of this call.
     return single_events(rows(table, start, end), start)
 
 
 def single_events(
     found: Iterable[tuple[bytes, bytes]], start: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
-    """The events from `start` on in some rows of the events table."""
+    """Yields rows of the events table, expanding each tombstone block into its events from `start`
+    on.
+    """
     for each in found:
         if each[1][12]:
             yield each

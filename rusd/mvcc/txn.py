@@ -1,11 +1,11 @@
-"""Puts, deletes and transactions on a keyspace: requests in, response bodies out.
+"""Applies puts, deletes and transactions to a keyspace, and encodes their response bodies.
 
-A request is checked before it changes anything, so a refused request has changed nothing. (An
-AnswerTooLargeError comes later: the caller undoes the request.) Everything here is done at once;
-`long_txn` does what would take long.
+A request is validated first, so a rejected request changes nothing. The exception is
+`ResponseTooLargeError`, after which the caller must roll back. Writes here run in a single step;
+`incremental_txn` handles the slow ones.
 
-Response bodies have no header of their own. Inside a transaction, each inner response has a header
-with a revision, and a nested transaction's response an empty header.
+Response bodies have no header. Inside a transaction, each response has a header with only a
+revision, and a nested transaction's response has an empty header.
 """
 
 import operator
@@ -39,22 +39,24 @@ TXN: Final = 4
 """Kinds of operations; the field numbers of RequestOp."""
 
 Operation = tuple[int, Any]
-"""Kind and request. For a nested transaction, its `Plan` is in place of the request, and later the
-`Path` that was chosen; for what `long_txn` has done ahead, a `Prepared`. Kind 0 is an operation
-without a request."""
+"""An operation's kind and request.
+
+For a nested transaction, the request is its `TxnPlan` and later the chosen `TxnBranch`. For an
+operation that `incremental_txn` has prepared, it is a `PreparedOp`. Kind 0 is an empty RequestOp.
+"""
 
 
 class Plan:
-    """A TxnRequest taken apart once, with what decides how it is carried out."""
+    """A TxnRequest parsed once, with the properties that decide how it is executed."""
 
     def __init__(self, request: TxnRequest) -> None:
         self.compares: list[Compare] = list(request.compare)
         self.spans: list[Span] = [compare for compare in self.compares if compare.range_end]
-        """The compares and operations about a range of keys, of both branches."""
+        """The compares and operations, in both branches, that have a `range_end`."""
         self.nests = False
         """Whether a branch has a nested transaction."""
         self.past = False
-        """Whether an operation reads at a revision, for which the tables must be written."""
+        """Whether an operation reads at a given revision, which needs an up-to-date backend."""
         self.puts = False
         """Whether a branch puts a key."""
         self.read_only = True
@@ -98,8 +100,9 @@ class Plan:
         return operations
 
     def needs(self) -> "list[Need]":
-        """The rights that it needs: those of both branches, as if each operation came by itself.
-        Compares need the right to read: the branch that is taken shows what is stored.
+        """Returns the permissions required by the compares and by every operation of both branches.
+
+        A compare requires read permission, because the chosen branch reveals what is stored.
         """
         needs = [(False, compare.key, compare.range_end, 0) for compare in self.compares]
         for kind, request in (*self.success, *self.failure):
@@ -111,12 +114,13 @@ class Plan:
 
 
 Need = tuple[bool, bytes, bytes, int]
-"""A right that a request needs: whether to write, or to read; key and range end; the lease to which
-the key is to be attached, or 0."""
+"""A permission that a request requires: (is_write, key, range_end, lease ID to attach to or 0)."""
 
 
 def needs_of(kind: int, request: Any) -> list[Need]:
-    """The rights that a range, put or delete needs. `prev_kv` needs the right to read, too."""
+    """Returns the permissions that a range, put or delete requires. `prev_kv` also
+    requires read.
+    """
     key, end = request.key, b"" if kind == PUT else request.range_end
     if kind == RANGE:
         return [(False, key, end, 0)]
@@ -125,14 +129,14 @@ def needs_of(kind: int, request: Any) -> list[Need]:
 
 
 Span = RangeRequest | DeleteRangeRequest | Compare
-"""A message about the keys of a range, or a single key."""
+"""Any message with `key` and `range_end` fields."""
 
 Result = tuple[int, bytes]
-"""Of a write: the revision for the response's header, and the response's body."""
+"""The result of a write: the revision for the response header, and the response body."""
 
 
 class PlainPut:
-    """A put without a lease and options."""
+    """A put with only a key and a value: no lease and no options."""
 
     __slots__ = ("key", "value")
 
@@ -141,7 +145,7 @@ class PlainPut:
 
 
 def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> Result:
-    """Applies a put as one revision."""
+    """Applies a put as one revision. Raises `LeaseNotFoundError` or `KeyNotFoundError`."""
     if isinstance(request, PlainPut):
         keyspace.counters.puts += 1
         keyspace.put(request.key, request.value, 0)
@@ -169,7 +173,10 @@ def txn(keyspace: Keyspace, plan: Plan) -> Result:
 
 
 def read_only_txn(keyspace: Keyspace, plan: Plan) -> Slices:
-    """Answers a transaction of ranges only, as of its first slice. Returns a TxnResponse's body."""
+    """Executes a read-only transaction incrementally, and returns the TxnResponse body.
+
+    All its ranges see the keyspace as of the first step.
+    """
     path = _choose(keyspace.content, plan)
     check(keyspace, path)
     header = keyspace.inner_header()
@@ -187,7 +194,7 @@ def read_only_txn(keyspace: Keyspace, plan: Plan) -> Slices:
 
 
 def add_size(size: int, body: bytes) -> int:
-    """Size of a transaction's response with one more body. Raises AnswerTooLargeError."""
+    """Adds the size of `body` to a response's running size. Raises `ResponseTooLargeError`."""
     size += len(body)
     if size > MOST_BYTES:
         raise AnswerTooLargeError
@@ -195,8 +202,9 @@ def add_size(size: int, body: bytes) -> int:
 
 
 def _begun(slices: Slices) -> bytes | Slices:
-    """Runs the first slice of a read, which fixes the moment that it reads. Returns the body if the
-    read is done, else the read.
+    """Runs the first step of a read, which fixes the state that it sees.
+
+    Returns the response body if the read has finished, and otherwise the read.
     """
     try:
         next(slices)
@@ -206,11 +214,11 @@ def _begun(slices: Slices) -> bytes | Slices:
     return slices
 
 
-# The branch that is taken.
+# Choosing and validating a branch.
 
 
 class Path(NamedTuple):
-    """The chosen branch of a transaction. A nested transaction has its own `Path` in it."""
+    """The branch that a transaction's compares chose. Nested transactions have their own in it."""
 
     succeeded: bool
     operations: list[Operation]
@@ -230,7 +238,7 @@ def _choose(content: Content, plan: Plan) -> Path:
 
 
 def holds(content: Content, compare: Compare) -> bool:
-    """Whether a compare is true for its key, or for every live key of its range."""
+    """Returns whether a compare is true for its key, or for every live key in its range."""
     keys = keys_in(content, compare)
     if not keys:
         # Any compare with the value of a missing key is false; its other fields count as 0.
@@ -239,7 +247,7 @@ def holds(content: Content, compare: Compare) -> bool:
 
 
 def holds_for(content: Content, compare: Compare, key: bytes) -> bool:
-    """Whether a compare is true for a live key."""
+    """Returns whether a compare is true for one live key."""
     meta = content.meta(key)
     assert meta is not None
     item = content.get(key) if compare.target == Compare.VALUE else b""
@@ -276,7 +284,7 @@ def _compares(compare: Compare, meta: Meta, item: bytes) -> bool:
 
 
 def check(keyspace: Keyspace, path: Path) -> None:
-    """Checks all operations of a path: first its puts, then its ranges, as etcd does."""
+    """Validates all operations of a branch: first its puts, then its ranges, as etcd does."""
     _check_puts(keyspace, path)
     _check_ranges(keyspace, path)
 
@@ -284,8 +292,8 @@ def check(keyspace: Keyspace, path: Path) -> None:
 def _check_puts(keyspace: Keyspace, path: Path) -> None:
     for kind, request in path.operations:
         if kind == PUT:
-            # When key and lease are both missing, etcd names the key here, and the lease outside of
-            # a transaction.
+            # If both key and lease are missing, etcd reports the key inside a transaction, and the
+            # lease outside of one.
             check_key(keyspace, request)
             check_lease(keyspace, request)
         elif kind == TXN:
@@ -316,18 +324,18 @@ def check_lease(keyspace: Keyspace, request: PutRequest) -> None:
         raise LeaseNotFoundError
 
 
-# The operations.
+# Executing operations.
 
 
 class Prepared(NamedTuple):
-    """An operation of which all that takes long is done ahead."""
+    """An operation whose slow part has already been done."""
 
     finish: Callable[[], bytes]
-    """Lets it take effect, and returns its response's body."""
+    """Completes the operation, and returns its response body."""
 
 
 def execute(keyspace: Keyspace, path: Path) -> bytes:
-    """Carries out a branch. Returns a TxnResponse's body."""
+    """Executes the operations of a validated branch, and returns the TxnResponse body."""
     parts = [b"\x10\x01"] if path.succeeded else []
     size = 0
     for kind, request in path.operations:
@@ -347,7 +355,7 @@ def execute(keyspace: Keyspace, path: Path) -> bytes:
 
 
 def response(kind: int, header: bytes, body: bytes) -> tuple[bytes, ...]:
-    """A ResponseOp, in parts, as an element of TxnResponse.responses."""
+    """Encodes one element of TxnResponse.responses, as byte strings to be joined."""
     size = len(header) + len(body)
     packed = varint(size)
     tag = _RESPONSE_TAG[kind]
@@ -383,8 +391,9 @@ _NOTHING_KNOWN: Final[dict[bytes, bytes]] = {}
 
 
 def _point(keyspace: Keyspace, request: RangeRequest) -> bytes | None:
-    """The response's body for a range that has a key and no other field, as its size shows; None
-    for other ranges. Kubernetes sends such a range for the case that its compare fails.
+    """Serves a range that has only a key, which its size reveals; returns None for any other range.
+
+    Kubernetes sends such a range in the failure branch of its transactions.
     """
     key = request.key
     if len(key) >= 128 or request.ByteSize() != len(key) + 2:
@@ -408,21 +417,21 @@ def _delete(keyspace: Keyspace, request: DeleteRangeRequest) -> bytes:
 
 
 def previous(content: Content, key: bytes) -> bytes:
-    """A live key as an element of DeleteRangeResponse.prev_kvs."""
+    """Encodes a live key as an element of DeleteRangeResponse.prev_kvs."""
     item = content.get(key)
     assert item is not None
     return b"\x1a" + item[1:]
 
 
 def count(content: Content, request: Span) -> int:
-    """Number of live keys in a range; 0 for a request about a single key."""
+    """Returns the number of live keys in a request's range, or 0 if it has no `range_end`."""
     if not request.range_end:
         return 0
     return content.count(request.key, range_end(request.range_end))
 
 
 def keys_in(content: Content, request: Span) -> list[bytes]:
-    """The live keys of a range, or of a key alone. Takes 10 ms for a million keys."""
+    """Returns the live keys that a request covers. Takes 10 ms per million keys."""
     if not request.range_end:
         return [request.key] if request.key in content.index else []
     first = content.keys.bisect_left(request.key)

@@ -1,15 +1,15 @@
-"""Watchers: each one gets every event of its range once, in revision order.
+"""Delivers events to watchers: each gets every event in its range exactly once, in revision order.
 
-Changes come as batches, the transactions of one applied entry. A watcher that has seen every batch
-is *live*: it gets the events of a new batch right after it is applied. A watcher that starts in the
-past, or whose stream takes no more for now, *lags*: it is brought forward, batch by batch, whenever
-its stream has room.
+Changes arrive in batches, normally the transactions of one applied entry. As in etcd, a watcher
+that has seen every batch is *synced*, and gets each new batch right after it is applied. A watcher
+that starts at an earlier revision, or whose stream is congested, is *unsynced*. It catches up batch
+by batch whenever its stream is writable.
 
-A batch for many watchers is delivered in turns, with other work in between. Transactions that are
-applied meanwhile wait, and together are the next batch. So when writes come faster than they can be
-delivered one by one, each watcher gets fewer and larger messages.
+Broadcasting a batch to many watchers takes several time slices, with other work in between.
+Transactions applied meanwhile are queued and form the next batch. So when writes arrive faster than
+they can be delivered individually, each watcher gets fewer and larger messages.
 
-A watcher costs memory for its own state only; events that it has not received wait in the tables.
+A watcher uses memory only for its own state. Its undelivered events stay in the backend.
 """
 
 import asyncio
@@ -38,45 +38,66 @@ from rusd.mvcc.watch_events import (
 )
 
 _TURN: Final = 0.002
-"""Seconds of delivering before other work gets its turn."""
+"""How long delivery runs before it yields to the event loop."""
 _RUN: Final = 256
-"""Watchers that are served between two looks at the clock."""
+"""Watchers served between two clock checks."""
 _NEVER: Final = 1 << 64
-"""The `next` revision of an ended watcher: a delivery that is under way skips the watcher."""
+"""The `next_revision` of a removed watcher, which makes a delivery in progress skip it."""
 _MOST_KEYS: Final = 2000
-"""Keys and groups that are looked at, at most, to find the groups that a batch concerns."""
+"""Limit on the keys and groups examined to find the groups that a batch affects."""
 _WAITING_BYTES: Final = 16 << 20
-"""Bytes of changes that may wait for the batch before them. Above that, the batch is delivered
-without a pause, and writes wait."""
+"""Limit on the changes queued behind a broadcast.
+
+Beyond it, the broadcast finishes without yielding, which applies backpressure to writes.
+"""
 
 
 _SHORT: Final = 1024
-"""Bytes of events that up to `_RUN` watchers of a sink get without a look at its congestion."""
+"""A chunk up to this size goes to up to `_WATCHERS_PER_STEP` watchers of a sink per congestion
+check.
+"""
 _NEXT: Final = attrgetter("next")
 
 
 class Sink(Protocol):
-    """Where watchers' events go: a client's stream. Several watchers may share one."""
+    """The destination of watchers' events: a client's watch stream. Watchers may share a sink."""
 
     @property
-    def congested(self) -> bool: ...
+    def congested(self) -> bool:
+        """Whether the sink accepts no more events. It calls `WatchHub.on_writable` when it does
+        again.
+        """
+
     def deliver(self, watcher: "Watcher", piece: Piece, /) -> None:
-        """Delivers a piece. Its revision is the one to name in the response."""
+        """Sends a chunk of events to a watcher. The chunk's revision goes into the response
+        header.
+        """
 
     def deliver_alike(self, watchers: "list[Watcher]", piece: Piece, /) -> None:
-        """Delivers a short piece to several watchers."""
+        """Sends the same small chunk of events to several watchers."""
 
-    def compacted(self, watcher: "Watcher", revision: int, /) -> None: ...
-    def damaged(self, watcher: "Watcher", /) -> None: ...
-    def caught_up(self) -> None: ...
+    def compacted(self, watcher: "Watcher", revision: int, /) -> None:
+        """Reports that a watcher was removed because its next revision is below the compacted
+        `revision`.
+        """
+
+    def damaged(self, watcher: "Watcher", /) -> None:
+        """Reports that a watcher was removed because its events are corrupt in the backend."""
+
+    def caught_up(self) -> None:
+        """Reports that the sink has no unsynced watcher left, or that an awaited broadcast has
+        ended.
+        """
 
 
 @dataclass(slots=True, eq=False)
 class Watcher:
+    """One watch on a stream: its filter, options and position."""
+
     id: int
     selection: Selection
     next: int
-    """The first revision whose events it has yet to get; at first, the revision it starts at."""
+    """The first revision that has not been delivered yet; initially the start revision."""
     sink: Sink
     fragment: bool = False
     progress: bool = False
@@ -87,82 +108,92 @@ class Watcher:
 
 @dataclass(slots=True, eq=False)
 class _Group:
-    """The live watchers of one range."""
+    """The synced watchers of one key range, by filter."""
 
     watchers: dict[Selection, dict[Watcher, None]] = field(default_factory=dict)
 
 
 class Watchers:
+    """Tracks a member's synced and unsynced watchers, and delivers events to them.
+
+    It corresponds to etcd's `watchableStore`.
+    """
+
     def __init__(self, keyspace: Keyspace, now: Callable[[], float] = monotonic) -> None:
-        """`now` returns seconds: what has no end pauses after some."""
+        """`now` is a monotonic clock in seconds, which bounds the time slices."""
         self._keyspace, self._now = keyspace, now
         self._loop = asyncio.get_running_loop()
         self._count = 0
         self.delivered = 0
-        """Events that were delivered; one that two watchers got counts twice."""
+        """Total events delivered. An event that two watchers got counts twice."""
         self._groups: dict[tuple[bytes, bytes | None], _Group] = {}
         self._index: RangeIndex[_Group] = RangeIndex()
         self._past = Past(keyspace)
 
         self._round: Iterator[None] | None = None
-        """The delivery of a batch to live watchers, while it is under way."""
+        """The broadcast in progress, if any: the delivery of one batch to the synced watchers."""
         self._before_round = 0
-        """The revision before that batch."""
+        """The last revision before the batch that is being broadcast."""
         self._waiting: list[Transaction] = []
-        """Transactions that were applied since that delivery began."""
+        """Transactions applied since the current broadcast started."""
         self._waiting_bytes = 0
         self._asking: dict[Sink, None] = {}
-        """Sinks whose `caught_up` is called when that delivery ends."""
+        """Sinks whose `on_caught_up` is called when the current broadcast ends."""
 
         self._lagging: dict[Sink, OrderedDict[Watcher, None]] = {}
         self._ready: OrderedDict[Sink, None] = OrderedDict()
-        """Sinks with lagging watchers that had room when last looked at."""
+        """Sinks that have unsynced watchers and were writable when last checked."""
         self._pumping: Iterator[None] | None = None
-        """The work of bringing lagging watchers forward, if the last turn did not finish it."""
+        """The catch-up of unsynced watchers, if the last time slice did not finish it."""
 
         self._ended: deque[Watcher] = deque()
-        """Watchers that are to be taken out of their groups."""
+        """Removed watchers that are still in their groups."""
         self._scheduled: set[Callable[[], None]] = set()
-        """Functions that the event loop is about to call."""
+        """Callbacks that are already scheduled on the event loop."""
 
     def __len__(self) -> int:
         return self._count
 
     @property
     def lagging(self) -> int:
-        """Number of watchers that lag."""
+        """The number of unsynced watchers."""
         return sum(map(len, self._lagging.values()))
 
     def lags(self, sink: Sink) -> bool:
+        """Returns whether any watcher of a sink is unsynced."""
         return sink in self._lagging
 
     @property
     def delivering(self) -> bool:
-        """Whether a batch is being delivered: some live watchers have it, others not yet."""
+        """Whether a batch is being broadcast, so that only some synced watchers have
+        received it.
+        """
         return self._round is not None
 
     @property
     def settled(self) -> int:
-        """The revision up to which every live watcher has got its events."""
+        """The revision up to which every synced watcher has received its events."""
         return self._taken if self._round is None else self._before_round
 
     @property
     def _taken(self) -> int:
-        """The last revision whose delivery has begun: a watcher that has seen it can be live."""
+        """The last revision whose broadcast has started. A watcher that has seen it can be
+        synced.
+        """
         following = self._waiting or self._keyspace.transactions
         return following[0][0] - 1 if following else self._keyspace.revision
 
     def at(self, key: bytes) -> Iterator[Watcher]:
-        """The live watchers whose ranges hold a key."""
+        """Yields the synced watchers whose range contains `key`."""
         for group in self._index.find(key):
             yield from chain.from_iterable(group.watchers.values())
 
     def ask(self, sink: Sink) -> None:
-        """Lets `caught_up` of the sink be called when the delivery under way has ended."""
+        """Arranges for `sink.on_caught_up` to be called when the current broadcast ends."""
         self._asking[sink] = None
 
     def add(self, watcher: Watcher) -> None:
-        """Starts a watcher at its `next` revision."""
+        """Registers a watcher, which starts at its `next_revision`."""
         self._count += 1
         self._keyspace.watched = True
         if watcher.next > self._taken:
@@ -171,7 +202,7 @@ class Watchers:
             self._lag(watcher)
 
     def remove(self, watcher: Watcher) -> None:
-        """Ends a watcher; nothing is delivered for it from now on."""
+        """Removes a watcher. It receives no further events."""
         watcher.next = _NEVER
         if watcher.live:
             self._leave_group(watcher)
@@ -186,7 +217,7 @@ class Watchers:
         self._forget(1)
 
     def remove_all(self, sink: Sink, watchers: Collection[Watcher]) -> None:
-        """Ends all watchers of a sink, which is gone."""
+        """Removes all watchers of a sink that has closed."""
         self._lagging.pop(sink, None)
         self._ready.pop(sink, None)
         self._asking.pop(sink, None)
@@ -199,7 +230,7 @@ class Watchers:
             self._clear_away()
 
     def _clear_away(self) -> None:
-        """Takes ended watchers out of their groups, for a turn."""
+        """Takes removed watchers out of their groups, one time slice at a time."""
         if not self._for_a_turn(self._leave_groups()):
             self._soon(self._clear_away)
 
@@ -209,7 +240,7 @@ class Watchers:
             yield
 
     def _for_a_turn(self, work: Iterator[None]) -> bool:
-        """Does some work, step by step, until a turn is over. Returns whether the work is done."""
+        """Advances `work` for one time slice, and returns whether it has finished."""
         deadline = self._now() + _TURN
         for _ in work:  # noqa: SIM110 - all() takes 0.4 us more for each event
             if self._now() > deadline:
@@ -217,7 +248,7 @@ class Watchers:
         return True
 
     def _soon(self, work: Callable[[], None]) -> None:
-        """Lets the event loop call `work` after everything else that is ready now."""
+        """Schedules `work` for the next event loop iteration, unless it is already scheduled."""
         if work not in self._scheduled:
             self._scheduled.add(work)
             self._loop.call_soon(self._run, work)
@@ -227,7 +258,7 @@ class Watchers:
         work()
 
     def _forget(self, number: int) -> None:
-        """Lowers the number of watchers. When none is left, nothing is kept for them."""
+        """Decreases the watcher count, and drops all buffered events when it reaches zero."""
         self._count -= number
         if not self._count:
             self._keyspace.watched = False
@@ -236,18 +267,20 @@ class Watchers:
             self._past.forget()
 
     def writable(self, sink: Sink) -> None:
-        """The sink was congested and has room again: its lagging watchers are brought forward."""
+        """Resumes catching up a sink's unsynced watchers, once the sink is no longer congested."""
         if sink in self._lagging:
             self._ready[sink] = None
             self._soon(self._pump)
 
     def catch_up(self, seen: int) -> None:
-        """To be called after the keyspace's content was exchanged. `seen` is its revision before
-        that: watchers get later events from the new tables, or hear that they were compacted.
+        """Resynchronizes the watchers after a snapshot has replaced the keyspace's state.
+
+        `previous_revision` is the revision before the snapshot. Watchers get later events from the
+        new backend, or are canceled if those were compacted.
         """
         asking, self._asking = self._asking, {}
         while self._round is not None or self._waiting:
-            # The new tables may not have these events any more.
+            # The new backend may no longer have these events.
             self._go_on(pausing=False)
             self._next_round()
         self._past.forget()
@@ -256,10 +289,12 @@ class Watchers:
         self._asking = asking
         self._tell_asking()
 
-    # Live.
+    # Synced watchers.
 
     def notify(self) -> None:
-        """Delivers the transactions since the last call. To be called after every entry."""
+        """Broadcasts the transactions since the last call. Must be called after every applied
+        entry.
+        """
         transactions = self._keyspace.transactions
         if not transactions:
             return
@@ -271,14 +306,14 @@ class Watchers:
             return
         self._waiting += transactions
         for _, changes in transactions:
-            if isinstance(changes, list):  # very large transactions are in the tables
+            if isinstance(changes, list):  # very large transactions stay in the backend
                 self._waiting_bytes += sum(OVERHEAD + len(event) for _, event, _ in changes)
         if self._waiting_bytes > _WAITING_BYTES:
             self._go_on(pausing=False)
             self._next_round()
 
     def _next_round(self) -> None:
-        """Begins to deliver the transactions that had to wait."""
+        """Starts broadcasting the queued transactions, unless a broadcast is in progress."""
         if self._round is None and self._waiting:
             transactions, self._waiting, self._waiting_bytes = self._waiting, [], 0
             self._begin_round(transactions)
@@ -293,7 +328,7 @@ class Watchers:
                 return
             self._round = self._deliver(batch, groups)
         else:
-            # Until this batch is read back, lagging watchers find its events in the tables.
+            # Until this batch is loaded, unsynced watchers read its events from the backend.
             self._past.forget()
             self._round = self._deliver_large(transactions)
         self._go_on()
@@ -305,7 +340,7 @@ class Watchers:
         return batch
 
     def _go_on(self, pausing: bool = True) -> None:
-        """Goes on with the round: for a turn, or to its end."""
+        """Continues the broadcast for one time slice, or to its end if `may_yield` is false."""
         if self._round is None:
             return
         try:
@@ -315,7 +350,7 @@ class Watchers:
                 self._soon(self._go_on)
                 return
         except Exception as error:
-            # No event is lost: each watcher goes on alone from where it is.
+            # No event is lost: each watcher becomes unsynced and resumes from its own position.
             self._fall_behind(self._before_round + 1, self._live())
             self._end_round()
             if not isinstance(error, (DamagedTableError, DbClosedError)):
@@ -336,12 +371,12 @@ class Watchers:
                 sink.caught_up()
 
     def _deliver_large(self, transactions: list[Transaction]) -> Iterator[None]:
-        """Delivers a batch of which some changes are only in the tables."""
+        """Broadcasts a batch whose changes must partly be loaded from the backend first."""
         batch = self._batch((yield from read_back(transactions)))
         yield from self._deliver(batch, self._touched(batch))
 
     def _deliver(self, batch: Batch, groups: Iterable[_Group]) -> Iterator[None]:
-        """Delivers a batch to the live watchers that it is for, step by step."""
+        """Incrementally delivers a batch to the synced watchers in `groups`."""
         served = 0
         for group in groups:
             for selection, watchers in list(group.watchers.items()):
@@ -386,8 +421,10 @@ class Watchers:
         self.delivered += delivered
 
     def _serve_alike(self, batch: Batch, piece: Piece, watchers: list[Watcher]) -> list[Watcher]:
-        """Delivers a short piece to all watchers of a sink together. Returns the watchers that need
-        a look of their own: their sink is congested, or they have seen a part of the batch.
+        """Delivers a small chunk with one call per sink, and returns the watchers that it skipped.
+
+        It skips a sink that has a single watcher, is congested, or has a watcher that has seen part
+        of the batch.
         """
         left: list[Watcher] = []
         by_sink: defaultdict[Sink, list[Watcher]] = defaultdict(list)
@@ -406,7 +443,7 @@ class Watchers:
         return left
 
     def _live(self) -> list[Watcher]:
-        """All live watchers, and some that have ended."""
+        """Returns all synced watchers, including removed ones that are still in their groups."""
         return [
             watcher
             for group in self._groups.values()
@@ -415,7 +452,7 @@ class Watchers:
         ]
 
     def _fall_behind(self, revision: int, watchers: list[Watcher]) -> None:
-        """Makes watchers lag from `revision` on, unless they have seen all batches."""
+        """Makes watchers unsynced from `revision` on, unless they have seen every batch."""
         for watcher in watchers:
             if watcher.next <= self._taken:
                 watcher.next = max(watcher.next, revision)
@@ -423,7 +460,7 @@ class Watchers:
                 self._lag(watcher)
 
     def _touched(self, batch: Batch) -> Collection[_Group]:
-        """The groups whose ranges hold a changed key of the batch, and maybe other groups."""
+        """Returns a superset of the groups whose range contains a key that the batch changed."""
         find = self._index.find
         if batch.number == 1:
             return find(batch.transactions[0][1][0][0])
@@ -435,7 +472,7 @@ class Watchers:
                 found.update(dict.fromkeys(groups))
                 looked_at += 1 + len(groups)
                 if looked_at > most:
-                    # From here on it is less work to look at each group, in turns.
+                    # From here on it is cheaper to check every group incrementally.
                     return list(self._groups.values())
         return found
 
@@ -460,7 +497,7 @@ class Watchers:
                 del self._groups[selection.start, selection.end]
                 self._index.remove(selection.start, selection.end)
 
-    # Lagging.
+    # Unsynced watchers.
 
     def _lag(self, watcher: Watcher) -> None:
         sink = watcher.sink
@@ -472,7 +509,7 @@ class Watchers:
             self._soon(self._pump)
 
     def _pump(self) -> None:
-        """Brings lagging watchers forward for a turn, each sink's in rotation."""
+        """Catches up unsynced watchers for one time slice, round-robin over sinks and watchers."""
         work, self._pumping = self._pumping or self._bring_forward(), None
         if not self._for_a_turn(work):
             self._pumping = work
@@ -501,7 +538,7 @@ class Watchers:
             yield
 
     def _step(self, watcher: Watcher) -> Generator[None, None, bool]:
-        """Brings a watcher one batch forward. Returns whether it still lags."""
+        """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
         keyspace = self._keyspace
         if watcher.next < keyspace.compacted:
             self._forget(1)
@@ -522,8 +559,8 @@ class Watchers:
             for piece in pieces:
                 if watcher.sink.congested:
                     return True
-                # As in etcd, a response about the past names the revision that the watcher is being
-                # brought to: revisions never seem to go back. Clients resume after the last event.
+                # As in etcd, the header of a catch-up response has the revision being caught up to,
+                # so header revisions never decrease. Clients resume after the last event.
                 watcher.sink.deliver(watcher, piece._replace(revision=self._taken))
                 self.delivered += piece.number
                 watcher.next = piece.revision + 1

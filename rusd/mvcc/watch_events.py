@@ -1,5 +1,6 @@
-"""Makes the events that each watcher gets of the transactions, which come in *batches*. The newest
-are kept in memory, within a bound; older ones are read back from the events table.
+"""Filters and encodes batches of transactions into the events that each watcher receives.
+
+Recent batches are cached in memory up to a limit. Older ones are read from the events table.
 """
 
 from bisect import bisect_left, bisect_right
@@ -16,25 +17,25 @@ from rusd.mvcc.state import Change
 from rusd.mvcc.tombstone_blocks import events_in
 
 _PIECE_BYTES: Final = 512 << 10
-"""A piece ends with the transaction that makes it larger than this."""
+"""A chunk ends with the transaction that takes it over this size."""
 _RECENT_BYTES: Final = 16 << 20
 _CHUNK: Final = 512
-"""Revisions in a batch of the past, at most."""
+"""Maximum number of revisions in a history batch."""
 _CHUNK_BYTES: Final = 1 << 20
-"""Such a batch ends with the transaction that makes it larger than this."""
+"""A history batch ends with the transaction that takes it over this size."""
 _CHUNKS_KEPT: Final = 16
 OVERHEAD: Final = 200
-"""Bytes of memory, about, that a change takes beside its event; a list of pieces too."""
+"""Approximate memory that a change needs besides its event. Also charged per list of chunks."""
 _STEP: Final = 256
-"""Changes that are handled without a pause: 0.5 ms, if the event that each replaced is read."""
+"""Changes handled per step: 0.5 ms if each needs its previous KeyValue."""
 _FEW: Final = 16
-"""Up to this many changes are looked at one by one; more are sorted by key first."""
+"""A batch with up to this many changes is scanned linearly; a larger one is indexed by key."""
 _FEW_AT_FIRST: Final = 2000
-"""The same for the first selection of a batch."""
+"""Replaces `_MAX_LINEAR_SCAN_CHANGES` for the first filter that is applied to a batch."""
 
 
 class Selection(NamedTuple):
-    """Which events a watcher wants, and in which form."""
+    """The key range and event types that a watcher wants, and whether it wants `prev_kv`."""
 
     start: bytes
     end: bytes | None
@@ -46,14 +47,13 @@ class Selection(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Some selected events, of whole transactions."""
+    """The encoded events for one WatchResponse. A chunk never splits a transaction."""
 
     revision: int
-    """All selected events up to this revision are in this piece or an earlier one."""
+    """All matching events up to this revision are in this chunk or an earlier one."""
     events: bytes
-    """As the `events` fields of a WatchResponse."""
+    """Encoded as the repeated `events` field of a WatchResponse."""
     number: int
-    """Number of events."""
 
 
 Listed = tuple[int, list[Change]]
@@ -61,7 +61,7 @@ Listed = tuple[int, list[Change]]
 
 
 def are_listed(transactions: list[Transaction]) -> TypeGuard[list[Listed]]:
-    """Whether the changes of all transactions are in memory."""
+    """Returns whether the changes of all transactions are in memory."""
     for _, changes in transactions:  # noqa: SIM110 - all() takes 0.5 us more for each put
         if type(changes) is not list:
             return False
@@ -69,7 +69,7 @@ def are_listed(transactions: list[Transaction]) -> TypeGuard[list[Listed]]:
 
 
 def read_back(transactions: list[Transaction]) -> Generator[None, None, list[Listed]]:
-    """Brings the changes of very large transactions to memory, step by step."""
+    """Incrementally loads the changes of very large transactions into memory."""
     found: list[Listed] = []
     for revision, changes in transactions:
         listed: list[Change] = []
@@ -82,7 +82,7 @@ def read_back(transactions: list[Transaction]) -> Generator[None, None, list[Lis
 
 
 class Batch:
-    """Transactions in order, without a gap in between."""
+    """The transactions of the consecutive revisions from `first_revision` to `last_revision`."""
 
     __slots__ = (
         "_by_key",
@@ -110,10 +110,11 @@ class Batch:
             for _, event, _ in changes:
                 size += len(event)
         self.number = number
-        """Number of changes in the transactions."""
         self.size = self._room = size + number * OVERHEAD
-        """Bytes of memory that the transactions take, about. The pieces that are kept may take as
-        many again (`_room`), and no more, because clients may watch any number of ranges.
+        """Approximate memory used by the transactions.
+
+        Cached chunks may use as much again (`_cache_budget_bytes`) and no more, because clients may
+        watch any number of ranges.
         """
         self._keyspace = keyspace
         self._pieces: dict[tuple[Selection, int], list[Piece]] = {}
@@ -123,13 +124,13 @@ class Batch:
         self._only_with_previous: list[Piece] | None = None
 
     def pieces(self, selection: Selection, since: int = 0) -> list[Piece]:
-        """The selected events from revision `since` on, made once for all who ask the same."""
+        """Returns the matching events from revision `since` on. Equal filters share the result."""
         if self.number == 1:
             return self._one(selection, since)
         return run(self.cut(selection, since))
 
     def cut(self, selection: Selection, since: int = 0) -> Generator[None, None, list[Piece]]:
-        """The same, step by step: a batch may have a million changes."""
+        """Incremental version of `chunks`, for batches that may have a million changes."""
         if since > self.last:
             return []
         wanted = selection, max(since, self.first)
@@ -143,7 +144,9 @@ class Batch:
         return pieces
 
     def _one(self, selection: Selection, since: int) -> list[Piece]:
-        """The pieces of a batch with one change, made once for all ranges."""
+        """Returns the chunks of a batch that has a single change. All matching filters
+        share them.
+        """
         start, end, puts, deletes, previous = selection
         revision, ((key, event, replaced),) = self.transactions[0]
         if (
@@ -164,7 +167,7 @@ class Batch:
 
     def _cut(self, selection: Selection, since: int) -> Generator[None, None, list[Piece]]:
         start, end, puts, deletes, previous = selection
-        # The first selection may stay the only one: then it is not worth sorting for.
+        # The first filter may be the only one, and then an index is not worth building.
         if self.number <= (_FEW if self._is_cut else _FEW_AT_FIRST):
             self._is_cut = True
             found = [
@@ -204,16 +207,16 @@ def _field(event: bytes) -> bytes:
 
 
 class _ByKey(NamedTuple):
-    """The changes of a batch sorted by key, to find those of a range without a look at all."""
+    """A batch's changes indexed by key, to find those in a range without scanning all."""
 
     changes: list[tuple[int, Change]]
-    """In the order in which they were made, each with its revision."""
+    """The changes in their original order, each with its revision."""
     positions: list[int]
     """For each of `keys`, the position of its change in `changes`."""
     keys: list[bytes]
 
     def within(self, start: bytes, end: bytes | None) -> list[tuple[int, Change]]:
-        """The changes of a range, each with its revision, in the order in which they were made."""
+        """Returns the changes in [start, end) in their original order, each with its revision."""
         first = bisect_left(self.keys, start)
         last = len(self.keys) if end is None else bisect_left(self.keys, end, first)
         return [self.changes[position] for position in sorted(self.positions[first:last])]
@@ -234,40 +237,40 @@ def _by_key(transactions: list[Listed]) -> Generator[None, None, _ByKey]:
 
 
 class Past:
-    """The batches of a keyspace, for watchers that have not seen them yet."""
+    """Supplies past batches of events to unsynced watchers, from a cache or from the backend."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self._newest: list[Listed] = []
         self._newest_bytes = 0
         self._newest_batch: Batch | None = None
-        """The newest transactions as a batch, once a watcher wants it."""
+        """The newest transactions as a batch, built on demand."""
         self._recent: deque[Batch] = deque()
         self._recent_bytes = 0
         self._chunks: OrderedDict[int, Batch] = OrderedDict()
-        """Batches that were read back from the tables, by revision divided by `_CHUNK`."""
+        """Batches read from the backend, keyed by `revision // _HISTORY_BATCH_REVISIONS`."""
         self._next = 0
         """The revision after the last batch that was added."""
 
     def free(self) -> None:
-        """Drops the batches that were read back. To be called when no watcher lags any more."""
+        """Drops the batches read from the backend. Call it when no watcher is unsynced."""
         self._chunks.clear()
 
     def forget(self) -> None:
-        """Drops all batches: the next one to be added does not follow the last one."""
+        """Drops all batches. Call it when the next batch will not directly follow the last one."""
         self._newest, self._newest_bytes, self._newest_batch = [], 0, None
         self._recent.clear()
         self._recent_bytes = 0
         self._chunks.clear()
 
     def add(self, batch: Batch) -> None:
-        """Keeps the transactions of a batch."""
+        """Caches the transactions of a newly applied batch."""
         if batch.first != self._next:
-            # Nobody watched for a while. The last batch may be from before, if the last watcher had
-            # ended while it was read back.
+            # There were no watchers for a while. The last batch may predate that gap, if the last
+            # watcher was removed while the batch was being loaded.
             self.forget()
         self._next = batch.last + 1
-        # A very large batch is not kept: it is read back from the tables when it is needed.
+        # A very large batch is not cached; it is read from the backend on demand.
         if batch.size >= _RECENT_BYTES:
             self.forget()
             return
@@ -283,7 +286,9 @@ class Past:
             self._close(self._batch(self._newest))
 
     def _close(self, batch: Batch) -> None:
-        """Adds a batch to the recent ones, and begins anew to gather the newest transactions."""
+        """Appends a batch to the recent ones, evicting as needed, and resets the newest
+        transactions.
+        """
         self._newest, self._newest_bytes, self._newest_batch = [], 0, None
         while self._recent and self._recent_bytes + batch.size > _RECENT_BYTES:
             self._recent_bytes -= self._recent.popleft().size
@@ -291,7 +296,9 @@ class Past:
         self._recent_bytes += batch.size
 
     def at(self, revision: int, last: int) -> Generator[None, None, Batch]:
-        """The batch with `revision`, found in steps. No revision over `last` is read."""
+        """Incrementally finds the batch that contains `revision`. Reads no revision beyond
+        `last`.
+        """
         if self._newest and self._newest[0][0] <= revision:
             if self._newest_batch is None:
                 self._newest_batch = self._batch(self._newest[:])
@@ -333,8 +340,9 @@ class Past:
 
 
 def _with_previous(keyspace: Keyspace, event: bytes, replaced: bytes, revision: int) -> bytes:
-    """The event, with the KeyValue that its key had before the event's transaction (of `revision`),
-    unless there was none or it was compacted.
+    """Adds `prev_kv` to an event: the key's KeyValue before the transaction at `revision`.
+
+    Returns the event unchanged if there was none or it has been compacted.
     """
     own = U64.pack(revision)
     while replaced != NO_REVISION:
@@ -343,13 +351,15 @@ def _with_previous(keyspace: Keyspace, event: bytes, replaced: bytes, revision: 
             return event
         if replaced[:8] != own:
             return event + b"\x1a" + row[13:]
-        # Nested transactions may put a key and delete it again: look before both changes.
+        # Nested transactions may put a key and delete it again: go back past both changes.
         replaced = row[:12]
     return event
 
 
 def fragments(events: bytes, most: int) -> Iterator[bytes]:
-    """Cuts a piece's events between events, into parts of at most `most` bytes where possible."""
+    """Splits encoded events at event boundaries, into fragments of at most `max_bytes` if
+    possible.
+    """
     cuts, position, start = [0], 0, 0
     while position < len(events):
         begin = position
