@@ -50,6 +50,18 @@ from rusd.wire.service import Call, Caller, Client, ServerStream, StreamMethod, 
 _SERVICE: Final = "/etcdserverpb.KV/"
 _RANGE: Final = _SERVICE + "Range"
 
+# The point read test. A serialized RangeRequest that has only a key of 1 to 127 bytes is
+#
+#     _KEY_TAG, length of the key (a one-byte varint), key
+#
+# and ends with _SERIALIZABLE_FIELD if that option is set too. So a message is a point read if it
+# starts with the tag and the length covers the rest. The test is repeated inline because it runs
+# for every read, and a function call would double its cost where this module is not compiled.
+_KEY_TAG: Final = 0x0A
+_VARINT_LIMIT: Final = 128
+"""The smallest number that does not fit a one-byte varint."""
+_SERIALIZABLE_FIELD: Final = b"\x38\x01"
+
 
 class KV:
     def __init__(
@@ -137,13 +149,13 @@ class KV:
             # Most reads have a key alone, or a key and `serializable`. To recognize them by their
             # bytes saves a third of a point read.
             try:
-                if size > 2 and message[0] == 10 and message[1] == size - 2 < 128:
+                if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
                     item = get(message[2:])
                 elif (
                     size > 4
-                    and message[0] == 10
-                    and message[1] == size - 4 < 128
-                    and message[-2:] == b"\x38\x01"
+                    and message[0] == _KEY_TAG
+                    and message[1] == size - 4 < _VARINT_LIMIT
+                    and message[-2:] == _SERIALIZABLE_FIELD
                 ):
                     item = get(message[2:-2])
                 elif connection.may_make(stream):
@@ -163,7 +175,7 @@ class KV:
     def _check(self, identity: Identity | None, message: bytes) -> None:
         """Raises AuthError for a range that the caller may not read. An invalid request passes."""
         size = len(message)
-        if size > 2 and message[0] == 10 and message[1] == size - 2 < 128:
+        if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
             self._auth.check(identity, READ, message[2:], b"")
             return
         try:
@@ -283,7 +295,7 @@ class KV:
 def _is_serializable(message: bytes) -> bool:
     """Whether a RangeRequest can be answered at once: it is serializable, or invalid."""
     size = len(message)
-    if size > 2 and message[0] == 10 and message[1] == size - 2 < 128:
+    if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
         return False  # a key alone
     try:
         request = RangeRequest.FromString(message)

@@ -309,7 +309,7 @@ class WatchStream:
                 watcher.progress
                 and watcher.live
                 and not watcher.active
-                and watcher.next <= settled + 1
+                and watcher.next_revision <= settled + 1
                 and watcher.id not in self._future
             ):
                 self._respond(WatchResponse(watch_id=watcher.id), settled)

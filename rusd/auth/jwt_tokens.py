@@ -154,7 +154,7 @@ def _load(method: str, public: str, private: str) -> _Keys:
     if verify is None:
         raise TokenOptionsError("--auth-token: pub-key or priv-key: missing key data")
     if not _fits(method, verify):
-        raise TokenOptionsError(f"--auth-token: the key type does not match sign-method {method}")
+        raise TokenOptionsError(f"--auth-token: the keys are not of a type that {method} can use")
     return _Keys(sign, verify)
 
 

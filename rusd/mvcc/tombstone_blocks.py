@@ -15,7 +15,6 @@ state  `packs/`, key of the row above        length of the first key (4), first 
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import accumulate, pairwise
-from operator import attrgetter
 from struct import Struct, pack, unpack_from
 from typing import Final, NamedTuple
 
@@ -41,7 +40,7 @@ class Place(NamedTuple):
     last: bytes
 
     @property
-    def revision(self) -> int:
+    def main(self) -> int:
         """The revision of the block's deletes."""
         return int.from_bytes(self.row[:8], "big")
 
@@ -86,7 +85,7 @@ def places(state: Rdict) -> list[Place]:
 
 def up_to(found: list[Place], revision: int) -> int:
     """Returns how many of `handles`, which are in revision order, are at or before `revision`."""
-    return bisect_right(found, revision, key=attrgetter("revision"))
+    return bisect_right(found, revision, key=lambda place: place.main)
 
 
 def unpack(value: bytes) -> Pack:

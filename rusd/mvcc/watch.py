@@ -56,7 +56,7 @@ _SHORT: Final = 1024
 """A chunk up to this size goes to up to `_WATCHERS_PER_STEP` watchers of a sink per congestion
 check.
 """
-_NEXT: Final = attrgetter("next")
+_NEXT: Final = attrgetter("next_revision")
 
 
 class Sink(Protocol):
@@ -96,7 +96,7 @@ class Watcher:
 
     id: int
     selection: Selection
-    next: int
+    next_revision: int
     """The first revision that has not been delivered yet; initially the start revision."""
     sink: Sink
     fragment: bool = False
@@ -196,14 +196,14 @@ class Watchers:
         """Registers a watcher, which starts at its `next_revision`."""
         self._count += 1
         self._keyspace.watched = True
-        if watcher.next > self._taken:
+        if watcher.next_revision > self._taken:
             self._make_live(watcher)
         else:
             self._lag(watcher)
 
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher. It receives no further events."""
-        watcher.next = _NEVER
+        watcher.next_revision = _NEVER
         if watcher.live:
             self._leave_group(watcher)
         else:
@@ -222,7 +222,7 @@ class Watchers:
         self._ready.pop(sink, None)
         self._asking.pop(sink, None)
         for watcher in watchers:
-            watcher.next = _NEVER
+            watcher.next_revision = _NEVER
             if watcher.live:
                 self._ended.append(watcher)
         self._forget(len(watchers))
@@ -407,8 +407,8 @@ class Watchers:
         delivered = 0
         for watcher in watchers:
             wanted = pieces
-            if watcher.next > batch.first:
-                wanted = batch.pieces(selection, watcher.next)
+            if watcher.next_revision > batch.first:
+                wanted = batch.pieces(selection, watcher.next_revision)
             sink = watcher.sink
             for piece in wanted:
                 if sink.congested:
@@ -416,7 +416,7 @@ class Watchers:
                     break
                 sink.deliver(watcher, piece)
                 delivered += piece.number
-                watcher.next = piece.revision + 1
+                watcher.next_revision = piece.revision + 1
                 watcher.active = True
         self.delivered += delivered
 
@@ -437,7 +437,7 @@ class Watchers:
                 continue
             sink.deliver_alike(together, piece)
             for watcher in together:
-                watcher.next = following
+                watcher.next_revision = following
                 watcher.active = True
             self.delivered += piece.number * len(together)
         return left
@@ -454,8 +454,8 @@ class Watchers:
     def _fall_behind(self, revision: int, watchers: list[Watcher]) -> None:
         """Makes watchers unsynced from `revision` on, unless they have seen every batch."""
         for watcher in watchers:
-            if watcher.next <= self._taken:
-                watcher.next = max(watcher.next, revision)
+            if watcher.next_revision <= self._taken:
+                watcher.next_revision = max(watcher.next_revision, revision)
                 self._leave_group(watcher)
                 self._lag(watcher)
 
@@ -540,21 +540,21 @@ class Watchers:
     def _step(self, watcher: Watcher) -> Generator[None, None, bool]:
         """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
         keyspace = self._keyspace
-        if watcher.next < keyspace.compacted:
+        if watcher.next_revision < keyspace.compacted:
             self._forget(1)
             watcher.sink.compacted(watcher, keyspace.compacted)
             return False
-        if watcher.next <= self._taken:
+        if watcher.next_revision <= self._taken:
             try:
-                batch = yield from self._past.at(watcher.next, self._taken)
-                pieces = yield from batch.cut(watcher.selection, watcher.next)
+                batch = yield from self._past.at(watcher.next_revision, self._taken)
+                pieces = yield from batch.cut(watcher.selection, watcher.next_revision)
             except DamagedTableError as error:
-                if watcher.next != _NEVER:
+                if watcher.next_revision != _NEVER:
                     keyspace.on_damage(error)
                     self._forget(1)
                     watcher.sink.damaged(watcher)
                 return False
-            if watcher.next == _NEVER:
+            if watcher.next_revision == _NEVER:
                 return False
             for piece in pieces:
                 if watcher.sink.congested:
@@ -563,10 +563,10 @@ class Watchers:
                 # so header revisions never decrease. Clients resume after the last event.
                 watcher.sink.deliver(watcher, piece._replace(revision=self._taken))
                 self.delivered += piece.number
-                watcher.next = piece.revision + 1
+                watcher.next_revision = piece.revision + 1
                 watcher.active = True
-            watcher.next = batch.last + 1
-        if watcher.next > self._taken:
+            watcher.next_revision = batch.last + 1
+        if watcher.next_revision > self._taken:
             self._make_live(watcher)
             return False
         return True

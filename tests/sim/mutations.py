@@ -84,14 +84,14 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "live-watchers-miss-what-came-meanwhile": Mutation(
         Watchers.add,
-        "watcher.next > self._taken",
-        "watcher.next >= self._taken",
+        "watcher.next_revision > self._taken",
+        "watcher.next_revision >= self._taken",
         "watches-resumed-when-idle",
     ),
     "lagging-watchers-get-a-batch-twice": Mutation(
         Watchers._step,
-        "watcher.next = batch.last + 1",
-        "watcher.next = batch.first",
+        "watcher.next_revision = batch.last + 1",
+        "watcher.next_revision = batch.first",
         "crashes-under-load",
     ),
     "watchers-miss-what-a-snapshot-brought": Mutation(

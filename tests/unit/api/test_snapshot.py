@@ -9,8 +9,7 @@ from unittest.mock import patch
 
 import pytest
 
-from rusd.api import errors
-from rusd.api import snapshot as backups
+from rusd.api import errors, snapshot
 from rusd.api.snapshot import BackupService
 from rusd.backup.producer import Backups
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
@@ -85,8 +84,8 @@ async def test_clients_that_read_nothing_keep_nobody_from_a_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each holds a file of the size of the database, so only four may."""
-    monkeypatch.setattr(backups, "_LOOK", 0.002)
-    monkeypatch.setattr(backups, "_PATIENCE_WHEN_WAITED_FOR", 0.05)
+    monkeypatch.setattr(snapshot, "_LOOK", 0.002)
+    monkeypatch.setattr(snapshot, "_PATIENCE_WHEN_WAITED_FOR", 0.05)
     async with service(tmp_path, keys=10) as backup:
         idle = [RecordedStream() for _ in range(30)]
         for stream in idle[:4]:
@@ -107,8 +106,8 @@ async def test_clients_that_read_nothing_keep_nobody_from_a_backup(
 async def test_a_client_that_reads_too_slowly_is_told_and_frees_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(backups, "_PATIENCE", 0.05)
-    monkeypatch.setattr(backups, "_LEAST_RATE", 1 << 40)
+    monkeypatch.setattr(snapshot, "_PATIENCE", 0.05)
+    monkeypatch.setattr(snapshot, "_LEAST_RATE", 1 << 40)
     async with service(tmp_path) as backup:
         slow = RecordedStream()
         slow.congested = True

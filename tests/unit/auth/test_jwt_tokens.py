@@ -178,9 +178,11 @@ def test_options_that_cannot_be(tmp_path: Path) -> None:
     curve = write_private(tmp_path, private_key("P-256"), "curve")
     ed448 = write_private(tmp_path, private_key("Ed448"), "ed448")
 
-    assert 'sign-method "" is none of' in refusal(pub_key=public)
+    assert 'sign-method "" is not one of' in refusal(pub_key=public)
     for method in ("none", "XX", "rs256", "ES256K", "ES521"):
-        assert f'sign-method "{method}" is none of' in refusal(sign_method=method, pub_key=public)
+        assert f'sign-method "{method}" is not one of' in refusal(
+            sign_method=method, pub_key=public
+        )
     assert "missing key data" in refusal(sign_method="RS256")
     assert "missing key data" in refusal(sign_method="HS256")
     assert "missing key data" in refusal(sign_method="HS256", pub_key=public)
@@ -191,7 +193,7 @@ def test_options_that_cannot_be(tmp_path: Path) -> None:
         text = refusal(**{"sign_method": "RS256", option: str(garbage)})
         assert "has no key in PEM format" in text
         assert "garbage-of-a-secret" not in text
-    assert "do not belong together" in refusal(sign_method="PS256", pub_key=other, priv_key=key)
+    assert "do not match" in refusal(sign_method="PS256", pub_key=other, priv_key=key)
     assert "RS256 can use" in refusal(sign_method="RS256", priv_key=curve)
     assert "ES256 can use" in refusal(sign_method="ES256", pub_key=public)
     assert "ES384 can use" in refusal(sign_method="ES384", priv_key=curve)

@@ -16,7 +16,7 @@ from rusd.mvcc.backend import DamagedTableError, get, rows, values
 FIRST_READ = """
 import sys
 from rocksdict import Options, Rdict
-from rusd.mvcc.backend import rows, values
+from rusd.mvcc.backend import {read}
 
 table = Rdict(sys.argv[1], Options(raw_mode=True))
 for i in range(30):
@@ -30,7 +30,7 @@ print(len(list({read}(table, b"lease/", b"lease/" + bytes([255]) * 9{more}))))
 """
 
 
-@pytest.mark.parametrize(("read", "more"), [("rows", ""), ("values", ", 30")])
+@pytest.mark.parametrize(("read", "more"), [(rows.__name__, ""), (values.__name__, ", 30")])
 def test_the_first_read_of_a_process_keeps_its_upper_bound(
     tmp_path: Path, read: str, more: str
 ) -> None:

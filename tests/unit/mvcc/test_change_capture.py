@@ -9,8 +9,7 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rusd.backup.archive.payload import decode_events, events_prefix
-from rusd.mvcc import bulk_delete, incremental_txn, tombstone_blocks
-from rusd.mvcc import change_capture as recorder_module
+from rusd.mvcc import bulk_delete, change_capture, incremental_txn, tombstone_blocks
 from rusd.mvcc.backend import rows
 from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
@@ -20,7 +19,7 @@ from tests.unit.mvcc.requests import KEYS, LEASES, changes
 
 @pytest.fixture(autouse=True)
 def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(recorder_module, "_FULL", 300)
+    monkeypatch.setattr(change_capture, "_FULL", 300)
     monkeypatch.setattr(bulk_delete, "_STEP", 5)
     monkeypatch.setattr(tombstone_blocks, "MOST", 2)
     monkeypatch.setattr(incremental_txn, "LARGE", 2)
@@ -45,27 +44,27 @@ ONE = TxnRequest(
 )
 STEPS = st.tuples(
     st.one_of(st.sampled_from([ALL, ONE]), changes),
-    st.sampled_from(["", "", "write", "undo", "cut"]),
+    st.sampled_from(["", "", "write", "rollback", "flush"]),
 )
 
 
 @example([(ALL, ""), (ONE, "")])
-@example([(ALL, "cut"), (PutRequest(key=b"y"), ""), (ONE, "")])
+@example([(ALL, "flush"), (PutRequest(key=b"y"), ""), (ONE, "")])
 @given(st.lists(STEPS, min_size=10, max_size=30))
 def test_all_events_that_were_written_are_there_once_and_in_order(script: list[Any]) -> None:
     with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
         keyspace, found = opened.keyspace, list[tuple[bytes, bytes]]()
         taken: list[Piece | Packs] = []
         recorder = keyspace.recorder = Recorder(taken.append)
-        for change, then in (*script, (PutRequest(key=b"last"), "cut")):
+        for change, then in (*script, (PutRequest(key=b"last"), "flush")):
             opened.ask(change)
             match then:
                 case "write":
                     keyspace.write()
-                case "undo":
+                case "rollback":
                     keyspace.undo()
                     bulk_delete.erase_ahead(keyspace.content)
-                case "cut":
+                case "flush":
                     keyspace.write()
                     recorder.cut()
                     found += recorded(taken)

@@ -11,10 +11,17 @@ from hypothesis import HealthCheck, given, note, settings
 from hypothesis import strategies as st
 
 from rusd.console import key_history, key_usage
-from rusd.mvcc import bulk_delete, hashing, incremental_txn, ranges, read_view, tombstone_blocks
+from rusd.mvcc import (
+    bulk_delete,
+    hashing,
+    incremental_txn,
+    ranges,
+    read_view,
+    revision_delta,
+    tombstone_blocks,
+)
 from rusd.mvcc import keyspace as keyspace_module
-from rusd.mvcc import revision_delta as changes_module
-from rusd.mvcc import state as content_module
+from rusd.mvcc import state as state_module
 from rusd.mvcc.backend import DamagedTableError, values
 from rusd.mvcc.bulk_delete import write_ahead
 from rusd.mvcc.compaction import sweep
@@ -42,17 +49,17 @@ ALL = RangeRequest(key=b"\x00", range_end=b"\x00")
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Many pauses in short work. Values that tests change are restored."""
-    monkeypatch.setattr(read_view, "_EVENTS_AT_LEAST", read_view._EVENTS_AT_LEAST)
     monkeypatch.setattr(ranges, "_CHUNK_BYTES", 200)
     monkeypatch.setattr(read_view, "_FROM_MEMORY", 3)
     monkeypatch.setattr(key_usage, "_CHUNK", 3)
     monkeypatch.setattr(key_usage, "_PACKED", 1)
-    for module in (ranges, read_view, changes_module, key_history):
-        monkeypatch.setattr(module, "_SLICE", 2)
+    monkeypatch.setattr(ranges, "_SLICE", 2)
+    monkeypatch.setattr(read_view, "_SLICE", 2)
+    monkeypatch.setattr(revision_delta, "_SLICE", 2)
+    monkeypatch.setattr(key_history, "_SLICE", 2)
     monkeypatch.setattr(keyspace_module, "LARGE", 500)
-    monkeypatch.setattr(content_module, "_BLOCK", 2)
-    monkeypatch.setattr(content_module, "_FEW", 1)
-    monkeypatch.setattr(incremental_txn, "LARGE", bulk_delete.LARGE)
+    monkeypatch.setattr(state_module, "_BLOCK", 2)
+    monkeypatch.setattr(state_module, "_FEW", 1)
     monkeypatch.setattr(bulk_delete, "_STEP", 5)
     monkeypatch.setattr(tombstone_blocks, "MOST", 2)
     monkeypatch.setattr(incremental_txn, "_FEW", 1)
@@ -211,12 +218,12 @@ steps = st.one_of(
     requests.any_ranges,
     st.tuples(st.just("write")),
     st.tuples(st.just("begin_read"), requests.any_ranges),
-    st.tuples(st.just("go_on"), st.integers(0, 9)),
+    st.tuples(st.just("resume_read"), st.integers(0, 9)),
     st.tuples(st.just("compact"), st.integers(0, 4)),
-    st.tuples(st.just("sweep_slice")),
-    st.tuples(st.just("give_up_sweep")),
+    st.tuples(st.just("compaction_step")),
+    st.tuples(st.just("abandon_compaction")),
     st.tuples(st.just("reopen")),
-    st.tuples(st.just("take"), st.lists(changes, max_size=5)),
+    st.tuples(st.just("snapshot"), st.lists(changes, max_size=5)),
 )
 
 
@@ -226,18 +233,18 @@ def carry_out(pair: Pair, step: Any) -> None:
             pair.opened.keyspace.write()
         case ("begin_read", request):
             pair.begin_read(request)
-        case ("go_on", number):
+        case ("resume_read", number):
             if pair.reads:
                 pair.go_on(number % len(pair.reads))
         case ("compact", back):
             pair.compact(pair.model.revision - back)
-        case ("sweep_slice",):
+        case ("compaction_step",):
             pair.sweep_slice()
-        case ("give_up_sweep",):
+        case ("abandon_compaction",):
             pair.sweep = None
         case ("reopen",):
             pair.reopen()
-        case ("take", ahead):
+        case ("snapshot", ahead):
             pair.take(ahead)
         case _:
             pair.ask(step)
@@ -252,9 +259,13 @@ def test_answers_as_the_model_whatever_happens(
     """Both ways to find the changes since a revision, by events and by keys; and both to carry out
     a request, at once and in steps.
     """
-    vars(read_view)["_EVENTS_AT_LEAST"] = events_at_least
-    vars(incremental_txn)["LARGE"] = large
-    with fresh_directory() as directory, closing(Pair(directory)) as pair:
+    with (
+        pytest.MonkeyPatch.context() as monkeypatch,
+        fresh_directory() as directory,
+        closing(Pair(directory)) as pair,
+    ):
+        monkeypatch.setattr(read_view, "_EVENTS_AT_LEAST", events_at_least)
+        monkeypatch.setattr(incremental_txn, "LARGE", large)
         for step in script:
             carry_out(pair, step)
         pair.check()
@@ -385,7 +396,7 @@ def test_counting_and_limits_read_no_more_values_than_they_return(tmp_path: Path
     pauses = sum(
         1 for _ in read_range(opened.keyspace, RangeRequest(key=b"0", range_end=b"1", limit=8))
     )
-    assert pauses == 3, "four slices of two"
+    assert pauses == 3, "four steps of two keys"
     counted = RangeRequest(key=b"0", range_end=b"1", count_only=True)
     assert sum(1 for _ in read_range(opened.keyspace, counted)) == 0
     opened.close()

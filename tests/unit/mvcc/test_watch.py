@@ -113,9 +113,9 @@ steps = st.one_of(
     st.tuples(st.just("watch"), selections, st.integers(0, 3), st.integers(-12, 4)),
     st.tuples(st.just("watch"), selections, st.integers(0, 3), st.integers(-12, 4)),
     st.tuples(st.just("unwatch"), st.integers(0, 9)),
-    st.tuples(st.just("leave"), st.integers(0, 3)),
-    st.tuples(st.just("room"), st.integers(0, 3), st.sampled_from([0, 0, 1, 2, 5, 1000])),
-    st.tuples(st.just("turn")),
+    st.tuples(st.just("disconnect"), st.integers(0, 3)),
+    st.tuples(st.just("capacity"), st.integers(0, 3), st.sampled_from([0, 0, 1, 2, 5, 1000])),
+    st.tuples(st.just("yield")),
     st.tuples(st.just("compact"), st.integers(0, 8), st.booleans()),
     st.tuples(
         st.just("snapshot"), st.lists(changes, max_size=5), st.sampled_from([None, None, 0, 3])
@@ -146,16 +146,16 @@ class Scene:
                     watcher = present[number % len(present)]
                     self.hub.remove(watcher)
                     self.note_removed(watcher)
-            case ("leave", number):
+            case ("disconnect", number):
                 client = self.clients[number]
                 present = [w for w in self.first if w.sink is client and not self.is_over(w)]
                 self.hub.remove_all(client, present)
                 for watcher in present:
                     self.note_removed(watcher)
-            case ("room", client, room):
+            case ("capacity", client, room):
                 self.clients[client].room = room
                 self.hub.writable(self.clients[client])
-            case ("turn",):
+            case ("yield",):
                 await asyncio.sleep(0)
             case ("compact", back, swept):
                 if self.model.compacted < self.model.revision - back:
