@@ -29,7 +29,7 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import LoopbackStream, Origin
 from rusd.wire.service import RequestHead
 from tests.fuzz.calls import Call, Method, World
-from tests.unit.mvcc.opened import finished
+from tests.unit.mvcc.keyspace_harness import finished
 from tests.unit.running import SECONDS, Running, called_inside, running, until
 
 _FLAGS: Final = (

@@ -19,7 +19,7 @@ from rusd.storage import wal
 from tests.compat.side_by_side import RunFailedError, shrink
 from tests.fuzz.calls import Call, Generator, World
 from tests.fuzz.member import FaultError, compare_others, served
-from tests.unit.mvcc.opened import fresh_directory
+from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 _TOGETHER: Final = (1, 8, 64, 400)
 """Calls that are made at a time: those of a run make entries of about as many requests."""

@@ -48,7 +48,7 @@ from tests.sim.network import Network
 from tests.sim.operator import Operator
 from tests.sim.runs import Result
 from tests.sim.violation import ViolationError, require
-from tests.unit.mvcc.opened import finished
+from tests.unit.mvcc.keyspace_harness import finished
 
 HEALED: Final = 30.0
 """Seconds after the last fault in which every member serves again."""

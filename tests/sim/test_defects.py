@@ -55,7 +55,7 @@ from rusd.statemachine.entry import Kind, encode, encode_identity
 from rusd.statemachine.lessor import ROW_PREFIX, Expiry, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
-from tests.unit.mvcc.opened import fresh_directory
+from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 TRACED: Final = tuple(
     f"{Path(rusd.__file__).parent}/{room}" for room in ("mvcc", "lease", "auth", "node")

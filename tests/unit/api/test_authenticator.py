@@ -18,7 +18,7 @@ from rusd.wire.service import (
     RequestHead,
 )
 from tests.methods import METHODS
-from tests.unit.api.gated import (
+from tests.unit.api.interceptor_harness import (
     AUTHENTICATE,
     DEFRAGMENT,
     PUT,

@@ -8,7 +8,7 @@ import pytest
 
 from rusd.api import errors
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
-from tests.unit.api.gated import (
+from tests.unit.api.interceptor_harness import (
     ELECTION_TIMEOUT,
     PUT,
     RANGE,

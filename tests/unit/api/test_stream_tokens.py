@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchRespons
 from rusd.statemachine.entry import Kind
 from rusd.wire.service import StreamHandler, StreamMethod
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.api.gated import SNAPSHOT, WATCH, Gated
+from tests.unit.api.interceptor_harness import SNAPSHOT, WATCH, Gated
 from tests.unit.running import Running, running, until
 from tests.unit.trio import Trio, three
 from tests.unit.users import Users

@@ -12,7 +12,7 @@ from rusd.auth.store import Access, AuthStore, Rows
 from rusd.mvcc.backend import new_batch
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.storage.engine import Engine
-from tests.unit.mvcc.opened import fresh_directory
+from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 READ, WRITE = Access.READ, Access.WRITE
 PASSWORD = UserAddOptions()

@@ -37,7 +37,7 @@ from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.unit.backup.bbolt.files import written
-from tests.unit.mvcc.opened import finished
+from tests.unit.mvcc.keyspace_harness import finished
 from tests.unit.node.snapshot.transferring import Site
 
 Items = dict[bytes, bytes]

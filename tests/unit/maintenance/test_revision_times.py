@@ -11,7 +11,7 @@ from rusd.maintenance import revision_times
 from rusd.maintenance.revision_times import RevisionTimes
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.pb.rpc_pb2 import PutRequest
-from tests.unit.mvcc.opened import Opened
+from tests.unit.mvcc.keyspace_harness import Opened
 from tests.unit.running import Clock
 
 

@@ -13,7 +13,7 @@ from rusd.mvcc import bulk_delete, change_capture, incremental_txn, tombstone_bl
 from rusd.mvcc.backend import rows
 from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RequestOp, TxnRequest
-from tests.unit.mvcc.opened import Opened, fresh_directory
+from tests.unit.mvcc.keyspace_harness import Opened, fresh_directory
 from tests.unit.mvcc.requests import KEYS, LEASES, changes
 
 

@@ -8,7 +8,7 @@ import pytest
 
 from rusd.mvcc.read_view import Present, parse
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
-from tests.unit.mvcc.opened import Opened
+from tests.unit.mvcc.keyspace_harness import Opened
 
 
 @pytest.fixture

@@ -38,9 +38,9 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from tests.unit.mvcc import requests
+from tests.unit.mvcc.history_checks import check_past
+from tests.unit.mvcc.keyspace_harness import FEWER, Answer, Opened, finished, fresh_directory
 from tests.unit.mvcc.model import Model
-from tests.unit.mvcc.opened import FEWER, Answer, Opened, finished, fresh_directory
-from tests.unit.mvcc.past import check_past
 from tests.unit.mvcc.requests import KEYS, LEASES, changes
 
 ALL = RangeRequest(key=b"\x00", range_end=b"\x00")

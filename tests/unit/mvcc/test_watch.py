@@ -17,8 +17,8 @@ from rusd.mvcc.watch_events import Batch, Piece, Selection
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, WatchResponse
 from tests.unit.mvcc import requests
+from tests.unit.mvcc.keyspace_harness import FEWER, Opened, fresh_directory
 from tests.unit.mvcc.model import Model
-from tests.unit.mvcc.opened import FEWER, Opened, fresh_directory
 from tests.unit.mvcc.requests import LEASES
 from tests.unit.mvcc.test_keyspace import ask_model
 

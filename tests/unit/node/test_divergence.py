@@ -14,7 +14,7 @@ from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest, RangeRequest, Sta
 from rusd.raft.message import Divergence
 from rusd.statemachine.entry import Kind
 from tests.unit.api.fakes import RecordedStream
-from tests.unit.api.gated import PUT, RANGE, SERVED, STATUS, WATCH, WITHOUT, Gated
+from tests.unit.api.interceptor_harness import PUT, RANGE, SERVED, STATUS, WATCH, WITHOUT, Gated
 from tests.unit.api.test_full_disk import get
 from tests.unit.running import Recorder, until
 from tests.unit.trio import Member, revision, three

@@ -9,7 +9,7 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.lessor import Expiry
 from rusd.statemachine.revision_authors import KEPT, Writers, writer_of
-from tests.unit.mvcc.opened import Opened
+from tests.unit.mvcc.keyspace_harness import Opened
 from tests.unit.running import Running, running
 from tests.unit.users import Users
 

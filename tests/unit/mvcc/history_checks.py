@@ -8,8 +8,8 @@ from rusd.console.key_usage import Grouping, Usage, usage
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
+from tests.unit.mvcc.keyspace_harness import finished
 from tests.unit.mvcc.model import Model
-from tests.unit.mvcc.opened import finished
 from tests.unit.mvcc.requests import KEYS
 
 
