@@ -377,7 +377,8 @@ class Holder:
         self.state = "ended"
 
     def check_overdue(self, inherited_at: float, began: float) -> None:
-        """Checks the bound on late expiry (docs/guarantees.md) when the leader acknowledges a write.
+        """Checks the bound on late expiry (docs/guarantees.md) when the leader acknowledges a
+        write.
 
         `inherited_at` is when that leader restarted all TTLs, and `began` when the write was sent.
         """

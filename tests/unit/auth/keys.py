@@ -1,4 +1,4 @@
-"""Key material for JSON web tokens, made once."""
+"""Key pairs for JWT tests, generated once per process."""
 
 from functools import cache
 from pathlib import Path
@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 @cache
 def private_key(kind: str, which: int = 0) -> Any:
-    """A key of a kind; `which` tells several of the same kind apart."""
+    """Returns a cached private key of a type. `which` selects among several keys of that type."""
     del which
     curves = {"P-256": ec.SECP256R1(), "P-384": ec.SECP384R1(), "P-521": ec.SECP521R1()}
     if kind in curves:
@@ -28,14 +28,14 @@ def private_key(kind: str, which: int = 0) -> Any:
 
 
 def write_private(directory: Path, key: Any, name: str = "key") -> str:
-    """Writes it in PEM, and returns the path."""
+    """Writes a private key in PEM format, and returns the file's path."""
     path = directory / name
     path.write_bytes(key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()))
     return str(path)
 
 
 def write_public(directory: Path, key: Any, name: str = "pub") -> str:
-    """Writes its public half in PEM, and returns the path."""
+    """Writes a private key's public key in PEM format, and returns the file's path."""
     path = directory / name
     path.write_bytes(public_pem(key))
     return str(path)

@@ -1,15 +1,17 @@
-"""rusd/auth/bcrypt_worker.py: how much processor time a flood of logins gets."""
+"""The CPU budget limits how much CPU time a login flood gets."""
 
 import pytest
 
 from rusd.auth.bcrypt_worker import Allowance
 
 HASH = 0.06
-"""Seconds of processor time."""
+"""CPU time of one hash."""
 
 
 def hashes_in(seconds: float, wait: float, only_bursts: bool = False) -> int:
-    """How many a thread gets done that always has a next one; each waits so long for others."""
+    """Returns how many hashes a saturated thread completes, if each waits `wait` seconds
+    for a CPU.
+    """
     now, done = 0.0, 0
     allowance = Allowance(now, only_bursts)
     while now < seconds:

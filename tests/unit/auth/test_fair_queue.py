@@ -1,4 +1,4 @@
-"""rusd/auth/fair_queue.py"""
+"""The login queue is fair to clients and users."""
 
 from rusd.auth.fair_queue import Source, Turns
 

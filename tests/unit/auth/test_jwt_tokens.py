@@ -1,4 +1,4 @@
-"""rusd/auth/jwt_tokens.py: signed tokens, accepted tokens, and refused ones."""
+"""Signing, accepting and rejecting JWTs."""
 
 import base64
 import hmac
@@ -34,7 +34,7 @@ KINDS = {
 
 
 class Clock:
-    """Wall-clock seconds that the test moves, from now on: PyJWT compares with the real time."""
+    """The wall clock plus an offset. It starts at the real time, which PyJWT also checks."""
 
     def __init__(self) -> None:
         self.ahead = 0.0
@@ -66,7 +66,7 @@ def test_whoever_has_the_public_key_can_verify_and_nobody_else(method: str, tmp_
     token = signer.sign(ALICE)
     for tokens in (signer, both, verifier):
         assert tokens.resolve(token) == ALICE
-        assert tokens.resolve(token) == ALICE, "from what it remembers"
+        assert tokens.resolve(token) == ALICE, "from the cache"
     assert not knows(other, token)
     with pytest.raises(VerifyOnlyError):
         verifier.sign(ALICE)
@@ -75,7 +75,7 @@ def test_whoever_has_the_public_key_can_verify_and_nobody_else(method: str, tmp_
 @pytest.mark.parametrize("method", ["HS256", "HS384", "HS512"])
 def test_whoever_has_the_secret_can_verify(method: str, tmp_path: Path) -> None:
     secret, other = tmp_path / "secret", tmp_path / "other"
-    secret.write_text("short")  # etcd takes it
+    secret.write_text("short")  # etcd accepts a short secret
     other.write_text("another")
     with warnings.catch_warnings(record=True) as heard:
         tokens = JwtTokens({"sign-method": method, "priv-key": str(secret)})
@@ -124,7 +124,7 @@ CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}
 @pytest.mark.parametrize(
     ("claims", "taken"),
     [
-        (CLAIMS, True),  # without an end, as etcd takes it
+        (CLAIMS, True),  # no expiry, which etcd accepts
         (CLAIMS | {"revision": 5.0}, True),
         (CLAIMS | {"aud": "someone", "iss": 7, "sub": 7, "jti": 7}, True),
         (CLAIMS | {"exp": 1}, False),
@@ -149,7 +149,7 @@ CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}
     ],
 )
 def test_claims(claims: dict[str, Any], taken: bool, tmp_path: Path) -> None:
-    # By hand: PyJWT refuses to sign some of these.
+    # Signed by hand, because PyJWT rejects some of these claims.
     head, body = (
         base64.urlsafe_b64encode(json.dumps(part).encode()).rstrip(b"=")
         for part in ({"alg": "HS256", "typ": "JWT"}, claims)

@@ -1,4 +1,4 @@
-"""rusd/auth/password_hasher.py, with real bcrypt."""
+"""The password hasher, with a real bcrypt worker process."""
 
 import asyncio
 import os
@@ -22,7 +22,7 @@ ANN, BOB, GUESSER = Source("10.0.0.1", "ann"), Source("10.0.0.2", "bob"), Source
 
 @asynccontextmanager
 async def opened(cost: int = CHEAP, queued: int = 100) -> AsyncIterator[Passwords]:
-    """Passwords whose process has started."""
+    """Yields a password hasher whose worker process has started."""
     passwords = Passwords(cost, queued)
     try:
         async with asyncio.timeout(SECONDS):
@@ -64,7 +64,7 @@ async def test_no_password_is_that_of_nobody(hashed: bytes | None) -> None:
 
 
 async def test_nobody_takes_as_long_as_somebody() -> None:
-    """Bcrypt's work depends only on the cost, if it accepts the salt."""
+    """Bcrypt's work depends only on the cost, provided that it accepts the salt."""
     async with opened(cost=5) as passwords:
         for against in (await passwords.hash("secret"), passwords._nobody):
             assert not bcrypt.checkpw(b"wrong", against)
@@ -73,7 +73,7 @@ async def test_nobody_takes_as_long_as_somebody() -> None:
 
 @contextmanager
 def held(passwords: Passwords) -> Iterator[None]:
-    """The process stands still meanwhile."""
+    """Suspends the worker process for the duration of the block."""
     assert passwords._process is not None
     pid = passwords._process.transport.get_pid()
     os.kill(pid, signal.SIGSTOP)
@@ -87,7 +87,7 @@ def held(passwords: Passwords) -> Iterator[None]:
 def logins(
     passwords: Passwords, number: int, hashed: bytes | None = None, source: Source = ANN
 ) -> list[Future[bool]]:
-    """So many that have begun."""
+    """Starts `number` concurrent logins."""
     return [ensure_future(passwords.matches("x", hashed, source)) for _ in range(number)]
 
 
@@ -119,7 +119,7 @@ async def test_guesses_refuse_and_delay_no_login_from_elsewhere() -> None:
         assert await asyncio.gather(*right) == [True, True]
         assert sum(each.done() for each in guesses) <= 4 * THREADS
         answers = await asyncio.gather(*guesses, return_exceptions=True)
-        assert [type(each) for each in answers].count(BusyError) == 2, "the newest made room"
+        assert [type(each) for each in answers].count(BusyError) == 2, "the newest were evicted"
 
 
 async def test_who_no_longer_waits_costs_nothing() -> None:
@@ -131,7 +131,9 @@ async def test_who_no_longer_waits_costs_nothing() -> None:
             for each in endless:
                 each.cancel()
             await asyncio.wait(endless)
-        await asyncio.gather(*waiting, *logins(passwords, 1))  # the last is behind them
+        await asyncio.gather(
+            *waiting, *logins(passwords, 1)
+        )  # the last is queued behind the cancelled jobs
 
 
 async def test_a_new_password_does_not_stand_behind_logins() -> None:

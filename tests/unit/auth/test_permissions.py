@@ -1,4 +1,4 @@
-"""rusd/auth/permissions.py, compared with a set of all keys that there could be."""
+"""The interval set agrees with a brute-force set of all possible keys."""
 
 from itertools import product
 
@@ -10,8 +10,10 @@ from rusd.auth.permissions import Intervals, is_range
 
 _LETTERS = b"\0ab\xff"
 KEYS = sorted(bytes(letters) for size in (1, 2, 3) for letters in product(_LETTERS, repeat=size))
-"""Every key of up to three of four letters. Ranges have keys and ends of up to two letters, so that
-there is a key at each of their borders, and gaps show."""
+"""All keys of up to three bytes over a four-byte alphabet.
+
+Range bounds have at most two bytes, so there are keys on both sides of each bound and gaps show.
+"""
 
 keys = st.sampled_from([key for key in KEYS if len(key) < 3])
 ends = st.one_of(st.just(b""), st.just(b"\0"), keys)
@@ -19,7 +21,7 @@ granted = st.tuples(keys, ends).filter(lambda pair: is_range(*pair))
 
 
 def within(key: bytes, range_end: bytes) -> set[bytes]:
-    """The keys of a range, by its definition on the wire."""
+    """Returns the keys in a range, by the definition in etcd's API."""
     if not range_end:
         return {key}
     if range_end == b"\0":
@@ -39,7 +41,7 @@ def test_a_range_is_covered_when_every_key_of_it_is(
 @pytest.mark.parametrize(
     ("ranges", "key", "range_end", "covered"),
     [
-        # A right to one key is no right to the keys after it.
+        # A permission for one key does not cover the keys after it.
         ([(b"b", b"")], b"b\0", b"", False),
         ([(b"b", b"")], b"b", b"b\0", True),
         ([(b"b", b"")], b"b", b"b\0\0", False),
@@ -47,15 +49,15 @@ def test_a_range_is_covered_when_every_key_of_it_is(
         ([(b"a", b"b"), (b"b", b"c")], b"a", b"c", True),
         ([(b"a", b"b"), (b"b\0", b"c")], b"a", b"c", False),
         ([(b"a", b""), (b"a\0", b"c")], b"a", b"c", True),
-        # No end covers everything from there on, and only that covers no end.
+        # An unbounded permission covers all later keys; only it covers an unbounded range.
         ([(b"b", b"\0")], b"\xff\xff\xff", b"", True),
         ([(b"a", b"\xff\xff")], b"a", b"\0", False),
-        # The end itself is not in it.
+        # The end is exclusive.
         ([(b"a", b"c")], b"c", b"", False),
         # The empty key is before every key that can be granted.
         ([(b"\0", b"\0")], b"", b"\0", False),
         ([(b"\0", b"\0")], b"", b"", False),
-        # A range without keys: where it begins counts. As seen on etcd 3.5.30.
+        # For an empty range, its start key decides. As observed on etcd 3.5.30.
         ([(b"c", b"f")], b"e", b"d", True),
         ([(b"c", b"f")], b"d", b"a", True),
         ([(b"c", b"f")], b"f", b"f", False),

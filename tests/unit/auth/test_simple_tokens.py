@@ -1,4 +1,4 @@
-"""rusd/auth/simple_tokens.py: simple tokens."""
+"""Issuing, resolving, expiring and revoking simple tokens."""
 
 import pytest
 from hypothesis import example, given
@@ -14,7 +14,7 @@ TTL = 300.0
 
 
 class Member:
-    """A member's tokens, with a clock and a log that the test moves."""
+    """A simple token provider whose clock and applied index the test controls."""
 
     def __init__(self) -> None:
         self.now, self.applied, self.store = 1000.0, 10, AuthStore()

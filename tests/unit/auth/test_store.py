@@ -1,4 +1,4 @@
-"""rusd/auth/store.py. Refusals, and the changes that count, are as seen on etcd 3.5.30."""
+"""The auth store. Its errors and revision increments are as observed on etcd 3.5.30."""
 
 from collections.abc import Callable
 from functools import partial
@@ -25,7 +25,7 @@ def permission(
 
 
 def with_users() -> AuthStore:
-    """Root, and alice, whose role has the keys [b, d)."""
+    """Returns a store with root, and with alice, whose role grants the keys [b, d)."""
     store = AuthStore()
     store.add_user("root", b"hash", PASSWORD)
     store.add_role("root")
@@ -48,10 +48,10 @@ def test_only_changes_count() -> None:
     store = with_users()
     assert store.revision == 8
     store.grant_role("alice", "letters")
-    assert store.revision == 8, "she has it"
+    assert store.revision == 8, "alice already has the role"
     store.enable()
     store.enable()
-    assert store.revision == 8, "turning on does not count"
+    assert store.revision == 8, "enabling auth does not count"
     store.disable()
     assert store.revision == 9
     store.disable()
@@ -65,7 +65,7 @@ def test_only_changes_count() -> None:
 
 
 def made_again(store: AuthStore) -> None:
-    """A role that was deleted is nobody's."""
+    """Deletes and recreates a role, which must leave it granted to no user."""
     store.delete_role("letters")
     store.add_role("letters")
     store.grant_permission("letters", permission(b"b", b"d"))

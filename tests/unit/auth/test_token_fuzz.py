@@ -1,4 +1,4 @@
-"""Made-up tokens and options are refused at once, and the error tells nothing of the keys."""
+"""Forged tokens and malformed options are rejected quickly and cleanly."""
 
 import base64
 import hmac
@@ -45,7 +45,7 @@ def encoded(part: Any) -> str:
 
 
 def refused(tokens: JwtTokens, token: str) -> bool:
-    """Whether a token is refused, and soon."""
+    """Returns whether a token is rejected, and asserts that the check used little CPU time."""
     began = time.process_time()
     is_known = knows(tokens, token)
     assert time.process_time() - began < SECONDS
@@ -58,7 +58,7 @@ def _by_hand(header: dict[str, Any], claims: Any, secret: bytes) -> str:
 
 
 def _forged() -> dict[str, str]:
-    """Forged tokens as they have been tried on other servers."""
+    """Returns forged tokens, by name, from known attacks on other servers."""
     public = public_pem(private_key("RSA"))
     other = private_key("RSA", 1)
     none = f"{encoded({**HEADER, 'alg': 'none'})}.{encoded(CLAIMS)}"
@@ -92,7 +92,7 @@ def _forged() -> dict[str, str]:
 
 @pytest.mark.parametrize("name", _forged())
 def test_forged_tokens_are_refused(name: str, tokens: JwtTokens) -> None:
-    assert not refused(tokens, tokens.sign(ROOT)), "one that is good"
+    assert not refused(tokens, tokens.sign(ROOT)), "a valid token"
     assert refused(tokens, _forged()[name])
 
 
@@ -118,7 +118,7 @@ json_values: st.SearchStrategy[Any] = st.recursive(
 @example({**CLAIMS, "revision": True})
 @example({**CLAIMS, "username": "x" * 100_000})
 def test_signed_claims_name_somebody_or_nobody(tokens: JwtTokens, claims: dict[str, Any]) -> None:
-    """The key's owner may sign any claims; none of them makes a member fail."""
+    """The key's owner may sign any claims; none may crash a member."""
     token = jwt.api_jws.encode(json.dumps(claims).encode(), private_key("RSA"), "RS256")
     try:
         identity = tokens.resolve(token)

@@ -1,4 +1,4 @@
-"""rusd/auth/token_provider.py: the flag --auth-token."""
+"""Parsing the --auth-token flag."""
 
 from pathlib import Path
 

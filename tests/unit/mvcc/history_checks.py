@@ -1,4 +1,4 @@
-"""Compares a keyspace's past, and its size, with the model."""
+"""Compares a keyspace's key history, revision diffs and usage statistics with the model."""
 
 from collections import defaultdict
 from collections.abc import Iterator
@@ -25,7 +25,7 @@ def check_past(keyspace: Keyspace, model: Model) -> None:
 
 
 def kept(model: Model) -> Iterator[tuple[Event, bool]]:
-    """The events that no compaction has removed; True for a put that is the key's present one."""
+    """Yields each uncompacted event, newest first, with whether it is its key's current value."""
     following: dict[bytes, int] = {}
     for change in reversed(model.changes):
         key, until = change.event.kv.key, following.get(change.event.kv.key)
@@ -37,7 +37,7 @@ def kept(model: Model) -> Iterator[tuple[Event, bool]]:
 
 
 def check_history(keyspace: Keyspace, model: Model, key: bytes) -> None:
-    """In pages of every size."""
+    """Checks a key's history with several page sizes."""
     expected = [event for event, _ in kept(model) if event.kv.key == key]
     for most in (1, 2, 100):
         found: list[Event] = []

@@ -1,4 +1,4 @@
-"""A keyspace on a real database in a directory, opened, asked and closed."""
+"""Runs requests against a keyspace on a real RocksDB database."""
 
 import tempfile
 from collections.abc import Callable, Generator, Iterator
@@ -31,14 +31,14 @@ from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 
 FEWER = settings(max_examples=settings().max_examples // 3)
-"""For tests that open two databases, or watch with a client, for each example."""
+"""For tests whose examples are expensive: they open two databases or run watchers."""
 MEMORY = Path("/dev/shm")
 
 
 @contextmanager
 def fresh_directory() -> Iterator[Path]:
-    """A directory for one example of many: in memory where that is possible, as no test that uses
-    it looks at crashes.
+    """A temporary directory for one Hypothesis example, in memory if possible: no user tests
+    crashes.
     """
     with tempfile.TemporaryDirectory(
         dir=MEMORY if MEMORY.is_dir() else None, ignore_cleanup_errors=True
@@ -47,11 +47,11 @@ def fresh_directory() -> Iterator[Path]:
 
 
 Answer = Any
-"""A response, or the type of the error."""
+"""A response, or the type of the error that was raised."""
 
 
 class Opened:
-    """An open keyspace."""
+    """A keyspace with its storage engine and lessor."""
 
     def __init__(self, directory: Path, leases: tuple[int, ...] = (), cache: int = 1 << 20) -> None:
         self.engine = Engine(directory)
@@ -62,7 +62,7 @@ class Opened:
         self.keyspace = Keyspace(self.engine.tables, self.leases, cache)
 
     def copy(self) -> "Opened":
-        """Another one, with the same content, in a directory beside this one's."""
+        """Opens a checkpoint of this keyspace in a subdirectory."""
         self.keyspace.write()
         directory = self.engine.path.parent / "copy"
         directory.mkdir()
@@ -70,7 +70,9 @@ class Opened:
         return Opened(directory, tuple(self.leases.ids()))
 
     def take(self, other: "Opened") -> None:
-        """Takes the content of another one, in place, and closes that."""
+        """Replaces this keyspace's state with that of `other`, like a snapshot, and closes
+        `other`.
+        """
         self.keyspace.write()
         other.keyspace.write()
         self.engine.exchange(other.engine)
@@ -81,12 +83,12 @@ class Opened:
     def close(self) -> None:
         self.keyspace.write()
         self.engine.close()
-        # The database's lock goes with the last reference to a column family.
+        # The database lock is released with the last reference to a column family.
         vars(self.keyspace).clear()
         vars(self.engine).clear()
 
     def ask(self, request: Any) -> Answer:
-        """Applies a request as the node does; ranges read the written state."""
+        """Executes a request as a member does. Reads see the state written to the backend."""
         try:
             return self._ask(request)
         except KeyspaceError as error:
@@ -117,7 +119,7 @@ class Opened:
         raise AssertionError(request)
 
     def compact(self, revision: int) -> None:
-        """Makes the revisions below this one unreadable, and leaves them to be swept."""
+        """Compacts to `revision` if that is valid, without physical compaction."""
         if self.keyspace.compacted < revision <= self.keyspace.revision:
             self.keyspace.compact(revision)
             self.keyspace.write()
@@ -128,14 +130,14 @@ class Opened:
                 pass
 
     def hash(self, revision: int = 0) -> HashResult:
-        """The hash of the history that is left after a sweep."""
+        """Returns the hash of the history that remains after physical compaction."""
         self.keyspace.write()
         self.sweep()
         result: HashResult = finished(hash_history(self.keyspace, revision))
         return result
 
     def hash_keys(self, revision: int = 0) -> int:
-        """The hash of the keys at a revision, with or without a sweep before."""
+        """Returns the hash of the keys at a revision, without waiting for physical compaction."""
         self.keyspace.write()
         result: HashResult = finished(hash_keys(self.keyspace, revision))
         assert result[1:] == (revision or self.keyspace.revision, self.keyspace.compacted)
@@ -143,7 +145,7 @@ class Opened:
 
 
 def whole(keyspace: Keyspace, carry_out: Callable[[], txn.Result]) -> bytes:
-    """The answer of a request that may take steps."""
+    """Applies a request to completion, even if it is incremental, and returns the response body."""
     try:
         return carry_out()[1]
     except NotAtOnceError as long:
@@ -153,7 +155,7 @@ def whole(keyspace: Keyspace, carry_out: Callable[[], txn.Result]) -> bytes:
 
 
 def finished(slices: Generator[Any, None, Any]) -> Any:
-    """The result of a sliced read."""
+    """Runs a generator to completion and returns its result."""
     while True:
         try:
             next(slices)

@@ -1,4 +1,6 @@
-"""etcd's keyspace as plain dicts: every revision is a whole copy. Slow, and obviously right."""
+"""A reference model of etcd's keyspace that copies a dict per revision: slow, but plainly
+correct.
+"""
 
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -40,7 +42,7 @@ class Change:
 
 @dataclass
 class Path:
-    """A transaction's chosen branch; with each transaction in it, the one chosen there."""
+    """The branch that a transaction chose, including the choices of its nested transactions."""
 
     succeeded: bool
     operations: "list[tuple[RequestOp, Path | None]]"
@@ -48,7 +50,7 @@ class Path:
 
 @dataclass
 class Model:
-    """A keyspace. Responses have no headers, but for those inside a transaction."""
+    """The reference keyspace. Only responses inside a transaction have headers."""
 
     leases: set[int] = field(default_factory=set)
     revision: int = 1
@@ -101,7 +103,7 @@ class Model:
             raise FutureRevisionError
         self.compacted = revision
 
-    # A transaction under way: `_live` as it has made it.
+    # The current transaction works on the copy in `_live`.
 
     def _begin(self) -> None:
         self._live, self._made = dict(self.live), 0
@@ -183,7 +185,7 @@ class Model:
         return response
 
     def _choose(self, request: TxnRequest) -> "Path":
-        """The branches that are taken: decided before anything takes effect."""
+        """Evaluates all compares before any operation takes effect."""
         succeeded = all(self._holds(compare) for compare in request.compare)
         branch = request.success if succeeded else request.failure
         return Path(
@@ -267,7 +269,7 @@ class Model:
 
 
 def _within(keys: Iterable[bytes], start: bytes, end: bytes) -> list[bytes]:
-    """The keys of a request's range, in order."""
+    """Returns the keys in a request's range, sorted."""
     if not end:
         return [start] if start in keys else []
     return sorted(key for key in keys if key >= start and (end == b"\x00" or key < end))

@@ -1,4 +1,4 @@
-"""Random requests on few keys, so that they meet."""
+"""Hypothesis strategies for requests. They use few keys, so that requests often conflict."""
 
 from hypothesis import strategies as st
 
@@ -130,12 +130,12 @@ guarded_puts = st.builds(
     st.one_of(plain_puts, puts),
     st.lists(keys, max_size=1),
 )
-"""Writes as a Kubernetes API server makes them."""
+"""Compare-and-put transactions, as a Kubernetes API server sends them."""
 
 bulks = st.lists(st.one_of(plain_puts, puts), min_size=1, max_size=6).map(
     lambda given: TxnRequest(success=[RequestOp(request_put=put) for put in given])
 )
-"""Writes as programs make them that write in bulk."""
+"""Transactions of only puts, as bulk loaders send them."""
 
 txns = st.one_of(
     bulks,
@@ -149,4 +149,4 @@ txns = st.one_of(
 changes = st.one_of(
     puts, delete_ranges, txns.filter(lambda request: check_txn(Plan(request), 1000) is None)
 )
-"""Requests that a member lets through, and that may change keys."""
+"""Valid requests that may modify keys."""

@@ -1,4 +1,4 @@
-"""rusd/mvcc/backend.py on a database in a directory."""
+"""Backend reads on a real RocksDB database."""
 
 import os
 import random
@@ -34,7 +34,9 @@ print(len(list({read}(table, b"lease/", b"lease/" + bytes([255]) * 9{more}))))
 def test_the_first_read_of_a_process_keeps_its_upper_bound(
     tmp_path: Path, read: str, more: str
 ) -> None:
-    """Without a reference, the bound's memory would be used again by the blocks that are read."""
+    """Unless the scan holds a reference to the bound, the blocks that it reads reuse that
+    memory.
+    """
     found = subprocess.run(
         [
             sys.executable,
@@ -54,7 +56,7 @@ ROWS = 2000
 
 
 def fill(folder: Path) -> None:
-    """A database of one table, in one file of many blocks."""
+    """Creates a database with one table, stored in one file of many blocks."""
     table = Rdict(str(folder), Options(raw_mode=True))
     for number in range(ROWS):
         table.put(b"%08d" % number, random.Random(number).randbytes(100))
@@ -63,7 +65,7 @@ def fill(folder: Path) -> None:
 
 
 def flip_a_bit(folder: Path) -> Path:
-    """Change one bit in the middle of the database's largest file, which is returned."""
+    """Flips one bit in the middle of the database's largest file, and returns that file."""
     largest = max(folder.glob("*.sst"), key=lambda path: path.stat().st_size)
     with largest.open("r+b") as file:
         file.seek(largest.stat().st_size // 2)
@@ -93,7 +95,7 @@ def around_the_end(table: Rdict) -> int:
 def test_a_read_that_meets_a_damaged_block_names_the_file(
     tmp_path: Path, read: Callable[[Rdict], int]
 ) -> None:
-    """It does not end there as if there were no more."""
+    """The read must not end early as if there were no more rows."""
     fill(tmp_path / "db")
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
     assert read(table) == ROWS
@@ -103,12 +105,12 @@ def test_a_read_that_meets_a_damaged_block_names_the_file(
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
     with pytest.raises(DamagedTableError, match=re.escape(str(damaged))):
         read(table)
-    assert around_the_end(table) == 5, "what is not damaged can be read"
+    assert around_the_end(table) == 5, "intact blocks stay readable"
     table.close()
 
 
 def test_rows_are_those_of_the_moment_in_which_they_were_asked_for(tmp_path: Path) -> None:
-    """Also where the last of them is gone when the end is looked at."""
+    """This holds even if the last row is deleted before the scan checks why it ended."""
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
     for key in (b"a", b"b", b"c"):
         table.put(key, b"v")

@@ -1,4 +1,4 @@
-"""What the archive hears of a keyspace's changes."""
+"""Change capture passes a keyspace's written events to the archive."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -27,7 +27,7 @@ def small_parts(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def recorded(taken: list[Piece | Packs]) -> Iterator[tuple[bytes, bytes]]:
-    """The rows of the events table as the archive has them."""
+    """Decodes captured chunks into rows of the events table, as the archive does."""
     pieces: list[Piece] = []
     for found in taken:
         pieces += found.pieces() if isinstance(found, Packs) else [found]

@@ -1,4 +1,4 @@
-"""rusd/mvcc/encoding.py against protobuf's own encoding."""
+"""The hand-written encoders produce the same bytes as protobuf."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""rusd/mvcc/fast_path.py: a write recognized by its bytes is the one that protobuf reads."""
+"""The fast path parsers agree with protobuf on every message that they accept."""
 
 import random
 
@@ -13,7 +13,7 @@ from tests.unit.mvcc.requests import plain_puts, puts, txns
 
 
 def update(key: bytes, value: bytes, mod: int, lease: int, *read: bytes) -> TxnRequest:
-    """As Kubernetes sends it."""
+    """Builds a compare-and-put transaction, as Kubernetes sends it."""
     return TxnRequest(
         compare=[Compare(key=key, target=Compare.MOD, mod_revision=mod)],
         success=[RequestOp(request_put=PutRequest(key=key, value=value, lease=lease))],
@@ -22,12 +22,12 @@ def update(key: bytes, value: bytes, mod: int, lease: int, *read: bytes) -> TxnR
 
 
 def many(*puts: PutRequest) -> TxnRequest:
-    """As programs send it that write in bulk."""
+    """Builds a transaction of only puts."""
     return TxnRequest(success=[RequestOp(request_put=put) for put in puts])
 
 
 def rebuilt(put: GuardedPut | ManyPuts) -> TxnRequest:
-    """The transaction that its fields describe."""
+    """Converts a parsed fast path transaction back to a TxnRequest."""
     if isinstance(put, ManyPuts):
         return many(*(PutRequest(key=key, value=v, lease=to) for key, v, to in put.requests))
     read = [put.read] if put.read else []

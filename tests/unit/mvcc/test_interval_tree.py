@@ -1,4 +1,4 @@
-"""The range index against a list of all ranges."""
+"""The interval tree agrees with a linear search, and needs few comparisons."""
 
 from collections.abc import Callable
 from random import Random
@@ -22,7 +22,7 @@ ranges = st.one_of(
 
 @pytest.fixture(autouse=True)
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that short tests meet trees of many levels."""
+    """Makes nodes tiny, so that short tests build trees of many levels."""
     monkeypatch.setattr(interval_tree, "_WIDTH", 3)
     monkeypatch.setattr(interval_tree, "_MOST_APART", 4)
 
@@ -33,7 +33,7 @@ def holding(present: set[Range], key: bytes) -> list[Range]:
 
 @given(st.lists(ranges, max_size=60), keys)
 def test_all_ranges_of_a_key_are_found_and_no_others(changes: list[Range], key: bytes) -> None:
-    """A range that is there is removed, another added."""
+    """Each step removes its range if it is present, and adds it otherwise."""
     index: RangeIndex[Range] = RangeIndex()
     present: set[Range] = set()
     for change in changes:
@@ -82,7 +82,7 @@ COUNT = 3000
 def test_thousands_of_ranges_cost_little(
     monkeypatch: pytest.MonkeyPatch, make: Callable[[int], Range]
 ) -> None:
-    """To add and to remove, and at each look-up, whichever way they overlap."""
+    """This covers add, remove and find, for every kind of overlap."""
     monkeypatch.undo()
     index: RangeIndex[int] = RangeIndex()
 

@@ -13,11 +13,11 @@ from rusd.statemachine.entry import Kind
 from tests.unit.running import Running, running
 
 _SETTINGS = b"\x28\x01"
-"""Without a URL, so that nothing is archived."""
+"""Archive settings without a URL, so that nothing is archived."""
 
 
 async def update_settings(member: Running, expected: bytes, value: bytes) -> int:
-    """Returns the index of the entry."""
+    """Updates the archive settings, and returns the index of the log entry."""
     update, proposal = Update(SETTINGS_ROW, expected, value), Proposal()
     member.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
     assert await proposal.failure is None

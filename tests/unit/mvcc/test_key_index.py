@@ -1,10 +1,10 @@
-"""The index grows in small parts."""
+"""The key index spreads keys evenly over its shards."""
 
 from rusd.mvcc.key_index import Index
 
 
 def test_no_dictionary_has_a_twentieth_of_keys_that_are_nearly_alike() -> None:
-    """A full dictionary is copied at once, and all requests wait for that."""
+    """Resizing a large shard would block all requests."""
     index, keys = Index(), [b"/nodes/%06d/lease" % number for number in range(50_000)]
     for key in keys:
         index.shard(key)[key] = key

@@ -1,4 +1,4 @@
-"""The cache behind `keys_only` ranges never serves an outdated item."""
+"""The cache behind `keys_only` ranges never serves a stale KeyValue."""
 
 from collections.abc import Iterator
 from contextlib import closing
@@ -13,7 +13,7 @@ from tests.unit.mvcc.keyspace_harness import Opened
 
 @pytest.fixture
 def store(tmp_path: Path) -> Iterator[Opened]:
-    """Has the keys a, b and c, each in its first version."""
+    """A keyspace with the keys a, b and c, each at version 1."""
     with closing(Opened(tmp_path)) as opened:
         for key in (b"a", b"b", b"c"):
             opened.ask(PutRequest(key=key))

@@ -1,4 +1,4 @@
-"""The keyspace against its model: requests of all kinds, compactions, sweeps and restarts."""
+"""The keyspace agrees with its model across all kinds of request, compactions and restarts."""
 
 import sys
 from collections.abc import Generator
@@ -48,7 +48,7 @@ ALL = RangeRequest(key=b"\x00", range_end=b"\x00")
 
 @pytest.fixture(autouse=True)
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Many pauses in short work. Values that tests change are restored."""
+    """Lowers all step sizes, so that short tests yield often."""
     monkeypatch.setattr(ranges, "_CHUNK_BYTES", 200)
     monkeypatch.setattr(read_view, "_FROM_MEMORY", 3)
     monkeypatch.setattr(key_usage, "_CHUNK", 3)
@@ -82,7 +82,7 @@ def ask_model(model: Model, request: Any) -> Answer:
 
 
 def can_be_streamed(request: Any) -> bool:
-    """Whether a request is a range as RangeStream takes it."""
+    """Returns whether RangeStream accepts a request."""
     return isinstance(request, RangeRequest) and not any(
         (
             request.sort_order,
@@ -95,9 +95,10 @@ def can_be_streamed(request: Any) -> bool:
 
 
 def in_pieces(opened: Opened, request: RangeRequest) -> Answer:
-    """A streamed range's answer, put together; or the type of its error.
+    """Returns the merged response of a streamed range, or the type of its error.
 
-    The last piece has the last items with it: a client that has all it asked for reads no further.
+    The final chunk must hold the last keys, because a client stops reading when it reaches its
+    limit.
     """
     body = b""
     chunks = stream_range(opened.keyspace, request)
@@ -118,7 +119,7 @@ def in_pieces(opened: Opened, request: RangeRequest) -> Answer:
 
 
 class Pair:
-    """A keyspace and its model, asked the same."""
+    """A keyspace and its model, which receive the same requests."""
 
     def __init__(self, directory: Path) -> None:
         self.model = Model(set(LEASES))
@@ -141,7 +142,7 @@ class Pair:
                 assert RangeResponse.FromString(item or b"").kvs[0] == live
 
     def begin_read(self, request: RangeRequest) -> None:
-        """Reads the first slice. The whole read is as of now, despite later changes."""
+        """Runs the first step of a read, whose result must not reflect later changes."""
         self.opened.keyspace.write()
         read = read_range(self.opened.keyspace, request)
         expected = ask_model(self.model, request)
@@ -184,7 +185,9 @@ class Pair:
         self.opened = Opened(directory, LEASES, cache=10_000)
 
     def take(self, script: list[Any]) -> None:
-        """Takes the content of a keyspace that is ahead. Reads that are under way go on."""
+        """Installs a snapshot of a keyspace that is ahead by `script`. Reads in progress
+        continue.
+        """
         ahead = self.opened.copy()
         for request in script:
             assert ahead.ask(request) == ask_model(self.model, request)
@@ -256,9 +259,7 @@ def carry_out(pair: Pair, step: Any) -> None:
 def test_answers_as_the_model_whatever_happens(
     script: list[Any], events_at_least: int, large: int
 ) -> None:
-    """Both ways to find the changes since a revision, by events and by keys; and both to carry out
-    a request, at once and in steps.
-    """
+    """Covers both strategies for historical reads, and both one-step and incremental execution."""
     with (
         pytest.MonkeyPatch.context() as monkeypatch,
         fresh_directory() as directory,
@@ -285,7 +286,7 @@ def test_what_a_large_delete_writes_ahead_is_in_no_hash(tmp_path: Path) -> None:
 
 
 def test_a_hash_sees_every_difference(tmp_path: Path) -> None:
-    """Also of which key has which value, and in which order a transaction put them."""
+    """That includes swapped values, and the order of puts within a transaction."""
 
     def both(*puts: PutRequest) -> TxnRequest:
         return TxnRequest(success=[RequestOp(request_put=each) for each in puts])
@@ -337,8 +338,9 @@ def test_a_hash_is_of_the_moment_when_it_began(tmp_path: Path, take: Any, back: 
 
 
 def test_a_sweep_leaves_only_what_can_be_read(tmp_path: Path) -> None:
-    """For each key its newest change up to there, and all later ones. A delete stays only while
-    a watcher may start at it.
+    """Each key keeps its newest event up to the compacted revision, and all later ones.
+
+    A tombstone stays only while a watcher may start at it.
     """
     opened = Opened(tmp_path)
     for number in range(50):
@@ -357,7 +359,7 @@ def test_a_sweep_leaves_only_what_can_be_read(tmp_path: Path) -> None:
 
 
 def test_a_slice_of_a_sweep_reads_few_large_values(tmp_path: Path) -> None:
-    """They may have to come from the disk, while everybody waits."""
+    """The values may have to be read from disk, which blocks the event loop."""
     opened = Opened(tmp_path)
     for _ in range(10):
         opened.ask(PutRequest(key=b"k", value=bytes(300_000)))
@@ -439,7 +441,7 @@ def test_a_compare_of_an_unknown_target_finds_it_equal(tmp_path: Path) -> None:
 def test_the_hash_does_not_depend_on_when_and_how_it_was_swept(
     script: list[Any], data: st.DataObject
 ) -> None:
-    """Nor on a restart. Members compact at the same revisions and sweep at their own pace."""
+    """Members compact at the same revisions, but physically compact and restart independently."""
     with (
         fresh_directory() as one,
         fresh_directory() as two,
@@ -472,7 +474,9 @@ def test_the_hash_does_not_depend_on_when_and_how_it_was_swept(
 
 
 def reads_the_past(request: Any) -> bool:
-    """Whether a compaction may make it fail."""
+    """Returns whether a request reads at a given revision, so that a compaction may make
+    it fail.
+    """
     return isinstance(request, TxnRequest) and any(
         op.request_range.revision or reads_the_past(op.request_txn)
         for op in (*request.success, *request.failure)
@@ -487,7 +491,7 @@ def reads_the_past(request: Any) -> bool:
 def test_the_hash_of_a_revision_stays_whatever_is_compacted_and_swept(
     script: list[Any], data: st.DataObject
 ) -> None:
-    """It covers only readable data: two members agree though one of them never compacts."""
+    """The hash covers only readable data, so two members agree even if one never compacts."""
     with (
         fresh_directory() as one,
         fresh_directory() as two,

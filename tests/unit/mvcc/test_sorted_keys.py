@@ -1,4 +1,4 @@
-"""rusd/mvcc/sorted_keys.py: to remove a slice is to remove each of its keys."""
+"""Removing a slice from the sorted keys is equivalent to removing each of its keys."""
 
 from hypothesis import given
 from hypothesis import strategies as st

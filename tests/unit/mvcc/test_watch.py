@@ -1,4 +1,4 @@
-"""Watchers against the model: every event of their range once, in order, whole transactions."""
+"""Watchers get every event in their range once, in order, and in whole transactions."""
 
 import asyncio
 from contextlib import closing
@@ -25,7 +25,7 @@ from tests.unit.mvcc.test_keyspace import ask_model
 
 @pytest.fixture(autouse=True)
 def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
-    """So that short tests meet all of them."""
+    """Lowers all limits, so that short tests reach them."""
     monkeypatch.setattr(watch_events, "_CHUNK", 4)
     monkeypatch.setattr(watch_events, "_CHUNK_BYTES", 500)
     monkeypatch.setattr(watch_events, "_CHUNKS_KEPT", 2)
@@ -35,12 +35,12 @@ def small_bounds(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(watch_events, "_FEW_AT_FIRST", 4)
     monkeypatch.setattr(incremental_txn, "LARGE", 1)
     monkeypatch.setattr(watch, "_RUN", 1)
-    monkeypatch.setattr(watch, "_TURN", 0)  # each turn is over after one step
+    monkeypatch.setattr(watch, "_TURN", 0)  # each time slice ends after one step
     monkeypatch.setattr(watch, "_WAITING_BYTES", 1000)
 
 
 class Client:
-    """A stream that takes so many pieces until it is read again."""
+    """A watch sink that accepts `capacity` chunks and is then congested."""
 
     def __init__(self) -> None:
         self.room = 1_000_000
@@ -56,10 +56,10 @@ class Client:
         assert watcher not in self.ended
         self.room -= 1
         events = WatchResponse.FromString(piece.events).events
-        assert events, "an empty piece"
+        assert events, "an empty chunk"
         seen = self.seen.setdefault(watcher, [])
         first, last = events[0].kv.mod_revision, events[-1].kv.mod_revision
-        assert not seen or first > seen[-1][0], "a transaction in two pieces, or an event again"
+        assert not seen or first > seen[-1][0], "a split transaction or a duplicate event"
         assert last <= piece.revision
         seen += [(event.kv.mod_revision, event) for event in events]
 
@@ -71,7 +71,7 @@ class Client:
         self.room = room - len(watchers)
 
     def damaged(self, watcher: Watcher, /) -> None:
-        """None of these tests damages anything."""
+        """Fails: none of these tests corrupts the backend."""
         raise AssertionError(f"{watcher} cannot be read")
 
     def compacted(self, watcher: Watcher, revision: int, /) -> None:
@@ -82,7 +82,7 @@ class Client:
 
 
 def expected(model: Model, watcher: Watcher, first: int) -> list[tuple[int, Event]]:
-    """The events that a watcher that began at a revision is to get."""
+    """Returns the events that a watcher must receive if it started at revision `first`."""
     start, end, puts, deletes, _ = watcher.selection
     return [
         (change.revision, change.event)
@@ -124,7 +124,7 @@ steps = st.one_of(
 
 
 class Scene:
-    """A keyspace, its model, and clients that watch."""
+    """A keyspace, its model, and watching clients."""
 
     def __init__(self, opened: Opened) -> None:
         self.opened, self.model = opened, Model(set(LEASES))
@@ -164,7 +164,8 @@ class Scene:
                     if swept:
                         self.opened.sweep()
             case ("snapshot", requests, back):
-                # Of a member that has applied more, and may have compacted unseen events.
+                # The snapshot is from a member that has applied more, and may have compacted unseen
+                # events.
                 ahead = self.opened.copy()
                 for request in requests:
                     ask_model(self.model, request)
@@ -202,7 +203,9 @@ class Scene:
             await asyncio.sleep(0)
 
     def check_settled(self) -> None:
-        """A client none of whose watchers lags has all events up to the settled revision."""
+        """Checks that each client without unsynced watchers has all events up to the synced
+        revision.
+        """
         settled = self.hub.settled
         assert settled <= self.opened.keyspace.revision
         for watcher, first in self.first.items():
@@ -232,9 +235,7 @@ class Scene:
                 assert first <= compacted or (lacks and lacks[0][0] < compacted)
 
     def check_previous(self, watcher: Watcher, seen: list[tuple[int, Event]]) -> None:
-        """An event has the previous value if its watcher asks for that; at the compacted revision
-        or before it may be gone.
-        """
+        """Checks that events have `prev_kv` if requested, unless compaction may have removed it."""
         previous = {
             (change.revision, change.event.kv.key, change.event.type): change.previous
             for change in self.model.changes
@@ -265,8 +266,8 @@ def test_every_watcher_gets_its_events_once_and_in_order(script: list[Any]) -> N
             for watcher in scene.first:
                 if not scene.is_over(watcher):
                     scene.hub.remove(watcher)
-            assert not opened.keyspace.watched, "who watches nothing costs nothing"
-            while scene.hub._ended:  # on a busy machine, this takes more than a turn
+            assert not opened.keyspace.watched, "no changes are collected without watchers"
+            while scene.hub._ended:  # on a busy machine, this takes several time slices
                 await asyncio.sleep(0)
             assert not scene.hub._groups
             assert not kept(scene.hub)
@@ -275,7 +276,7 @@ def test_every_watcher_gets_its_events_once_and_in_order(script: list[Any]) -> N
 
 
 def put_many(opened: Opened, hub: Watchers, count: int, value: bytes = b"v") -> None:
-    """Puts some keys in one entry, and has the watchers hear of them."""
+    """Puts `count` keys in one entry, and notifies the watchers."""
     for number in range(count):
         opened.ask(PutRequest(key=b"k%d" % (number % 7), value=value))
     opened.keyspace.write()
@@ -286,13 +287,13 @@ ALL = Selection(b"\x00", None)
 
 
 async def everything_delivered(hub: Watchers, *clients: Client) -> None:
-    """Waits until the live watchers have seen all there is, and no watcher of the clients lags."""
+    """Waits until the synced watchers are up to date and the clients have no unsynced watcher."""
     while hub.settled < hub._keyspace.revision or any(hub.lags(client) for client in clients):
         await asyncio.sleep(0)
 
 
 def kept(hub: Watchers) -> list[Batch]:
-    """The batches that are in memory."""
+    """Returns the event batches that are in memory."""
     past = hub._past
     newest = [past._batch(past._newest)] if past._newest else []
     if past._newest_batch is not None:
@@ -307,7 +308,7 @@ async def test_a_client_that_does_not_read_costs_bounded_memory(tmp_path: Path) 
         slow.room = 0
         watcher = Watcher(0, ALL, opened.keyspace.revision + 1, slow)
         hub.add(watcher)
-        # Many ranges of one client: no batch is kept for each of them.
+        # One client watches many ranges: chunks must not be cached for each of them.
         for number in range(50):
             hub.add(Watcher(number, Selection(b"k", b"l%d" % number), 2, quick))
         for number in range(100):
@@ -320,7 +321,7 @@ async def test_a_client_that_does_not_read_costs_bounded_memory(tmp_path: Path) 
                 for piece in pieces
             )
             assert pieces_bytes < 10_000
-            assert len(hub._waiting) < 10, "writes wait that come faster than watchers are served"
+            assert len(hub._waiting) < 10, "slow delivery applies backpressure to writes"
             if number % 2:
                 await asyncio.sleep(0)
         assert not slow.seen
@@ -334,7 +335,7 @@ async def test_a_client_that_does_not_read_costs_bounded_memory(tmp_path: Path) 
 async def test_history_is_read_back_in_pieces_of_bounded_size(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """However large the values: a chunk ends with the transaction that takes it over its bound."""
+    """However large the values, a batch ends with the transaction that takes it over the limit."""
     monkeypatch.setattr(watch_events, "_CHUNK", 32)
     monkeypatch.setattr(watch_events, "_CHUNK_BYTES", 10_000)
 
@@ -362,7 +363,7 @@ async def test_a_long_catch_up_does_not_keep_others_waiting(tmp_path: Path) -> N
 
 
 async def test_an_event_for_many_watchers_leaves_turns_to_others(tmp_path: Path) -> None:
-    """Events of later puts come to each watcher as one message, in order."""
+    """Puts applied during the broadcast reach each watcher in one message, in order."""
     with closing(Opened(tmp_path)) as opened:
         hub, client, count = Watchers(opened.keyspace), Client(), 100
         for number in range(count):
@@ -381,7 +382,7 @@ async def test_an_event_for_many_watchers_leaves_turns_to_others(tmp_path: Path)
 
 
 async def test_a_delivery_that_fails_costs_other_watchers_no_event(tmp_path: Path) -> None:
-    """After any error, each watcher goes on from where it is."""
+    """After any error, each watcher resumes from its own position."""
 
     class Failing(Client):
         failed = False
@@ -409,8 +410,8 @@ async def test_a_delivery_that_fails_costs_other_watchers_no_event(tmp_path: Pat
 async def test_a_deletion_of_many_keys_is_cut_in_turns(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, count: int
 ) -> None:
-    """A message may have a million events, each with the value that it replaced; and if they are
-    very many, the keyspace does not hold them in memory.
+    """A response may have a million events with `prev_kv`. Those of a bulk delete are not in
+    memory.
     """
     monkeypatch.setattr(incremental_txn, "LARGE", LARGE)
 
@@ -442,7 +443,9 @@ async def test_a_deletion_of_many_keys_is_cut_in_turns(
 async def test_no_event_is_missed_between_a_deletion_of_many_keys_and_the_next_watcher(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, was_watched: bool
 ) -> None:
-    """Nobody watches, or the last watcher has ended while that deletion was read back for it."""
+    """Either there is no watcher, or the last one is removed while the delete's events are
+    loaded.
+    """
     monkeypatch.setattr(incremental_txn, "LARGE", LARGE)
     monkeypatch.setattr(watch_events, "_RECENT_BYTES", 1 << 24)
     monkeypatch.setattr(watch_events, "_CHUNK_BYTES", 1 << 20)
