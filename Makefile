@@ -6,11 +6,11 @@ PIP := $(BIN)/pip --disable-pip-version-check install
 READY := $(VENV)/ready
 SERVER := $(VENV)/server
 BUILDER := $(VENV)/builder
-# Users need the server's packages alone. Developers, after any other target, have all of them.
+# `make run` installs only the server's dependencies, unless another target has installed all of them.
 INSTALLED := $(if $(wildcard $(READY)),$(READY),$(SERVER))
 NATIVE := $(VENV)/native
 SITE := $(VENV)-docs
-LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url
+LOCK = $(BIN)/uv pip compile --quiet --universal --python-version 3.11 --generate-hashes --no-emit-index-url $(LOCK_ARGS)
 DATA ?= default.etcd
 CLUSTER_DATA ?= cluster.etcd
 CERTS ?= certs
@@ -19,32 +19,32 @@ SEED ?= $(shell date +%s)
 SOAK_RUNS ?= 100
 CALLS ?= 1000000
 KILLS ?= 300
-# Where this is set, each start of a member and of pytest would compile everything anew.
+# If this were set, every member and every pytest run would recompile all modules.
 export PYTHONDONTWRITEBYTECODE :=
-KEPT := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
+CACHE := $(or $(XDG_CACHE_HOME),$(HOME)/.cache)/rusd-tests
 
 .PHONY: help run cluster certs test units-1 units-2 units-3 linted compared slow compiled clusters servers pages
-.PHONY: native native-1 native-2 native-3 native-servers beside lint protos docs bench kubernetes suites matrix soak dist lock clean
+.PHONY: native native-1 native-2 native-3 native-servers native-files lint protos docs bench kubernetes suites matrix soak dist lock clean
 
 help:  ## list the targets
 	@grep -hE '^[a-z]+:.*##' $(MAKEFILE_LIST) | sed -E 's/:[^#]*## /\t/' | expand -t 12
 
-# What Debian and Ubuntu leave out of their python3, found before anything is installed.
-define MISSING
+# Checks the Python version, and for the venv module that Debian and Ubuntu package separately.
+define CHECK_PYTHON
 import sys
 version = "%d.%d" % sys.version_info[:2]
 if sys.version_info < (3, 11):
-    sys.exit("rusd needs Python 3.11 or later, and $(PYTHON) is " + version + ". Name another one: make PYTHON=python3.12")
+    sys.exit("rusd needs Python 3.11 or later, and $(PYTHON) is " + version + ". Choose another one: make PYTHON=python3.12")
 try:
     import ensurepip, venv
 except ImportError:
     sys.exit("Python's venv module is missing. On Debian and Ubuntu: apt install python" + version + "-venv")
 endef
-export MISSING
+export CHECK_PYTHON
 
 $(BIN)/pip:
 	@command -v $(PYTHON) >/dev/null || { echo "$(PYTHON) is missing. On Debian and Ubuntu: apt install python3-venv"; exit 1; }
-	@$(PYTHON) -c "$$MISSING"
+	@$(PYTHON) -c "$$CHECK_PYTHON"
 	$(PYTHON) -m venv $(VENV)
 
 $(SERVER): cluster/requirements.lock cluster/build.lock pyproject.toml | $(BIN)/pip
@@ -59,9 +59,9 @@ $(BUILDER): cluster/requirements.lock cluster/compile.lock | $(BIN)/pip
 	@touch $@
 
 $(READY): requirements.lock pyproject.toml | $(BIN)/pip
-	@echo "Installing rusd's packages and its developers' into $(VENV), a download of 100 MB"
-	@# uv, one of these packages, installs the others in a fifth of pip's processor time. It does not
-	@# read pip.conf: where that names the index, pip has to do it.
+	@echo "Installing the runtime and development dependencies into $(VENV), a download of 100 MB"
+	@# uv, one of these packages, installs the others in a fifth of pip's CPU time. It does not
+	@# read pip.conf, so pip is the fallback where that file names the index.
 	awk '/^uv==/ {wanted = 1} wanted; !/\\$$/ {wanted = 0}' $< > $(VENV)/uv.lock
 	$(PIP) --quiet --require-hashes -r $(VENV)/uv.lock
 	$(BIN)/uv pip install --quiet --python $(BIN)/python --require-hashes -r $< || \
@@ -76,49 +76,48 @@ run: $(INSTALLED)  ## serve one member on 127.0.0.1:2379, data in ./default.etcd
 cluster: $(INSTALLED)  ## serve three members on 127.0.0.1:2379, 22379 and 32379, data in ./cluster.etcd (CLUSTER_DATA=...)
 	$(BIN)/python -m cluster.local --data $(CLUSTER_DATA) $(CLUSTER_ARGS)
 
-certs: $(INSTALLED)  ## make all certificates that a lab needs, in ./certs (CERTS=..., CERTS_ARGS="--host ... --user ...")
+certs: $(INSTALLED)  ## generate certificates for a test cluster, in ./certs (CERTS=..., CERTS_ARGS="--host ... --user ...")
 	$(BIN)/python -m cluster.tls --out $(CERTS) $(CERTS_ARGS)
 
-# `make test` tells in five minutes whether a change is right, `make slow` whether a release would be. Tests of whole
-# servers mostly wait, so five groups run beside each other, also on two cores: `make test slow -j4` has them in one row.
+# `make test` checks a change in five minutes; `make slow` adds what a release needs. Tests of whole servers mostly wait,
+# so five groups run in parallel even on two cores. `make test slow -j4` schedules the groups of both targets together.
 GROUPS = +@$(MAKE) --no-print-directory $(if $(findstring jobserver,$(MAKEFLAGS)),,-j5) --keep-going
 test: $(if $(PYTEST_ARGS),lint) $(READY)  ## lint, type-check, test and simulate, in five minutes (PYTEST_ARGS=: only these tests)
 	$(if $(PYTEST_ARGS),$(BIN)/pytest $(PYTEST_ARGS),$(GROUPS) units-1 units-2 units-3 linted compared)
 
-slow: $(READY)  ## run the other tests: the compiled form, clusters with faults, all programs and pages
+slow: $(READY)  ## run the remaining tests: the compiled build, clusters with faults, clients and the console
 	$(GROUPS) compiled clusters servers pages
 
-# Tests of the simulations, which look for faults in a broken rusd: make soak has them.
-BROKEN := tests/sim/test_mutations.py
-UNITS_1 := tests/sim $(patsubst %,--ignore %,$(BROKEN))
+# Mutation tests, which check that the simulator detects planted bugs. `make soak` runs them.
+MUTATION_TESTS := tests/sim/test_mutations.py
+UNITS_1 := tests/sim $(patsubst %,--ignore %,$(MUTATION_TESTS))
 UNITS_2 := $(addprefix tests/unit/,auth backup cli maintenance membership peers testing)
 UNITS_3 := tests/unit $(patsubst %,--ignore %,$(UNITS_2))
-# Random calls, and those of each kind, to one real etcd and to rusd.
+# Differential tests, which send the same requests to real etcd and to rusd.
 COMPARED := $(patsubst %,tests/compat/test_%.py,auth_matrix gateway limits locks side_by_side)
-# Tests of whole servers that use the compiled form.
+# Tests of whole servers that run on the compiled build.
 COMPILED := $(patsubst %,tests/compat/test_%.py,busy_client replaced side_by_side)
 CLUSTERS := tests/cluster tests/upgrade
 PAGES := tests/console tests/bench tests/fuzz
-# The unit tests of the interpreted form get the system's calls as macOS has them.
+# The interpreted unit tests run with only the system calls that macOS has.
 MACOS := tests/macos
 
-units-1: SHOWN = PYTHONPATH=$(MACOS) $(BIN)/pytest $(UNITS_1)
-units-2: SHOWN = PYTHONPATH=$(MACOS) $(BIN)/pytest $(UNITS_2)
-units-3: SHOWN = PYTHONPATH=$(MACOS) $(BIN)/pytest $(UNITS_3)
-linted: SHOWN = $(MAKE) --no-print-directory lint
-compared: SHOWN = $(BIN)/pytest $(COMPARED)
+units-1: COMMAND = PYTHONPATH=$(MACOS) $(BIN)/pytest $(UNITS_1)
+units-2: COMMAND = PYTHONPATH=$(MACOS) $(BIN)/pytest $(UNITS_2)
+units-3: COMMAND = PYTHONPATH=$(MACOS) $(BIN)/pytest $(UNITS_3)
+linted: COMMAND = $(MAKE) --no-print-directory lint
+compared: COMMAND = $(BIN)/pytest $(COMPARED)
 # Tests do not need the C compiler's optimisations, which take longer than the tests that they would speed up.
-compiled: SHOWN = $(MAKE) --no-print-directory native NATIVE=$(VENV)/tested MYPYC_OPT_LEVEL=0
-clusters: SHOWN = $(BIN)/pytest $(CLUSTERS)
-servers: SHOWN = $(BIN)/pytest $(patsubst %,--ignore %,tests/unit tests/sim $(COMPARED) $(COMPILED) $(CLUSTERS) $(PAGES))
-pages: SHOWN = $(BIN)/pytest $(PAGES)
+compiled: COMMAND = $(MAKE) --no-print-directory native NATIVE=$(VENV)/tested MYPYC_OPT_LEVEL=0
+clusters: COMMAND = $(BIN)/pytest $(CLUSTERS)
+servers: COMMAND = $(BIN)/pytest $(patsubst %,--ignore %,tests/unit tests/sim $(COMPARED) $(COMPILED) $(CLUSTERS) $(PAGES))
+pages: COMMAND = $(BIN)/pytest $(PAGES)
 units-1 units-2 units-3 linted compared compiled clusters servers pages: $(READY)
-	@echo '$@: they run beside the others, and are shown when they have ended'
-	+@output=$$($(SHOWN) 2>&1); status=$$?; echo "$$output"; exit $$status
+	@echo '$@: running in parallel; the output follows when the group has finished'
+	+@output=$$($(COMMAND) 2>&1); status=$$?; echo "$$output"; exit $$status
 
-# The tests of the compiled form, but for packages that have and use no compiled module. RUSD_COMPILE=0 leaves the
-# compiler out.
-PLAIN := $(patsubst %,--ignore tests/unit/%,cli config console/kubernetes runtime/log tls)
+# Tests of the compiled build, except for packages that use no compiled module. RUSD_COMPILE=0 skips compiling.
+NOT_COMPILED := $(patsubst %,--ignore tests/unit/%,cli config console/kubernetes runtime/log tls)
 ifeq ($(RUSD_COMPILE),0)
 native: $(READY)
 	$(BIN)/pytest $(COMPILED)
@@ -128,31 +127,31 @@ endif
 
 native-1: PART = $(UNITS_1)
 native-2: PART = $(filter-out tests/unit/cli,$(UNITS_2))
-native-3: PART = $(UNITS_3) $(PLAIN)
-native-1 native-2 native-3: beside
+native-3: PART = $(UNITS_3) $(NOT_COMPILED)
+native-1 native-2 native-3: native-files
 	cd $(NATIVE) && PYTHONPATH=. ../bin/pytest -p tests.compiled $(PART)
 
-native-servers: beside
+native-servers: native-files
 	cd $(NATIVE) && PYTHONPATH=$(abspath $(NATIVE)) ../bin/pytest $(COMPILED)
 
-BESIDE := tests cluster protos docs pyproject.toml Makefile README.md
-beside: $(NATIVE)/ready
-	cd $(NATIVE) && rm -rf $(BESIDE)
-	cp -rp $(BESIDE) $(NATIVE)  # with their times, so that their bytecode counts
+TEST_FILES := tests cluster protos docs pyproject.toml Makefile README.md
+native-files: $(NATIVE)/ready
+	cd $(NATIVE) && rm -rf $(TEST_FILES)
+	cp -rp $(TEST_FILES) $(NATIVE)  # preserve timestamps, so that cached bytecode stays valid
 
-# The compiled form of rusd, as a wheel brings it.
+# The compiled build of rusd, as in a wheel.
 $(NATIVE)/ready: $(READY) hatch_build.py $(shell find rusd -type f -not -name '*.pyc')
 	$(BIN)/python -m tests.native $(NATIVE)
 	$(BIN)/python -m compileall -q $(NATIVE)/rusd
 	touch $@
 
-# mypy looks at what has changed since its last run: in a new clone, since that of any other clone.
+# mypy is incremental. A fresh clone starts from the cache of the last run in any clone.
 lint: $(READY)  ## ruff, mypy --strict, and that generated code is current
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
-	@test -e .mypy_cache || tar -xf $(KEPT)/mypy.tar 2>/dev/null || true
+	@test -e .mypy_cache || tar -xf $(CACHE)/mypy.tar 2>/dev/null || true
 	$(BIN)/mypy
-	@mkdir -p $(KEPT) && tar -cf $(KEPT)/mypy.$$$$ .mypy_cache && mv $(KEPT)/mypy.$$$$ $(KEPT)/mypy.tar
+	@mkdir -p $(CACHE) && tar -cf $(CACHE)/mypy.$$$$ .mypy_cache && mv $(CACHE)/mypy.$$$$ $(CACHE)/mypy.tar
 	$(BIN)/python protos/generate.py --check
 
 protos: $(READY)  ## regenerate rusd/pb from protos/
@@ -164,7 +163,7 @@ $(SITE)/ready: docs/site/requirements.lock | $(BIN)/pip
 	$(SITE)/bin/pip --disable-pip-version-check install --quiet --require-hashes -r $<
 	touch $@
 
-docs: $(INSTALLED) $(SITE)/ready  ## build the documentation into site/: web pages with search
+docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 	rm -rf site $(SITE)/source
 	mkdir -p $(SITE)/source/reference
 	cp -r CHANGELOG.md docs $(SITE)/source
@@ -180,7 +179,7 @@ docs: $(INSTALLED) $(SITE)/ready  ## build the documentation into site/: web pag
 # Members run compiled, as users have them. For another Python: PYTHON=python3.12 VENV=.venv-3.12
 bench kubernetes suites: export PYTHONPATH := $(abspath $(NATIVE))
 bench: COST := $(filter cost,$(ONLY))
-bench: $(NATIVE)/ready  ## measure rusd beside etcd 3.7 (needs Go); writes docs/benchmarks.md (LARGE=10: a store of 10 GB; ONLY=cost BASE=COMMIT: the loop's time for a call)
+bench: $(NATIVE)/ready  ## benchmark rusd against etcd 3.7 (needs Go); writes docs/benchmarks.md (LARGE=10: a store of 10 GB; ONLY=cost BASE=COMMIT: event loop time per request)
 	$(BIN)/python -m tests.bench$(if $(COST),.versions $(BASE) $(NATIVE),$(if $(LARGE), --only 'large-*' --store-gb $(LARGE))) $(BENCH_ARGS)
 	$(if $(COST)$(LARGE)$(BENCH_ARGS),,PATH="$$(tests/fetch-etcd 3.7):$$PATH" $(BIN)/python -m tests.bench.archive)
 
@@ -197,7 +196,7 @@ TIMED := tests/compat/test_tracing.py tests/fuzz/test_steps.py tests/unit/auth/t
 matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, restored and corrupt disks, in every start order
 	$(BIN)/python -m tests.sim.matrix
 
-soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CALLS=, then kill (KILLS=) and compare (SOAK_RUNS=)
+soak: $(READY)  ## run simulations and fault injection (MINUTES=10 each), fuzzing (CALLS=), kill -9 (KILLS=) and comparisons with etcd (SOAK_RUNS=)
 	$(BIN)/python -m tests.sim --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.core --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.disasters --compiled --minutes $(MINUTES)
@@ -206,7 +205,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 	$(BIN)/python -m tests.cluster.week --minutes $(MINUTES) --seed $(SEED)
 	$(BIN)/python -m tests.client.faults --minutes $(MINUTES) --seed $(SEED)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest -m soak
-	$(BIN)/pytest $(BROKEN)
+	$(BIN)/pytest $(MUTATION_TESTS)
 	$(BIN)/python -m tests.mutation
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest tests/cluster/test_kill.py --kills $(KILLS)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest tests/compat/test_busy_client.py --busy 300
@@ -229,7 +228,7 @@ soak: $(READY)  ## simulate and break clusters for MINUTES=10 each, make any CAL
 dist: $(if $(wildcard $(READY)),$(READY),$(BUILDER))  ## build the wheel and the source distribution into dist/
 	$(BIN)/python -m build --no-isolation
 
-lock: $(READY)  ## resolve pyproject.toml again into requirements.lock, and its parts for the image
+lock: $(READY)  ## regenerate the lock files from pyproject.toml (LOCK_ARGS=--upgrade: with the newest versions)
 	$(LOCK) --group dev pyproject.toml -o requirements.lock
 	$(LOCK) --constraint requirements.lock pyproject.toml -o cluster/requirements.lock
 	$(LOCK) --constraint requirements.lock --extra archive pyproject.toml -o cluster/image.lock

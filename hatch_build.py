@@ -1,7 +1,7 @@
-"""Compiles the modules that each request passes, for `pip install` and `make dist`.
+"""Compiles the request path to C, for `pip install` and `make dist`.
 
-mypyc makes C of the typed Python, and a C compiler makes one library of the C, which lies beside
-the Python files in the wheel. pyproject.toml lists the modules. Without a C compiler or Python's
+mypyc translates the typed Python to C, and a C compiler builds one shared library, which the wheel
+ships next to the Python files. pyproject.toml lists the modules. Without a C compiler or Python's
 headers, and for `pip install -e`, rusd runs interpreted. With both, a failed compile fails the
 build, because pip hides warnings. RUSD_COMPILE=0 skips compiling; with RUSD_COMPILE=1 a missing
 compiler is an error too. MYPYC_OPT_LEVEL is the C compiler's -O, 3 by default: 0 compiles in half
@@ -22,26 +22,26 @@ from hatchling.builders.hooks.plugin.interface import BuildHookInterface
 
 
 class Compiler(BuildHookInterface[Any]):
-    """The hook that hatchling calls while it makes a wheel."""
+    """Hatchling build hook that adds the mypyc-compiled modules to a wheel."""
 
     def dependencies(self) -> list[str]:
-        """The packages that compiling needs; the types of rusd's own are among them."""
+        """Returns the build dependencies, including rusd's own, whose types mypy reads."""
         groups = self.metadata.config["dependency-groups"]
-        return [] if self._hindrance() else [*groups["compile"], *self.metadata.core.dependencies]
+        return [] if self._skip_reason() else [*groups["compile"], *self.metadata.core.dependencies]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Adds the compiled modules to the wheel."""
         if version == "editable":
             return
-        if hindrance := self._hindrance():
+        if reason := self._skip_reason():
             if os.environ.get("RUSD_COMPILE") == "1":
-                self.app.abort(hindrance)
-            self.app.display_warning(f"rusd will run interpreted, and slower: {hindrance}")
+                self.app.abort(reason)
+            self.app.display_warning(f"rusd will run interpreted, and slower: {reason}")
             return
         self.app.display_waiting("compiling: this takes two minutes on two cores")
-        self._folder = TemporaryDirectory(prefix="rusd-")
+        self._directory = TemporaryDirectory(prefix="rusd-")
         try:
-            libraries = _compiled(self._modules(), Path(self._folder.name))
+            libraries = _compile(self._modules(), Path(self._directory.name))
         except (Exception, SystemExit) as error:  # mypy exits when it finds an error
             self.app.abort(
                 f"compiling rusd failed ({error!r}); see the output above. To install it "
@@ -52,18 +52,18 @@ class Compiler(BuildHookInterface[Any]):
             build_data.update(pure_python=False, infer_tag=True)
 
     def finalize(self, version: str, build_data: dict[str, Any], artifact_path: str) -> None:
-        """Removes what the compiler has left."""
+        """Removes the temporary build directory."""
         del version, build_data, artifact_path
-        if hasattr(self, "_folder"):
-            self._folder.cleanup()
+        if hasattr(self, "_directory"):
+            self._directory.cleanup()
 
     def _modules(self) -> list[str]:
         listed = {str(file) for each in self.config["modules"] for file in Path().glob(each)}
         packages = {file for file in listed if file.endswith("__init__.py")}
         return sorted(listed - packages - set(self.config["interpreted"]))
 
-    def _hindrance(self) -> str:
-        """Why nothing can be compiled; empty if it can."""
+    def _skip_reason(self) -> str:
+        """Returns why compiling is skipped, or an empty string if it is not."""
         compiler = split(os.environ.get("CC") or sysconfig.get_config_var("CC") or "cc")[0]
         if os.environ.get("RUSD_COMPILE") == "0":
             return "RUSD_COMPILE is 0"
@@ -73,8 +73,8 @@ class Compiler(BuildHookInterface[Any]):
         return "" if headers.exists() else f"Python's headers are not installed ({headers})"
 
 
-def _compiled(modules: list[str], folder: Path) -> dict[str, str]:
-    """Compiles modules into a folder. Returns their files, each with its place in the wheel."""
+def _compile(modules: list[str], directory: Path) -> dict[str, str]:
+    """Compiles modules into a directory. Returns each built file's path within the wheel."""
     from mypyc.build import mypycify
     from setuptools import Distribution
     from setuptools.command.build_ext import build_ext
@@ -84,13 +84,13 @@ def _compiled(modules: list[str], folder: Path) -> dict[str, str]:
         # optional packages that the build environment lacks, so errors in them must not count.
         ["--follow-imports=silent", *modules],
         group_name="rusd",
-        target_dir=str(folder),
+        target_dir=str(directory),
         multi_file=True,
         debug_level="0",
         opt_level=os.environ.get("MYPYC_OPT_LEVEL", "3"),
     )
     for extension in extensions:
-        # Only Python calls the library from outside: its own calls need not look functions up.
+        # Hidden symbols let calls within the library bypass the dynamic linker.
         extension.extra_compile_args.append("-fvisibility=hidden")
 
     class Build(build_ext):  # on all cores: setuptools compiles the files of a library one by one
@@ -106,7 +106,7 @@ def _compiled(modules: list[str], folder: Path) -> dict[str, str]:
             super().build_extensions()
 
     command = Build(Distribution({"name": "rusd", "ext_modules": extensions}))
-    command.build_lib, command.build_temp = str(folder / "built"), str(folder / "objects")
+    command.build_lib, command.build_temp = str(directory / "built"), str(directory / "objects")
     command.ensure_finalized()
     command.run()
     return {file: str(Path(file).relative_to(command.build_lib)) for file in command.get_outputs()}

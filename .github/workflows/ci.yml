@@ -1,16 +1,23 @@
-# Runs .ci/run for each push and pull request.
+# Runs .ci/run for each push and pull request. The nightly soak and the release call this workflow too.
 name: ci
 on:
   push:
     branches: ["**"]
   pull_request:
+  workflow_dispatch:
+  workflow_call:
+    inputs:
+      soak:
+        description: Also run `make soak`
+        type: boolean
+        default: false
 permissions:
   contents: read
 
 jobs:
   test:
     runs-on: ubuntu-24.04
-    timeout-minutes: 30
+    timeout-minutes: ${{ inputs.soak && 360 || 40 }}
     container:
       image: golang:bookworm  # .ci/run needs root, Go and Debian's packages
       options: --privileged --init  # some tests create namespaces and mount file systems
@@ -21,3 +28,6 @@ jobs:
           fetch-depth: 0  # the upgrade tests install earlier releases from the history
       - run: git config --global --add safe.directory '*'
       - run: .ci/run
+      - run: make docs
+      - run: make soak MINUTES=5
+        if: inputs.soak

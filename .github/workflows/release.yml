@@ -1,4 +1,5 @@
-# Builds the source distribution, the compiled wheels and the documentation when a version is tagged (docs/release.md).
+# Tests, builds and publishes the source distribution, the compiled wheels and the documentation when a version is
+# tagged (docs/release.md).
 name: release
 on:
   push:
@@ -8,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/ci.yml
+
   wheels:
     strategy:
       fail-fast: false
@@ -16,7 +20,7 @@ jobs:
     runs-on: ${{ matrix.os }}
     steps:
       - uses: actions/checkout@v5
-      - uses: pypa/cibuildwheel@v4.4.0  # what it builds and tries: [tool.cibuildwheel] in pyproject.toml
+      - uses: pypa/cibuildwheel@v4.4.0  # configured by [tool.cibuildwheel] in pyproject.toml
       - uses: actions/upload-artifact@v4
         with:
           name: wheels-${{ matrix.os }}
@@ -33,12 +37,12 @@ jobs:
           path: dist/*.tar.gz
 
   publish:
-    needs: [wheels, source]
+    needs: [test, wheels, source]
     if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
     environment: pypi
     permissions:
-      id-token: write  # PyPI trusts this workflow, so that no password is kept
+      id-token: write  # trusted publishing, so no PyPI token is stored
     steps:
       - uses: actions/download-artifact@v5
         with:
@@ -47,13 +51,14 @@ jobs:
       - uses: pypa/gh-action-pypi-publish@release/v1
 
   documentation:
+    needs: publish
     if: startsWith(github.ref, 'refs/tags/v')
     runs-on: ubuntu-24.04
     environment: github-pages
     permissions:
       contents: read
       pages: write
-      id-token: write  # Pages asks for proof of the workflow that publishes
+      id-token: write  # Pages verifies which workflow deploys
     steps:
       - uses: actions/checkout@v5
       - run: make docs
