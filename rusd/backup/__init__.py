@@ -1,3 +1,6 @@
-"""Backups in etcd's own format: `export` makes a bbolt database from a keyspace, `restore` a data
-directory from such a file, and `schema` has etcd's buckets.
+"""Backup and restore, in etcd's snapshot file format.
+
+`writer` exports a member's database as a bbolt file, `restore` creates a data directory from such a
+file, and `schema` describes etcd's buckets. `archive` adds continuous backup and point-in-time
+recovery, and `salvage` extracts a snapshot from a corrupt data directory.
 """

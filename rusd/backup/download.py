@@ -1,4 +1,4 @@
-"""Saves a backup that a member sends."""
+"""Saves the snapshot that a member streams in response to `Maintenance.Snapshot`."""
 
 import os
 import sys
@@ -17,16 +17,26 @@ _STDOUT: Final = Path("-"), Path("/dev/stdout")
 
 
 def is_stream(path: Path) -> bool:
-    """Whether a backup goes to `path` as it arrives: to stdout, a pipe or a device."""
+    """Returns whether `path` is stdout, a pipe or a device, which is written as data arrives."""
     return path in _STDOUT or (path.exists() and not path.is_file())
 
 
 def download(
     answers: Iterable[SnapshotResponse], path: Path, begin: Callable[[int], Advance]
 ) -> int:
-    """Saves the backup in `answers` as `path`, which appears once it is whole and on disk. Returns
-    its size. `begin` gets the approximate size, and returns what is told the bytes of each answer.
-    Raises DigestError, OSError, and the errors of the iteration.
+    """Saves a streamed snapshot as `path`, verifies its SHA-256, and returns its size in bytes.
+
+    A regular file appears only when it is complete and durable.
+
+    Args:
+        responses: The messages of the Snapshot stream. Errors of the iteration propagate.
+        path: The target file, or a stream (see `is_stream`).
+        on_start: Called with the approximate total size. Returns the progress callback, which
+            is called with the size of each message.
+
+    Raises:
+        DigestError: The checksum does not match.
+        OSError: The target could not be written.
     """
     with _stream(path) if is_stream(path) else whole_file(path) as file:
         size = 0
@@ -42,15 +52,15 @@ def download(
             digest.update(held[:-_DIGEST_BYTES])
             last = held[-_DIGEST_BYTES:]
         if last != digest.digest():
-            raise DigestError("what was received is not what was sent: its SHA-256 differs")
+            raise DigestError("the downloaded snapshot is corrupt: SHA-256 mismatch; try again")
     return size
 
 
 @contextmanager
 def whole_file(path: Path) -> Iterator[BinaryIO]:
-    """A file for its owner alone. It gets the name `path` at the end, unless an error is raised."""
+    """Yields a temporary file with mode 0600, which is synced and renamed to `path` on success."""
     unfinished = path.with_name(path.name + ".part")
-    unfinished.unlink(missing_ok=True)  # it could be readable by others
+    unfinished.unlink(missing_ok=True)  # a leftover file could be readable by other users
     try:
         with open(unfinished, "xb", opener=lambda name, flags: os.open(name, flags, 0o600)) as file:
             yield file
@@ -68,7 +78,7 @@ def _stream(path: Path) -> Iterator[IO[bytes]]:
     try:
         with open(sys.stdout.fileno() if is_stdout else path, "wb", closefd=not is_stdout) as file:
             if file.isatty():
-                raise OSError("a backup is not for a terminal: name a file, or pipe it")
+                raise OSError("cannot write a snapshot to a terminal: specify a file or use a pipe")
             yield file
     except BrokenPipeError:
-        raise OSError("the program that reads the backup has ended") from None
+        raise OSError("broken pipe: the program that reads the snapshot has exited") from None

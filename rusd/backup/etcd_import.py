@@ -1,6 +1,7 @@
-"""Turns a data directory that `etcdutl snapshot restore` has made into one of rusd's. Everything
-new is made beside etcd's files; then one rename (`member/snap` to `member/snap.etcd`) ends the
-conversion, so that a crash leaves the one or the other.
+"""Converts a data directory created by `etcdutl snapshot restore` to rusd's format.
+
+The new files are created next to etcd's. A single rename (`member/snap` to `member/snap.etcd`) then
+commits the conversion, so a crash leaves either etcd's directory or the converted one.
 """
 
 import fcntl
@@ -23,8 +24,12 @@ _KEPT: Final = "snap.etcd"
 
 
 def convert(data: Path, wal: str, log: Logger) -> None:
-    """Converts `data`, whose log is in `wal` or, if that is empty, in `data`. Raises OSError; it is
-    an EtcdDataError if an etcd has run on `data`: its log can have writes that `snap/db` lacks.
+    """Converts the etcd data directory `data` in place. `wal` is --wal-dir, or "" if it is not set.
+
+    Raises:
+        EtcdDataError: etcd has run on the directory, so its WAL may have writes that `snap/db`
+            lacks.
+        OSError: `snap/db` is corrupt, or a file could not be read or written.
     """
     lock = lock_directory(data)
     try:
@@ -32,7 +37,7 @@ def convert(data: Path, wal: str, log: Logger) -> None:
     except UsedLogError as error:
         raise EtcdDataError(data, str(error)) from None
     except (BboltError, SchemaError) as error:
-        raise OSError(f"{data / 'member' / 'snap' / 'db'} is damaged: {error}") from None
+        raise OSError(f"{data / 'member' / 'snap' / 'db'} is corrupt: {error}") from None
     finally:
         os.close(lock)
 
@@ -41,7 +46,7 @@ def _convert(data: Path, wal: Path, log: Logger) -> None:
     snap = data / "member" / "snap"
     db, kept = snap / "db", snap.with_name(_KEPT)
     if kept.exists():
-        raise OSError(f"{kept} is in the way: it has the files of an earlier conversion")
+        raise OSError(f"{kept} is left from an earlier conversion: move or delete it")
     with db.open("rb") as file:
         try:
             fcntl.flock(file, fcntl.LOCK_EX | fcntl.LOCK_NB)  # as etcd does
@@ -51,17 +56,17 @@ def _convert(data: Path, wal: Path, log: Logger) -> None:
         with Backup(db) as backup:
             applied = backup.meta().get(schema.CONSISTENT_INDEX, b"")
             if int.from_bytes(applied, "big") > last:
-                raise UsedLogError("member/snap/db has writes that its log lacks")
-            log.info("converting the data directory of an etcd", path=str(data), size=backup.size)
+                raise UsedLogError("member/snap/db has writes that its WAL lacks")
+            log.info("converting an etcd data directory", path=str(data), size=backup.size)
             for path in wal.glob("*.log"):
-                path.unlink()  # of a conversion that a crash has ended
+                path.unlink()  # left by a conversion that crashed
             marks = fill(data / "member", wal, backup, identity, Bump(), lambda _: None)
         snap.rename(kept)
         sync_directory(kept.parent)
     claim(data)
     undo = ("rm", str(data / "FORMAT")), ("mv", str(kept), str(snap))
     log.info(
-        "converted the data directory of an etcd; `undo` goes back to etcd, without later writes",
+        "converted an etcd data directory; `undo` rolls back to etcd, discarding later writes",
         revision=marks.revision,
         kept=[str(kept), *map(str, wal.glob("*.wal"))],
         undo=" && ".join(map(shlex.join, undo)),

@@ -1,12 +1,12 @@
-"""Reads the write-ahead log that `etcdutl snapshot restore` makes: it only founds a cluster.
+"""Reads the WAL that `etcdutl snapshot restore` creates, which only bootstraps a cluster.
 
-etcd syncs every write to its log before it answers, and only later to `snap/db`. So `snap/db` has
-all acknowledged writes if the log has nothing but what etcdutl wrote. In this order:
+etcd syncs every write to its WAL before it responds, and only later to `snap/db`. So `snap/db` has
+all acknowledged writes if the WAL has only the records that etcdutl wrote. These are, in order:
 
-    crc         0: no earlier log exists
-    metadata    the ids of this member and of the cluster
+    crc         0: no earlier WAL file exists
+    metadata    the member ID and the cluster ID
     snapshot    at index 0
-    entries     one for each member, which add them
+    entries     one configuration change per member, which adds it
     hard state
     snapshot    at the last entry
 
@@ -28,40 +28,41 @@ from rusd.pb.rpc_pb2 import Member
 
 _METADATA, _ENTRY, _HARD_STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
 _CONF_CHANGE, _ADD_MEMBER = 1, 0
-"""The type of an entry, and of the change in it."""
+"""etcd's `EntryConfChange` and `ConfChangeAddNode`."""
 _FIRST: Final = f"{0:016x}-{0:016x}.wal"
 _UNIT: Final = 8
 
 
 class UsedLogError(Exception):
-    """The log is not one that etcdutl has just made."""
+    """etcd's WAL is not in the state in which `etcdutl snapshot restore` leaves it."""
 
 
 class Founding(NamedTuple):
+    """The member identity and the last index in a WAL that etcdutl has created."""
+
     identity: Identity
     last: int
-    """The last index in the log."""
 
 
 def founding(log: Path) -> Founding:
-    """Reads the log in the directory `log`. Raises UsedLogError and OSError."""
-    # An etcd that starts makes a `.tmp` file at once, for the log to continue in.
+    """Reads the etcd WAL in the directory `wal_dir`. Raises NonEmptyWalError and OSError."""
+    # At startup, etcd immediately preallocates its next WAL file as a `.tmp` file.
     if [path.name for path in log.glob("*") if path.suffix in (".wal", ".tmp")] != [_FIRST]:
-        raise UsedLogError("its log has other files than `etcdutl snapshot restore` makes")
+        raise UsedLogError("its WAL has other files than `etcdutl snapshot restore` creates")
     try:
         return _founding(list(_records((log / _FIRST).read_bytes())))
     except (DecodeError, ValueError, KeyError, TypeError):
-        raise UsedLogError("its log cannot be read") from None
+        raise UsedLogError("its WAL cannot be read") from None
 
 
 def _founding(records: list[Record]) -> Founding:
     entries = [Entry.FromString(each.data) for each in records if each.type == _ENTRY]
     expected = (_CRC, _METADATA, _SNAPSHOT, *(_ENTRY for _ in entries), _HARD_STATE, _SNAPSHOT)
     if tuple(record.type for record in records) != expected or not entries:
-        raise UsedLogError("its log has more than `etcdutl snapshot restore` writes")
+        raise UsedLogError("its WAL has more than `etcdutl snapshot restore` writes")
     begin, end = (Snapshot.FromString(records[place].data).index for place in (2, -1))
     if (begin, end) != (0, len(entries)) or any(each.type != _CONF_CHANGE for each in entries):
-        raise UsedLogError("its log has writes")
+        raise UsedLogError("its WAL has writes")
     metadata = Metadata.FromString(records[1].data)
     members = {member.ID: member for member in map(_added, entries)}
     local = members.pop(metadata.member_id)
@@ -69,16 +70,16 @@ def _founding(records: list[Record]) -> Founding:
 
 
 def _added(entry: Entry) -> Member:
-    """The member that an entry adds."""
+    """Returns the member that a configuration change entry adds."""
     change = ConfChange.FromString(entry.data)
     if change.type != _ADD_MEMBER:
-        raise UsedLogError("its log has changes of members")
+        raise UsedLogError("its WAL has membership changes")
     member = json.loads(change.context)
     return Member(ID=change.member_id, name=member["name"], peerURLs=member["peerURLs"])
 
 
 def _records(log: bytes) -> Iterator[Record]:
-    """All records of a log file. Raises ValueError and DecodeError if anything else is in it."""
+    """Yields the records of a WAL file. Raises ValueError or DecodeError for any other content."""
     start = crc = 0
     while head := log[start : start + _UNIT].rstrip(b"\0"):
         size = int.from_bytes(head[: _UNIT - 1], "little")
@@ -86,8 +87,8 @@ def _records(log: bytes) -> Iterator[Record]:
         record = Record.FromString(log[start : start + size])
         crc = google_crc32c.extend(crc, record.data)
         if record.crc != crc:
-            raise ValueError("a record's checksum is wrong")
+            raise ValueError("record checksum mismatch")
         yield record
         start += size + -size % _UNIT
     if log.count(0, start) != len(log) - start:
-        raise ValueError("there is something after the last record")
+        raise ValueError("unexpected data after the last record")

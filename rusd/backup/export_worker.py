@@ -1,5 +1,6 @@
-"""The program that makes large backups, which would keep the member from the interpreter for
-minutes. It writes the file's size and the file to stdout.
+"""The worker process that exports large snapshots, which would hold the member's GIL for minutes.
+
+It writes the snapshot's size to stdout, followed by the snapshot.
 """
 
 import os
@@ -14,13 +15,16 @@ from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.encoding import U64
 
 SIZE: Final = U64
-"""The file's size in bytes, which comes first."""
+"""The encoding of the snapshot's size in bytes, which precedes the snapshot on stdout."""
 _NICE: Final = 10
 _BUFFER_BYTES: Final = 1 << 20
 
 
 def main(arguments: list[str]) -> int:
-    """Runs the program; on failure, the last line of stderr says why."""
+    """Exports the checkpoint named in `arguments`, and returns the exit status.
+
+    On failure, the last line on stderr is the reason.
+    """
     os.nice(_NICE)
     try:
         with open(sys.stdout.fileno(), "wb", buffering=_BUFFER_BYTES, closefd=False) as target:
@@ -37,7 +41,7 @@ def main(arguments: list[str]) -> int:
 
 
 def _end_with(parent: int) -> None:
-    """Ends this process when the member that started it has ended."""
+    """Exits this process once its parent, the member, has exited."""
     while os.getppid() == parent:
         sleep(1)
     os._exit(1)

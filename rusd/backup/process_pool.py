@@ -1,4 +1,4 @@
-"""Runs work in forked processes, for programs that do one thing and end."""
+"""Runs functions in forked child processes. It is meant for short-lived commands."""
 
 import gc
 import multiprocessing
@@ -13,10 +13,12 @@ _CONTEXT: Final = multiprocessing.get_context("fork")
 
 
 class Forks:
-    """Some processes, a few at a time. Those that still run when the context ends are killed."""
+    """Runs functions in forked processes, with limited concurrency.
+
+    It is a context manager: processes that are still running on exit are killed.
+    """
 
     def __init__(self, most: int) -> None:
-        """At most `most` processes run at the same time."""
         self._most = most
         self._running: deque[tuple[ForkProcess, Connection]] = deque()
 
@@ -29,7 +31,10 @@ class Forks:
             process.join()
 
     def start(self, work: Callable[[], None]) -> None:
-        """Runs `work` in a process, once fewer than `most` run. Raises errors of earlier work."""
+        """Runs `work` in a new process, first waiting until fewer than `max_processes` are running.
+
+        Raises the exception of an earlier function that it waited for.
+        """
         if len(self._running) == self._most:
             self._await_first()
         here, there = _CONTEXT.Pipe(duplex=False)
@@ -39,7 +44,7 @@ class Forks:
         self._running.append((process, here))
 
     def finish(self) -> None:
-        """Waits until all work is done. Raises an error of that work."""
+        """Waits for all processes. Raises the exception of the first one that failed."""
         while self._running:
             self._await_first()
 
@@ -48,7 +53,7 @@ class Forks:
         try:
             failed: Exception | None = answer.recv()
         except EOFError:
-            failed = OSError("a process that had a part of the work was killed")
+            failed = OSError("a worker process was killed, possibly for lack of memory")
         process.join()
         self._running.popleft()
         if failed is not None:
@@ -56,10 +61,9 @@ class Forks:
 
 
 def _run(work: Callable[[], None], answer: Connection) -> None:
-    # Ctrl-C reaches the parent too, which then ends this process.
+    # Ctrl-C also reaches the parent, which then kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # The garbage collector would write to all memory that is shared with the parent, and so copy
-    # it.
+    # Garbage collection would write to all pages shared with the parent, forcing copies.
     gc.disable()
     try:
         work()

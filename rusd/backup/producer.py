@@ -1,5 +1,7 @@
-"""Makes backups of the running member: a checkpoint, which needs no space of its own, is converted
-while the backup is read, by a process unless the database is small.
+"""Produces snapshot files of the running member, for `Maintenance.Snapshot`.
+
+A checkpoint, which consists of hard links, is converted to etcd's format while the client reads it.
+A worker process does the conversion unless the database is small.
 """
 
 import asyncio
@@ -21,35 +23,39 @@ from rusd.storage.engine import Engine
 T = TypeVar("T")
 
 _SMALL_BYTES: Final = 128 << 10
-"""A checkpoint of up to this size is converted on the thread that made it. That takes 10 ms of the
-interpreter's time, 30 ms at most; a process takes 200 ms to start.
+"""A checkpoint up to this size is converted on the thread that created it.
+
+That holds the GIL for 10 ms, at most 30 ms, whereas starting a process takes 200 ms.
 """
 
 _PIPE_BYTES: Final = 1 << 20
-"""What the process writes ahead. With the usual 64 KiB a backup takes 8% longer."""
+"""How far the worker process can write ahead. With the default of 64 KiB, a backup takes 8%
+longer.
+"""
 
 _OPEN: Final = 4
-"""Backups that are made and sent at the same time."""
+"""The number of backups that are produced and sent concurrently."""
 _WAITING: Final = 500
-"""Further calls that wait for their turn: a call that waits costs no more than its stream."""
+"""The number of further requests that may wait. A waiting request costs only its stream."""
 
 
 class BackupError(Exception):
-    """No backup could be made; the text says why."""
+    """A backup could not be produced. The message gives the reason."""
 
 
 class TooManyBackupsError(Exception):
-    """Too many calls wait for their turn already."""
+    """The queue of waiting backup requests is full."""
 
 
 class OpenBackup:
-    """The member's state as a database file of etcd, to be read once. Its methods, but for `stop`,
-    may block: they are for a thread.
+    """A snapshot of the member in etcd's file format, which is read once, sequentially.
+
+    All methods except `stop` may block, so call them on a worker thread.
     """
 
     def __init__(self, engine: Engine) -> None:
         self.size = 0
-        """Bytes that there are to read, once `begin` has returned."""
+        """The size of the snapshot in bytes. It is set by `start`."""
         self._engine = engine
         self._file: IO[bytes] = BytesIO()
         self._process: subprocess.Popen[bytes] | None = None
@@ -58,7 +64,7 @@ class OpenBackup:
         self._lock = Lock()
 
     def begin(self) -> None:
-        """Takes the state as of now. Raises BackupError."""
+        """Checkpoints the database and starts the conversion. Raises BackupError."""
         with self._lock:
             if self._stopped:
                 return
@@ -76,7 +82,7 @@ class OpenBackup:
                 raise BackupError(str(error)) from error
 
     def read(self, size: int) -> bytes:
-        """The next `size` bytes. Raises BackupError."""
+        """Returns the next `size` bytes of the snapshot. Raises BackupError."""
         with self._lock:
             piece = self._file.read(size)
             if len(piece) < size:
@@ -84,13 +90,13 @@ class OpenBackup:
             return piece
 
     def stop(self) -> None:
-        """Lets the other methods return soon."""
+        """Kills the worker process, so that blocked calls of other methods return soon."""
         self._stopped = True
         if self._process is not None:
             self._process.kill()
 
     def close(self) -> None:
-        """Frees all that the backup needed, after `stop`."""
+        """Releases the worker process and deletes the checkpoint. Call `stop` first."""
         with self._lock:
             if self._process is not None:
                 self._process.communicate()
@@ -98,7 +104,7 @@ class OpenBackup:
             self._held.close()
 
     def _convert(self, checkpoint: Path) -> None:
-        from rusd.backup.writer import export  # a start without backups does not need it
+        from rusd.backup.writer import export  # imported on demand, to keep startup fast
 
         file = BytesIO()
         try:
@@ -113,7 +119,7 @@ class OpenBackup:
         from rusd.backup.export_worker import SIZE
 
         command, descriptors = installation.command("rusd.backup.export_worker", str(checkpoint))
-        # A thread may start the process: no Python code runs between fork and exec.
+        # Starting a process from a thread is safe: no Python code runs between fork and exec.
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
@@ -126,7 +132,7 @@ class OpenBackup:
         assert self._process.stdout is not None
         self._file = self._process.stdout
         if hasattr(fcntl, "F_SETPIPE_SZ"):  # Linux
-            with suppress(OSError):  # a user has only so much for all pipes
+            with suppress(OSError):  # the total size of a user's pipes is limited
                 fcntl.fcntl(self._file, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
         size = self._file.read(SIZE.size)
         if len(size) < SIZE.size:
@@ -134,33 +140,36 @@ class OpenBackup:
         (self.size,) = SIZE.unpack(size)
 
     def _failure(self) -> BackupError:
-        """Why the process has ended too early."""
+        """Waits for the worker process, and returns the error that explains its early exit."""
         assert self._process is not None
         _, errors = self._process.communicate()
         lines = errors.decode(errors="replace").strip().splitlines()
-        reason = lines[-1] if lines else f"it ended with {self._process.returncode}"
+        reason = lines[-1] if lines else f"exit status {self._process.returncode}"
         return BackupError(f"the database could not be converted: {reason}")
 
 
 class Backups:
-    """The backups of a member. Use it on the event loop."""
+    """Produces a member's backups and limits their concurrency. Use it on the event loop."""
 
     def __init__(self, engine: Engine, threads: Executor | None = None) -> None:
-        """Without `threads` it has some of its own."""
+        """Blocking work runs on `threads`, or by default on a dedicated thread pool."""
         self._engine = engine
         self._turns = asyncio.Semaphore(_OPEN)
         self._one_at_a_time = asyncio.Semaphore(1)
         self.waiting = 0
-        """Calls that wait for their turn."""
+        """The number of requests that wait for a free slot."""
         self._threads = threads or ThreadPoolExecutor(_OPEN, thread_name_prefix="backup")
 
     def stop(self) -> None:
-        """Frees the threads, once no backup is open any more."""
+        """Shuts down the thread pool. Call it after all backups are closed."""
         self._threads.shutdown()
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[OpenBackup]:
-        """A new backup, which is closed at the end. Raises BackupError and TooManyBackupsError."""
+        """Waits for a free slot, and yields a new backup that is closed on exit.
+
+        Raises BackupError and TooManyBackupsError.
+        """
         if self.waiting >= _WAITING:
             raise TooManyBackupsError
         self.waiting += 1
@@ -170,7 +179,7 @@ class Backups:
             self.waiting -= 1
         backup = OpenBackup(self._engine)
         try:
-            # What comes before the first byte takes the disk and a core for itself.
+            # Preparing a backup saturates the disk and one core, so prepare one at a time.
             async with self._one_at_a_time:
                 await self.run(backup.begin)
             yield backup
@@ -182,5 +191,5 @@ class Backups:
                 self._turns.release()
 
     def run(self, work: Callable[[], T]) -> "Future[T]":
-        """Runs work on an open backup on a thread, since it may block."""
+        """Runs a blocking method of an open backup on the thread pool."""
         return asyncio.get_running_loop().run_in_executor(self._threads, work)

@@ -1,4 +1,4 @@
-"""Reads a backup: a database file of etcd's, with or without the checksum that a download has."""
+"""Reads a snapshot file: an etcd database, with or without the SHA-256 that a download appends."""
 
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -21,7 +21,7 @@ from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
 
 Advance = Callable[[int], None]
-"""Called with the number of further bytes that are done."""
+"""A progress callback, which is called with the number of bytes processed since its last call."""
 
 _SECTOR: Final = 512
 _DIGEST_BYTES: Final = 32
@@ -30,25 +30,25 @@ _PAGES_A_STEP: Final = 64
 
 
 class DigestError(Exception):
-    """The file is not the one that was sent: its checksum is wrong, or missing."""
+    """The SHA-256 at the end of a snapshot file is missing or does not match."""
 
 
 @dataclass(frozen=True, slots=True)
 class Status:
-    """A backup's status, as etcdutl has it."""
+    """The result of `etcdutl snapshot status` for a snapshot file."""
 
     hash: int
-    """CRC-32C of all buckets' names, keys and values."""
+    """CRC-32C of the names, keys and values of all buckets."""
     revision: int
     total_key: int
-    """Live keys at that revision. Before etcd 3.6, etcdutl counted all items of all buckets."""
+    """The number of live keys. Before etcd 3.6, etcdutl counted all items of all buckets."""
     total_size: int
-    """Bytes in use."""
+    """The size of the pages in use, in bytes."""
     version: str
-    """Version of the schema; empty before etcd 3.6."""
+    """The storage schema version; empty before etcd 3.6."""
 
     def document(self) -> dict[str, object]:
-        """The fields with the names that etcdutl prints."""
+        """Returns the fields under the JSON names that etcdutl prints."""
         return {
             "hash": self.hash,
             "revision": self.revision,
@@ -59,7 +59,7 @@ class Status:
 
 
 class Backup:
-    """An open backup. Raises OSError when it cannot be read, BboltError when it is damaged."""
+    """An open snapshot file. Methods raise OSError on I/O errors and BboltError on corruption."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -73,18 +73,20 @@ class Backup:
 
     @property
     def has_digest(self) -> bool:
-        """Whether the file ends with a checksum: one that was downloaded does."""
+        """Whether the file ends with a SHA-256 checksum, as a downloaded snapshot does."""
         return self.database.file_size % _SECTOR == _DIGEST_BYTES
 
     @property
     def size(self) -> int:
-        """Size of the file in bytes: `advance` is called with as many in all."""
+        """The file size in bytes, which is the total for progress reports."""
         return self.database.file_size
 
     def check_digest(self, advance: Advance) -> None:
-        """Raises DigestError when the file has no checksum, or a wrong one."""
+        """Verifies the SHA-256 at the end of the file. Raises DigestError if it is missing or
+        wrong.
+        """
         if not self.has_digest:
-            raise DigestError("the file has no checksum at its end; was it downloaded whole?")
+            raise DigestError("the file has no checksum at its end: it may be truncated")
         digest, left = sha256(), self.size - _DIGEST_BYTES
         with self.path.open("rb") as file:
             while left and (piece := file.read(min(left, _READ_BYTES))):
@@ -93,20 +95,20 @@ class Backup:
                 advance(len(piece))
             if left or file.read() != digest.digest():
                 raise DigestError(
-                    f"the SHA-256 at its end is not that of the {self.size} bytes: {self._damage()}"
+                    f"SHA-256 mismatch in a file of {self.size} bytes: {self._damage()}"
                 )
         advance(_DIGEST_BYTES)
 
     def _damage(self) -> str:
-        """Where the damage is, if a page or a record shows it."""
+        """Describes the first corrupt page or record, if there is one."""
         try:
             self.verify(lambda _: None)
         except (BboltError, SchemaError) as error:
             return str(error)
-        return "no page or record tells where"
+        return "the location of the corruption is unknown"
 
     def status(self, advance: Advance) -> Status:
-        """Reads everything once. Raises BboltError and SchemaError."""
+        """Reads the whole file and returns its status. Raises BboltError and SchemaError."""
         crc, last = 0, b""
         live: set[bytes] = set()
         for name in self.database.buckets:
@@ -147,39 +149,50 @@ class Backup:
                         check(item)
         accounting.finish()
         if schema.KEY not in self.database.buckets:
-            raise SchemaError("there is no bucket key: this is no database of etcd's")
+            raise SchemaError("not an etcd database: bucket key is missing")
 
     def meta(self) -> dict[bytes, bytes]:
+        """Returns the contents of the `meta` bucket."""
         return dict(self.database.items(schema.META))
 
     def records(self, advance: Advance, visit: Visit | None = None) -> Iterator[Records]:
-        """All changes, some hundreds at a time, unchecked. Raises BboltError and SchemaError."""
+        """Yields the records of the `key` bucket in batches of a few hundred, without parsing them.
+
+        Raises BboltError and SchemaError.
+        """
         for keys, values in self._steps(schema.KEY, advance, visit):
             yield Records(*schema.split_revisions(keys), values)
 
     def leases(self) -> Iterator[Lease]:
+        """Yields the leases. Raises SchemaError for an invalid one."""
         return map(_lease, self.database.items(schema.LEASE))
 
     def alarms(self) -> Iterator[AlarmMember]:
+        """Yields the active alarms. Raises SchemaError for an invalid one."""
         return map(_alarm, self.database.items(schema.ALARM))
 
     def users(self) -> Iterator[Item]:
+        """Yields each user's name and serialized `User`. Raises SchemaError for an invalid one."""
         return map(_user, self.database.items(schema.AUTH_USERS))
 
     def roles(self) -> Iterator[Item]:
+        """Yields each role's name and serialized `Role`. Raises SchemaError for an invalid one."""
         return map(_role, self.database.items(schema.AUTH_ROLES))
 
     def auth(self) -> dict[bytes, bytes]:
+        """Returns the contents of the `auth` bucket: the enabled flag and the auth revision."""
         return dict(self.database.items(schema.AUTH))
 
     def more_rows(self) -> list[Item]:
-        """Further rows of rusd's state table. A file of etcd's has none."""
+        """Returns additional rows for rusd's state table. A plain snapshot file has none."""
         return []
 
     def _steps(
         self, bucket: bytes, advance: Advance, visit: Visit | None = None
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """A bucket's keys and values, many at a time: to handle them together is cheaper."""
+        """Yields a bucket's keys and values in batches, which are cheaper to process than single
+        items.
+        """
         keys: list[bytes] = []
         values: list[bytes] = []
         pages = 0
@@ -200,7 +213,7 @@ _ITEM_BYTES: Final = 16
 
 
 def _bytes_of(keys: list[bytes], values: list[bytes]) -> int:
-    """Bytes that items take in a file, about."""
+    """Returns the approximate size of items in the file, in bytes."""
     return _ITEM_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, values))
 
 
@@ -241,9 +254,9 @@ def _named(bucket: bytes, item: Item, name: bytes) -> Item:
     try:
         item[0].decode()
     except UnicodeDecodeError:
-        raise SchemaError(f"bucket {bucket.decode()}: {item[0]!r} is no name") from None
+        raise SchemaError(f"bucket {bucket.decode()}: {item[0]!r} is not valid UTF-8") from None
     if name != item[0]:
-        raise SchemaError(f"bucket {bucket.decode()}: {item[0]!r} has {name!r}")
+        raise SchemaError(f"bucket {bucket.decode()}: key {item[0]!r} holds the name {name!r}")
     return item
 
 

@@ -1,4 +1,4 @@
-"""The changes of keys, as a backup has them."""
+"""Batches of records from the `key` bucket of a snapshot file."""
 
 from typing import Final, NamedTuple
 
@@ -9,22 +9,26 @@ from rusd.mvcc.encoding import REVISION, varint_at
 from rusd.pb.kv_pb2 import KeyValue
 
 Numbers = tuple[int, int, int]
-"""Create revision, version and lease of a KeyValue."""
+"""The create revision, version and lease ID of a KeyValue."""
 
 
 class Records(NamedTuple):
-    """Changes of one key each, in the order of revisions; the lists have an element for each. An
-    empty value stands for a revision without a change (etcdutl's --bump-revision).
+    """A batch of puts and deletes in revision order, as parallel lists.
+
+    An empty value stands for a revision without a change (etcdutl's --bump-revision).
     """
 
     rows: list[bytes]
-    """Main and sub-revision, 12 bytes, as `rusd.mvcc.encoding` has them."""
+    """The main revision and sub-revision of each record: 12 bytes, as in `rusd.mvcc.encoding`."""
     are_tombstones: list[bool]
     values: list[bytes]
     """Serialized KeyValues."""
 
     def keys(self) -> list[bytes]:
-        """Raises SchemaError when it notices an invalid value; `parsed` notices all."""
+        """Returns the key of each record.
+
+        Raises SchemaError for some invalid values; only `parse` detects all of them.
+        """
         try:
             # Most values begin with the key, which is short.
             return [
@@ -37,8 +41,11 @@ class Records(NamedTuple):
             return [kv.key for kv in self.parsed()]
 
     def numbers(self) -> list[Numbers]:
-        """Those of each record, in half of the time of `parsed` if compiled. Empty unless all
-        values have the fields that etcd writes, in its order, and the revisions of their rows.
+        """Returns each record's create revision, version and lease ID, without using protobuf.
+
+        Compiled, this takes half the time of `parse`. Returns an empty list unless every value has
+        the fields that etcd writes, in etcd's order, and a mod revision that matches its bucket
+        key.
         """
         found: list[Numbers] = []
         for row, is_tombstone, value in zip(*self, strict=True):
@@ -70,7 +77,7 @@ class Records(NamedTuple):
         return found
 
     def parsed(self) -> list[KeyValue]:
-        """Raises SchemaError for a value that is no KeyValue, or has another revision."""
+        """Parses all values. Raises SchemaError for an invalid KeyValue or a wrong mod revision."""
         try:
             kvs = list(map(KeyValue.FromString, self.values))
         except DecodeError:
@@ -81,34 +88,34 @@ class Records(NamedTuple):
         return kvs
 
     def _no_record(self) -> SchemaError:
-        """The error for the first value that cannot be parsed."""
+        """Returns the error for the first value that cannot be parsed."""
         for row, value in zip(self.rows, self.values, strict=True):
             try:
                 KeyValue.FromString(value)
             except DecodeError:
-                return SchemaError(f"bucket key: revision {shown(row)} is no record")
-        raise AssertionError("one of them cannot be parsed")
+                return SchemaError(f"bucket key: revision {shown(row)} is not a valid KeyValue")
+        raise AssertionError("expected a value that cannot be parsed")
 
     def _check_revisions(self, kvs: list[KeyValue]) -> None:
         for row, is_tombstone, value, kv in zip(*self, kvs, strict=True):
             main, _ = REVISION.unpack(row)
             if value and not is_tombstone and kv.mod_revision != main:
                 raise SchemaError(
-                    f"bucket key: revision {shown(row)} says that it is {kv.mod_revision}"
+                    f"bucket key: revision {shown(row)} has mod_revision {kv.mod_revision}"
                 )
 
 
 KEY_TAG: Final = 0x0A
 _TAGS: Final = (KEY_TAG, 0x10, 0x18, 0x20)
-"""Of the first fields of a KeyValue: key, create revision, mod revision, version."""
+"""The protobuf tags of a KeyValue's first fields: key, create revision, mod revision, version."""
 _VALUE_TAG: Final = 0x2A
 _LEASE_TAG: Final = 0x30
 _NONE: Final = (0, 0, 0)
-"""A tombstone's: it has the key alone."""
+"""The fields of a tombstone, which stores only its key."""
 LONG_KEY: Final = 128
-"""From this size on, a key's length takes more than a byte."""
+"""From this key size on, the length prefix takes more than one byte."""
 
 
 def shown(row: bytes) -> str:
-    """A row's revision, for people."""
+    """Formats a 12-byte revision as `main/sub`, for error messages."""
     return "/".join(map(str, REVISION.unpack(row)))

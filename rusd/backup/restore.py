@@ -1,5 +1,6 @@
-"""Makes a data directory from a backup, for one member of a new cluster, whose members the caller
-names. All members that are restored from the same backup have the same content.
+"""Creates the data directory of one member of a new cluster from a snapshot file.
+
+The caller specifies the new membership. All members restored from the same file have the same data.
 """
 
 import os
@@ -36,25 +37,43 @@ from rusd.storage.wal import Wal
 
 
 class RestoreError(Exception):
-    """The data directory cannot be made."""
+    """The data directory cannot be created."""
 
 
 class Bump(NamedTuple):
-    """How much the revision is raised, so that clients notice that their caches are old."""
+    """How far a restore raises the revision, so that clients notice that their caches are stale.
+
+    See etcdutl's --bump-revision and --mark-compacted.
+    """
 
     revisions: int = 0
     mark_compacted: bool = False
-    """Whether everything up to the new revision then counts as compacted."""
+    """Whether all revisions before the new one are marked as compacted."""
     least: int = 0
-    """A revision that is reached in any case."""
+    """A lower bound for the new revision."""
 
 
 @private_files()
 def restore(
     backup: Backup, identity: Identity, data: Path, wal: str, bump: Bump, advance: Advance
 ) -> Marks:
-    """Makes the data directory `data`, with its log in `wal` if that is not empty. Returns the
-    keyspace's marks. Raises RestoreError, BboltError, SchemaError and OSError.
+    """Creates the data directory `data` from a snapshot, and returns the restored store's metadata.
+
+    The directory is built under a temporary name and then renamed, so it appears complete or not at
+    all.
+
+    Args:
+        backup: The snapshot file.
+        identity: The IDs and the membership of the new cluster.
+        data: The data directory, which must be missing or empty.
+        wal: The value of --wal-dir, or "".
+        bump: How far to raise the revision.
+        advance: The progress callback.
+
+    Raises:
+        RestoreError: `data` or `wal` is not empty.
+        BboltError, SchemaError: The snapshot is corrupt.
+        OSError: A file could not be read or written.
     """
     must_be_free(data, "data-dir")
     unfinished = data.with_name(f"{data.name}.{secrets.token_hex(4)}.part")
@@ -78,13 +97,15 @@ def restore(
 
 
 def must_be_free(path: Path, what: str) -> None:
-    """Raises RestoreError for a directory with content, or anything else that is there."""
+    """Raises RestoreError unless `path` is missing or an empty directory. `flag` names it in the
+    error.
+    """
     if path.exists() and (not path.is_dir() or any(os.scandir(path))):
         raise RestoreError(f'{what} "{path}" not empty or could not be read')
 
 
 def _begin_log(path: Path) -> None:
-    """The log of a member that begins with the content of a first snapshot."""
+    """Creates the WAL of a member whose state starts from an initial snapshot."""
     wal = Wal(path)
     try:
         wal.append((), HardState(term=FIRST.term, commit=FIRST.index))
@@ -96,15 +117,17 @@ def _begin_log(path: Path) -> None:
 def fill(
     member: Path, log: Path, backup: Backup, identity: Identity, bump: Bump, advance: Advance
 ) -> Marks:
-    """Makes a new keyspace in the directory `member`, and begins the log in the directory `log`,
-    which has none. Returns the keyspace's marks. Raises BboltError, SchemaError and OSError.
+    """Creates a database from a snapshot in the directory `member`, and a new WAL in `wal_dir`.
+
+    `wal_dir` must not contain a WAL of rusd. Returns the restored store's metadata. Raises
+    BboltError, SchemaError and OSError.
     """
     folder = member / f"{datadir.KEYSPACE}-{secrets.token_hex(4)}"
     lessor, files = _leases(backup), folder.with_name(f"{folder.name}-sorted")
     datadir.make_directory(files)
     loading = Loading(files, lessor)
     last = loading.load(backup, advance)
-    # Opened after the loading, which forks processes: RocksDB has threads.
+    # Open RocksDB only now: loading forks, which is unsafe once RocksDB has started threads.
     engine = Engine(member, folder)
     try:
         for table in (EVENTS, LATEST, HISTORY):
@@ -139,7 +162,7 @@ def _marks(backup: Backup, last: int, bump: Bump) -> Marks:
         for name in (schema.FINISHED_COMPACTION, schema.SCHEDULED_COMPACTION)
     )
     compacted = max(swept, scheduled)
-    # A compaction may have removed the last revision's records.
+    # Compaction may have removed the records of the last revision.
     revision = max(max(last, compacted, 1) + bump.revisions, bump.least)
     if bump.mark_compacted:
         compacted = revision

@@ -1,4 +1,4 @@
-"""Writes a snapshot file of what is readable in a corrupt data directory, and lists what is lost.
+"""Writes the readable data of a corrupt data directory to a snapshot file, and lists what is lost.
 
 1. Copy the readable rows into a temporary database.
 2. Repair the state table, and rebuild unverified rows of `latest` from `events` and `history`.
@@ -62,7 +62,7 @@ from rusd.storage.salvage import TableReader, describe_file
 from rusd.storage.wal_dir import last_log
 
 Progress = Callable[[str, int], AbstractContextManager[Advance]]
-"""Begins a step with a label and a size in bytes, and gives the function that advances it."""
+"""Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
 
 _BATCH_ROWS: Final = 100
 _REPLACEMENT_LEASE_TTL_S: Final = 3600
@@ -118,14 +118,14 @@ def salvage(
             copy.finish()
             checkpoint = Path(temporary, "checkpoint")
             engine.checkpoint(checkpoint)
-            engine.interrupt()  # RocksDB would go on compacting the temporary database
+            engine.interrupt()  # RocksDB would keep compacting the temporary database
         _write_snapshot(checkpoint, target, progress)
     return report
 
 
 @contextmanager
 def _locked(data: Path) -> Iterator[None]:
-    """Keeps members out of a data directory, without creating its lock file."""
+    """Locks a data directory against members, without creating its lock file."""
     with ExitStack() as held:
         if (data / "lock").exists():
             lock = held.enter_context((data / "lock").open("rb"))
@@ -137,7 +137,7 @@ def _locked(data: Path) -> Iterator[None]:
 
 
 def _files(database: Path, report: Report) -> list[LiveFile]:
-    """Returns the table files that the MANIFEST lists, or without it, all that are there."""
+    """Returns the SST files that the MANIFEST lists, or all SST files if it is unreadable."""
     try:
         return live_files(database)
     except DamagedTableError as error:
@@ -158,7 +158,9 @@ def _files(database: Path, report: Report) -> list[LiveFile]:
 
 
 class _Copy:
-    """The readable rows of a database, in the temporary database `tables`."""
+    """Copies the readable rows of a database into the temporary database `tables`, and repairs
+    them.
+    """
 
     def __init__(
         self,
@@ -293,7 +295,7 @@ class _Copy:
     def _may_be_replaced(
         self, key: bytes, place: bytes, compacted: int, large_deletes: list[tombstone_blocks.Place]
     ) -> bool:
-        """Whether a lost event may follow the newest readable event of a key."""
+        """Returns whether a lost event may follow the newest readable event of a key."""
         may_be_compacted = self._has_lost_marks or _main(place) <= compacted
         if may_be_compacted and self._events.is_unverified(place):
             return True  # compaction may have removed it, together with the key's later deletion
@@ -337,7 +339,7 @@ class _Copy:
                 self._write(None, [(ENABLED_ROW, b"\x01")])
                 losses.append("whether authentication was enabled: it is enabled in the snapshot")
         elif not is_known or get(state, ENABLED_ROW) is not None:
-            self._write(None, [(ENABLED_ROW, None)])  # without root, nobody could administer it
+            self._write(None, [(ENABLED_ROW, None)])  # without root, auth could not be administered
             losses.append(
                 "the authentication settings. AUTHENTICATION IS DISABLED IN THE SNAPSHOT: if it "
                 "was enabled, create the users and enable it before clients can reach the cluster"
@@ -386,5 +388,5 @@ def _write_snapshot(database: Path, target: Path, progress: Progress) -> None:
 
 
 def _main(row: bytes) -> int:
-    """Returns the main revision with which a key of `events` or a META begins."""
+    """Returns the main revision at the start of a key of `events` or of a META value."""
     return int.from_bytes(row[: U64.size], "big")

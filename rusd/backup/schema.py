@@ -1,8 +1,8 @@
-"""The content of etcd's database: the buckets of the v3 schema, and the format of their keys.
+"""etcd's v3 storage schema: the names of its buckets and the encoding of their keys.
 
-Compared with files of etcd 3.4 to 3.7. The buckets have:
+Checked against files of etcd 3.4 to 3.7. The buckets are:
 
-    key              revision -> mvccpb.KeyValue; a tombstone's has the key alone
+    key              revision -> mvccpb.KeyValue; a tombstone stores only the key
     meta             consistent_index, term, confState, the compacted revisions, storageVersion
     lease            lease id -> leasepb.Lease
     alarm            etcdserverpb.AlarmMember -> nothing
@@ -28,34 +28,36 @@ CONSISTENT_INDEX: Final = b"consistent_index"
 TERM: Final = b"term"
 CONF_STATE: Final = b"confState"
 SCHEDULED_COMPACTION: Final = b"scheduledCompactRev"
-"""Reads below this revision fail."""
+"""The `meta` key of the compacted revision. Reads below that revision fail."""
 FINISHED_COMPACTION: Final = b"finishedCompactRev"
-"""Up to this revision, the records that compaction frees are gone."""
+"""The `meta` key of the revision up to which compacted records are physically deleted."""
 STORAGE_VERSION: Final = b"storageVersion"
 AUTH_ENABLED: Final = b"authEnabled"
 AUTH_REVISION: Final = b"authRevision"
 CLUSTER_VERSION: Final = b"clusterVersion"
 
 SCHEMA_VERSION: Final = "3.6.0"
-"""Backups are written with the schema of etcd 3.6, which 3.7 did not change. etcd refuses data of a
-later version than its own: 3.6 and 3.7 take this one, and earlier versions do not check.
+"""The storage version of exported snapshots: that of etcd 3.6, which 3.7 did not change.
+
+etcd rejects data of a later version than its own. 3.6 and 3.7 accept this one, and earlier versions
+do not check.
 """
 
 REVISION: Final = Struct(">QcQ")
-"""Main revision, an underscore, sub-revision."""
+"""The encoding of a revision: main revision, an underscore, sub-revision."""
 SEPARATOR: Final = b"_"
 TOMBSTONE: Final = b"t"
-"""Follows the revision of a delete."""
+"""The suffix of the revision of a delete."""
 
 
 MOST_SUB: Final = 2**32 - 1
-"""The last sub-revision that rusd takes."""
+"""The highest sub-revision that rusd supports."""
 _UPPER_SUB: Final = range(9, 13)
-"""The bytes of a revision that are zero if its sub-revision is not over `MOST_SUB`."""
+"""The offsets in an encoded revision that are zero unless it exceeds `MAX_SUB_REVISION`."""
 
 
 class Revision(NamedTuple):
-    """A key of the `key` bucket."""
+    """A decoded key of the `key` bucket."""
 
     main: int
     sub: int
@@ -63,27 +65,28 @@ class Revision(NamedTuple):
 
 
 class SchemaError(Exception):
-    """Content that is not etcd's; the text names the bucket and the key."""
+    """The file's content violates etcd's schema. The message names the bucket and the key."""
 
 
 def pack_revision(main: int, sub: int = 0) -> bytes:
-    """The 17 bytes of a revision."""
+    """Returns etcd's 17-byte encoding of a revision."""
     return REVISION.pack(main, SEPARATOR, sub)
 
 
 def unpack_revision(key: bytes) -> Revision:
-    """Raises SchemaError when the key is no revision."""
+    """Decodes a key of the `key` bucket. Raises SchemaError if it is not a valid revision."""
     size = len(key)
     if size == REVISION.size or (size == REVISION.size + 1 and key[-1:] == TOMBSTONE):
         main, separator, sub = REVISION.unpack_from(key)
         if separator == SEPARATOR and main < 1 << 63:
             return Revision(main, sub, size > REVISION.size)
-    raise SchemaError(f"bucket key: {key[:32].hex()} is no revision")
+    raise SchemaError(f"bucket key: {key[:32].hex()} is not a valid revision")
 
 
 def split_revisions(keys: list[bytes]) -> tuple[list[bytes], list[bool]]:
-    """Main and sub-revision of each key, as 12 bytes, and whether it is a tombstone's. Raises
-    SchemaError.
+    """Converts keys of the `key` bucket to rusd's 12-byte revisions and to tombstone flags.
+
+    Raises SchemaError.
     """
     count, size = len(keys), REVISION.size
     joined = b"".join([key[:size] for key in keys])
@@ -98,5 +101,5 @@ def split_revisions(keys: list[bytes]) -> tuple[list[bytes], list[bool]]:
             main, sub, _ = unpack_revision(key)
             if sub > MOST_SUB:
                 raise SchemaError(f"bucket key: revision {main} has too many changes")
-        raise AssertionError("one of them is no revision")
+        raise AssertionError("expected an invalid revision")
     return [key[:8] + key[13:size] for key in keys], [len(key) > size for key in keys]

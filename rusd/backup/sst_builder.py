@@ -1,5 +1,7 @@
-"""Turns a backup's records into files of a keyspace's rows, which RocksDB takes as they are. Only
-to find the event that each record replaced needs an order; processes do the rest.
+"""Converts the records of a snapshot file into SST files that RocksDB can ingest.
+
+Only the search for each record's previous event must run in order. Worker processes do the rest,
+each for one *run* of consecutive records.
 """
 
 from functools import partial
@@ -21,20 +23,20 @@ from rusd.storage.engine import SortedFile
 
 _RUN_BYTES: Final = 64 << 20
 _RECORD_BYTES: Final = 200
-"""Bytes of memory, about, that a record takes beside its value."""
+"""The approximate memory use of a record, excluding its value."""
 _MOST_PROCESSES: Final = 4
 
 _TAIL: Final = Struct(">QQq")
-"""The rest of `records.META` after its first 12 bytes: create revision, version, lease."""
+"""The part of `rusd.mvcc.encoding.META` after the revision: create revision, version, lease."""
 
 
 Row = tuple[bytes, bytes | None]
 Table = dict[bytes, bytes | None]
-"""Rows of a table. None removes the row of an earlier run."""
+"""The rows of a column family by key. None deletes the row of an earlier run."""
 
 
 class Step(NamedTuple):
-    """Some records, and for each the key and the row of the event that it replaced."""
+    """A batch of records, with each record's key and the revision of the event that it replaced."""
 
     records: Records
     keys: list[bytes]
@@ -42,15 +44,17 @@ class Step(NamedTuple):
 
 
 class Loading:
-    """Writes the records of one backup to files in a folder."""
+    """Writes the records of one snapshot to SST files in a directory."""
 
     def __init__(self, folder: Path, leases: Lessor) -> None:
         self._folder, self._leases = folder, leases
         self._newest: dict[bytes, bytes] = {}
-        """For every live key, the row of its newest event."""
+        """The revision of the newest event of each live key."""
 
     def load(self, backup: Backup, advance: Advance) -> int:
-        """Takes all records, and returns the last revision. Raises BboltError and SchemaError."""
+        """Converts all records, and returns the last revision. Raises BboltError and
+        SchemaError.
+        """
         last = 0
         paths = map(self._path, count())
         with Forks(min(_MOST_PROCESSES, syscalls.cores())) as forks:
@@ -71,7 +75,7 @@ class Loading:
         return self._folder / f"{run:09}"
 
     def files(self, table: str) -> list[Path]:
-        """The files for a table, in order: of two rows for a key, the later one counts."""
+        """Returns a column family's files in ingestion order: later files override earlier ones."""
         return sorted(self._folder.glob(f"*.{table}"))
 
     def _step(self, records: Records) -> Step:
@@ -87,7 +91,7 @@ class Loading:
 
 
 def _write(run: list[Step], leases: Lessor, path: Path) -> None:
-    """Makes the files of a run, one a table: `path` with the table's name as its suffix."""
+    """Writes one SST file per column family for a run: `path`, with the family's name as suffix."""
     latest: Table = {}
     history: Table = {}
     events: SortedFile | None = None
@@ -106,7 +110,7 @@ def _write(run: list[Step], leases: Lessor, path: Path) -> None:
 
 
 def _events(step: Step, leases: Lessor, latest: Table, history: Table) -> list[Row]:
-    """The rows of the events table; those of the others are added to `latest` and `history`."""
+    """Returns a chunk's rows for `events`, and adds its other rows to `latest` and `history`."""
     records, keys, replacements = step
     numbers = records.numbers()
     kvs = [] if numbers else records.parsed()
@@ -118,7 +122,7 @@ def _events(step: Step, leases: Lessor, latest: Table, history: Table) -> list[R
         if kvs and kvs[number].key != key:
             raise SchemaError(f"bucket key: revision {shown(row)} has two keys")
         if not key:
-            continue  # the record stands for its revision alone
+            continue  # a placeholder from --bump-revision
         if replaced != NO_REVISION:
             history[escape(key) + replaced[:8]] = row[:8] + replaced[8:]
         if is_tombstone:
@@ -134,7 +138,7 @@ def _events(step: Step, leases: Lessor, latest: Table, history: Table) -> list[R
             item = field(b"\x12", kv.SerializeToString())
             create, version, lease = kv.create_revision, kv.version, kv.lease
         events.append((row, replaced + item))
-        # If a key's lease is not there any more, the key lives on, as in etcd.
+        # As in etcd, a key whose lease no longer exists is kept, without a lease.
         if lease and lease not in leases:
             lease = 0
         meta = row + _TAIL.pack(create, version, lease)

@@ -104,7 +104,10 @@ def _apply(log: ReadableLog, commit: int, tables: Tables, lost: Mapping[bytes, b
 
 
 def _stop_at_failure(error: Exception, _kind: int, _message: bytes) -> None:
-    """A request that fails unexpectedly may have needed lost rows, and succeeded in the cluster."""
+    """Aborts the replay when a request fails unexpectedly.
+
+    The request may have needed lost rows, and may have succeeded in the cluster.
+    """
     raise DamagedTableError(repr(error))
 
 

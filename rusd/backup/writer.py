@@ -1,4 +1,4 @@
-"""Writes a checkpoint of a member's database as a bbolt file that etcd takes."""
+"""Exports a checkpoint of a member's database as a snapshot file in etcd's format."""
 
 import json
 from collections.abc import Callable, Iterable, Iterator
@@ -25,19 +25,20 @@ from rusd.storage.manifest import live_files
 
 
 class ExportError(Exception):
-    """The backup cannot be made."""
+    """The checkpoint cannot be exported."""
 
 
 def export(checkpoint: Path, target: BinaryIO, begin: Callable[[int], object]) -> None:
-    """Writes a checkpoint to `target`, its size to `begin`.
+    """Writes a checkpoint to `target` as a bbolt file, without the trailing SHA-256.
 
-    Raises DamagedTableError if data that the backup needs is corrupt, ExportError and OSError.
+    `on_size` is called with the file's size in bytes before the first byte is written. Raises
+    DamagedTableError if data that the snapshot needs is corrupt, ExportError and OSError.
     """
     live_files(checkpoint)  # with a corrupt MANIFEST, RocksDB may silently open an older state
     with tables_of(checkpoint) as tables:
         membership = Membership.load(tables.state)
         if membership is None:
-            raise ExportError("the checkpoint does not say whose it is")
+            raise ExportError("the checkpoint has no cluster membership")
         layout = measure(_buckets(tables, membership))
         begin(layout.size)
         write(target, _buckets(tables, membership), layout)
@@ -52,7 +53,7 @@ def _buckets(tables: Tables, membership: Membership) -> Buckets:
     yield schema.AUTH, _auth(tables.state)
     yield schema.AUTH_USERS, _named(tables.state, USER_PREFIX)
     yield schema.AUTH_ROLES, _named(tables.state, ROLE_PREFIX)
-    # A restore ignores these buckets and names the members anew, but etcd's tools want them.
+    # A restore replaces the membership and ignores these buckets, but etcd's tools need them.
     yield schema.CLUSTER, [(schema.CLUSTER_VERSION, rusd.CLUSTER_VERSION.encode())]
     yield schema.MEMBERS, _members(membership)
     removed = sorted((_member_key(member), b"removed") for member in membership.removed)
@@ -60,7 +61,7 @@ def _buckets(tables: Tables, membership: Membership) -> Buckets:
 
 
 def _records(tables: Tables, last: int) -> Iterator[tuple[bytes, bytes]]:
-    """Every event up to a revision as etcd stores it, in the order of revisions."""
+    """Yields the `key` bucket: all events up to `last_revision`, in revision order."""
     main_end = 8
     for row, value in events_in(tables.events, b"", REVISION.pack(last + 1, 0)):
         revision = row[:main_end] + b"_\0\0\0\0" + row[main_end:]
@@ -69,8 +70,10 @@ def _records(tables: Tables, last: int) -> Iterator[tuple[bytes, bytes]]:
 
 
 def record_of(value: bytes) -> tuple[bool, bytes]:
-    """Whether a row of the events table has a delete, and the KeyValue that etcd stores for it."""
-    # The event comes after the 12-byte row of the event that it replaced.
+    """Converts a row of the events table to whether it is a delete, and etcd's serialized
+    KeyValue.
+    """
+    # The event follows the 12-byte revision of the event that it replaced.
     if value[12] == DELETED:
         key = event_key(value[12:])
         return True, b"\x0a" + varint(len(key)) + key
@@ -108,8 +111,8 @@ def _leases(state: Rdict) -> Items:
 
 
 def leases_in(found: Iterable[tuple[bytes, bytes]]) -> Iterator[Lease]:
-    """The leases in rows of the state table, as etcd stores them, in its order."""
-    # Only the stored times are written: the clock does not matter.
+    """Converts lease rows of the state table to etcd's `Lease` messages, in bucket key order."""
+    # Only the stored TTLs are exported, so the clock does not matter.
     lessor = Lessor(lambda: 0.0)
     lessor.load(found)
     for lease in sorted(lessor, key=lambda lease: lease.id % 2**64):
@@ -131,7 +134,7 @@ def _auth(state: Rdict) -> Items:
 
 
 def _named(state: Rdict, prefix: bytes) -> Items:
-    """Users or roles: etcd and rusd write them alike, under their names."""
+    """Yields the users or the roles by name. etcd and rusd serialize them identically."""
     for name, row in rows_under(state, prefix):
         yield name.removeprefix(prefix), row
 

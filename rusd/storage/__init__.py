@@ -1,1 +1,4 @@
-"""Disk: the Raft log, and the RocksDB database that the keyspace lives in."""
+"""On-disk state of a member: the data directory, the WAL and the RocksDB backend.
+
+The durability invariants are stated in `datadir`, `wal` and `engine`.
+"""

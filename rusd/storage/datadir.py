@@ -1,5 +1,23 @@
-"""The folders of a member's data. The keyspace is in `keyspace`, or in the folder that the file
-`CURRENT` names: a crash leaves either the old keyspace or the new one.
+"""Layout of a member's data directory, and crash-safe file operations on it.
+
+    lock                locked by the process that uses the directory
+    FORMAT              the format version (`format_version`)
+    member/wal/         the WAL, unless --wal-dir is set (`wal`, `wal_dir`)
+    member/keyspace*/   RocksDB databases (`engine`)
+    member/CURRENT      the name of the active database; without this file, it is `keyspace`
+    member/checkpoint*/ temporary checkpoints
+    aside-<time>/       quarantined data (`quarantine`)
+
+Durability invariants:
+
+1. At most one process modifies the directory. It holds the lock of `lock_directory`.
+2. A new or renamed file or directory is durable only after its parent directory is synced.
+3. Small metadata files are replaced atomically (`replace_file`), never modified in place.
+4. `CURRENT` names a database only after that database's files and name are durable. A crash during
+   a switch therefore leaves the old database or the new one active, never a mixture.
+5. If `CURRENT` names a missing database, startup fails. Starting empty would silently drop
+   acknowledged writes.
+6. Any other database or checkpoint in `member/` is garbage, and may be deleted at startup.
 """
 
 import fcntl
@@ -19,33 +37,39 @@ KEYSPACE: Final = "keyspace"
 _CHECKPOINT: Final = "checkpoint"
 _POINTER: Final = "CURRENT"
 _OTHERS: Final = 0o077
-"""The rights of all users but the owner."""
+"""The permission bits of the group and of other users."""
 
 
 def current(member: Path) -> Path:
-    """The folder of the keyspace. Raises OSError when `CURRENT` names a missing one."""
+    """Returns the directory of the active database in the member directory `member`.
+
+    Raises OSError if `CURRENT` names a directory that does not exist.
+    """
     pointer = member / _POINTER
     if not pointer.exists():
         return member / KEYSPACE
     name = pointer.read_text(encoding="utf-8").strip()
     folder = member / name
     if not name.startswith(KEYSPACE) or "/" in name or not folder.is_dir():
-        raise OSError(f"{pointer} names {name!r} as the keyspace, which is not there")
+        raise OSError(f"{pointer} names {name!r} as the database, but it does not exist")
     return folder
 
 
 def make_current(folder: Path) -> None:
-    """Makes a folder, whose files are synced, the keyspace; returns when that is on disk."""
+    """Atomically and durably makes `directory` the active database.
+
+    The caller must have synced the files in it. Raises OSError.
+    """
     member = folder.parent
     sync_directory(folder)
-    # The folder's name must be on disk before `CURRENT` names it.
+    # The directory entry must be durable before `CURRENT` refers to it.
     sync_directory(member)
     replace_file(member / _POINTER, f"{folder.name}\n")
 
 
 @contextmanager
 def checkpoint_folder(member: Path) -> Iterator[Path]:
-    """A new folder for a checkpoint, in a member's directory. It is removed at the end."""
+    """Yields an unused path for a checkpoint in the member directory, and deletes it on exit."""
     path = member / f"{_CHECKPOINT}-{secrets.token_hex(8)}"
     try:
         yield path
@@ -54,7 +78,7 @@ def checkpoint_folder(member: Path) -> Iterator[Path]:
 
 
 def remove_leftovers(member: Path) -> list[Path]:
-    """Removes the keyspaces and checkpoints that a crash left, and returns them."""
+    """Deletes the inactive databases and checkpoints that a crash left, and returns their paths."""
     kept = current(member)
     leftovers = [
         path
@@ -68,8 +92,10 @@ def remove_leftovers(member: Path) -> list[Path]:
 
 
 def lock_directory(data: Path) -> int:
-    """Makes and locks a member's data directory, for one process. Returns a descriptor, which holds
-    the lock while it is open. Raises OSError.
+    """Creates the data directory if necessary, and locks it exclusively.
+
+    Returns a file descriptor that holds the lock until it is closed. Raises OSError, in particular
+    if another process holds the lock.
     """
     make_directory(data)
     lock = os.open(data / "lock", os.O_CREAT | os.O_RDWR | os.O_CLOEXEC, 0o600)
@@ -82,8 +108,10 @@ def lock_directory(data: Path) -> int:
 
 
 def keep_private(data: Path, log: Logger) -> None:
-    """Takes the rights of other users from a member's files, which copies can have. The data
-    directory's own mode is the administrator's choice, with a warning as in etcd.
+    """Removes group and world permissions from the member's files, which a copy may have added.
+
+    The mode of the data directory itself is left to the operator. As in etcd, a permissive one
+    causes a warning.
     """
     mode = data.stat().st_mode
     if mode & _OTHERS:
@@ -94,26 +122,27 @@ def keep_private(data: Path, log: Logger) -> None:
             "data",
         )
     for path in (*data.glob("member"), *data.glob("member/**/*")):
-        with suppress(OSError):  # another user's file, or a link to nothing
+        with suppress(OSError):  # another user's file, or a dangling symbolic link
             mode = stat.S_IMODE(path.stat().st_mode)
             if mode & _OTHERS:
                 path.chmod(mode & ~_OTHERS)
 
 
 def make_directory(path: Path) -> None:
-    """Makes a folder for its owner alone, unless it is there, and missing folders above it. Returns
-    when its name is on disk: otherwise a crash would lose the folder with all synced files in it.
+    """Creates a directory and its missing parents with mode 0700, and syncs its directory entry.
+
+    Without that sync, a crash could lose the directory together with all synced files in it.
     """
     if not path.parent.exists():
         make_directory(path.parent)
     path.mkdir(0o700, exist_ok=True)
-    # If the parent may not be read, this process has not made the folder, and cannot sync its name.
+    # An unreadable parent cannot be synced, but then this process did not create the directory.
     with suppress(PermissionError):
         sync_directory(path.parent)
 
 
 def replace_file(path: Path, text: str) -> None:
-    """Writes a file anew; returns when it is on disk. A crash leaves the old or the new one."""
+    """Atomically and durably replaces a file's contents. A crash leaves the old or the new text."""
     unfinished = path.with_name(f"{path.name}.next")
     with unfinished.open("w", encoding="utf-8") as file:
         file.write(text)
@@ -124,6 +153,7 @@ def replace_file(path: Path, text: str) -> None:
 
 
 def sync_directory(path: Path) -> None:
+    """Fsyncs a directory, which makes creations, renames and deletions in it durable."""
     fd = os.open(path, os.O_RDONLY)
     try:
         syscalls.sync(fd)
@@ -132,5 +162,5 @@ def sync_directory(path: Path) -> None:
 
 
 def wal_directory(data: Path, wal: str) -> Path:
-    """The log's directory: --wal-dir, or one in the data directory."""
+    """Returns the WAL directory: `wal` (--wal-dir), or `member/wal` in `data` if that is empty."""
     return Path(wal) if wal else data / "member" / "wal"

@@ -1,5 +1,12 @@
-"""Opens and tends the keyspace's RocksDB database, which has no log of its own: changes that are
-not flushed are rebuilt from the Raft log. Its tables are flushed together.
+"""Opens, flushes, checkpoints and defragments the RocksDB database of a member.
+
+Durability invariants:
+
+1. RocksDB's own WAL is disabled. A write is durable in the database only after a flush; until then,
+   recovery replays it from the Raft WAL.
+2. All column families are flushed atomically, so after a crash they agree on the applied index.
+3. `Engine.flush` raises an error unless everything is durable, because the caller then deletes WAL
+   segments.
 """
 
 import os
@@ -31,47 +38,61 @@ from rusd.wire.fd_budget import database_files
 _MIB: Final = 1 << 20
 _BLOCK_CACHE: Final = 32 * _MIB
 _FILE: Final = 4 * _MIB
-"""Memtables and files have this size. RocksDB syncs a file when it is whole, and a sync of the Raft
-log waits behind it: 45 ms with files of 32 MiB, on a disk that writes 780 MB a second.
+"""The size of memtables and of SST files.
+
+RocksDB syncs a file when it is complete, and a WAL fsync queues behind that: for 45 ms with 32 MiB
+files, on a disk that writes 780 MB/s.
 """
 _NEW_FILES: Final = 8
-"""So many are merged with the first level at a time."""
+"""The number of level-0 files that triggers a compaction into level 1."""
 _MOST_NEW_FILES: Final = 120
-"""RocksDB delays each write, and so the event loop, while a table has so many new files. A million
-puts make 85. A scan opens all of them, so they are at most a quarter of the open files.
+"""RocksDB delays writes, and with them the event loop, at this number of level-0 files.
+
+A million puts create 85. A scan opens all of them, so the trigger is at most a quarter of the limit
+on open files.
 """
 _FEWEST_NEW_FILES: Final = 40
-"""The same bound where the process may open few files."""
+"""The lower bound of the slowdown trigger, for processes that may open few files."""
 _FIRST_LEVEL: Final = 64 * _MIB
-"""Twice as much as the new files that are merged with this level at a time."""
+"""The target size of level 1: twice the size of the level-0 files that are compacted at once."""
 _FINE_BLOCK: Final = 16 << 10
-"""Memtables of small databases grow by this many bytes, so that their size is known precisely.
-Others grow by a MiB, because the process keeps memory that is freed in small blocks.
+"""The allocation unit of memtables in small databases, so that their size is known precisely.
+
+Other databases allocate 1 MiB at a time, because the process does not return small freed blocks to
+the operating system.
 """
 _REWRITE_DELAY: Final = 24 * 3600
-"""Seconds. When a snapshot ends, RocksDB writes the files of the last level anew, in case they have
-rows that only a snapshot could see. Without a delay, a start or a scan had all new data written a
-second time. Within a day, compactions remove most of it (decision 0059).
+"""How long RocksDB waits before it compacts a file of the last level again.
+
+When a snapshot is released, RocksDB rewrites those files in case they have rows that only the
+snapshot could see. Without a delay, a startup or a scan caused all new data to be written twice.
+Within a day, compactions remove most of it (decision 0059).
 """
 SMALL: Final = 64 * _MIB
-"""Below this quota, a few MiB matter: the database then measures its size more finely. Below this
-size, a member defragments after each compaction.
+"""The size below which a database counts as small.
+
+With a quota below this, a few MiB matter, so the database size is measured more precisely. With a
+database below this, the member defragments after each compaction.
 """
 _LAST: Final = b"\xff" * 16
-"""After all rows of the state table."""
+"""A key that sorts after all rows of the state table."""
 _POINTER: Final = "CURRENT"
-"""RocksDB's file with the name of its manifest."""
+"""RocksDB's file with the name of the current MANIFEST."""
 _ERRORS: Final = "rocksdb.background-errors"
 
 
 class Engine:
-    """The database of one member. Raises OSError, with RocksDB's own text."""
+    """The open RocksDB database of one member. Methods raise OSError with RocksDB's message."""
 
     def __init__(
         self, directory: Path, folder: Path | None = None, *, is_small: bool = False
     ) -> None:
-        """Opens the keyspace in a member's directory, or the one in `folder`. With `is_small`,
-        `size` is precise to some KiB; without, to some MiB.
+        """Opens or creates a database.
+
+        Args:
+            member_dir: The directory `member` in the data directory.
+            database_dir: The database to open. The default is the member's active one.
+            is_small: Makes `size` precise to a few KiB instead of a few MiB.
         """
         self.is_small = is_small
         self.path = current(directory) if folder is None else folder
@@ -82,7 +103,7 @@ class Engine:
         options = _options(cache, block)
         options.create_if_missing(True)
         options.create_missing_column_families(True)
-        # One moment for all families after a crash: see the module's docstring.
+        # After a crash, all column families must be at the same applied index.
         options.set_atomic_flush(True)
         options.set_max_background_jobs(2)
         options.set_env(_modest_threads())
@@ -92,54 +113,61 @@ class Engine:
         options.set_stats_dump_period_sec(0)
         options.set_max_open_files(database_files())
         families = {name: _options(cache, block) for name in (LATEST, EVENTS, HISTORY)}
-        # Its new rows are short, and lie between all others: levels would merge a MiB of them with
-        # 64 each time, which took more of the processor's time than all else that a put needs.
+        # New history rows are short and spread over the whole key range. Leveled compaction would
+        # merge each MiB of them with 64 MiB, which cost more CPU time than the rest of a put.
         families[HISTORY].set_compaction_style(DBCompactionStyle.universal())
-        # Keys that are overwritten in order make new files that do not overlap. RocksDB merges each
-        # of them alone with a whole file of the first level, so these files are small.
+        # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
+        # of them separately with a whole level-1 file, so level-1 files are kept small.
         families[LATEST].set_target_file_size_base(_MIB)
         with _told(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
             self.tables = Tables.of(self._db)
             self._delay_rewrites(_REWRITE_DELAY)
         self._overcome: dict[Path, int | None] = {}
-        """By database: its errors at the last flush that succeeded in spite of them."""
+        """For each database, its background error count at the last flush that succeeded anyway."""
         self._beside_others = CompactOptions()
         self._beside_others.set_exclusive_manual_compaction(False)
 
     def flush(self) -> None:
-        """Writes all memtables to disk, as of one moment. Blocks, without the GIL. Raises OSError
-        when some of it may not be on disk.
+        """Atomically writes the memtables of all column families to disk. Blocks, releasing the
+        GIL.
+
+        Raises OSError if any of the data may not be durable.
         """
-        # `Rdict.flush` writes only one family. A checkpoint writes all, but holds the GIL. So this
-        # compacts an empty range: before that, RocksDB flushes all families (`atomic_flush`).
+        # `Rdict.flush` flushes only one column family. A checkpoint flushes all, but holds the GIL.
+        # So compact an empty range: RocksDB first flushes all families (`atomic_flush`).
         db, path = self._db, self.path
         errors = db.property_int_value(_ERRORS)
         db.compact_range(_LAST, None, self._beside_others)
-        # `compact_range` reports no error. After a new one it may have flushed nothing.
+        # `compact_range` reports no errors. After a new one, it may have flushed nothing.
         if db.property_int_value(_ERRORS) != self._overcome.get(path, 0):
             self._flush_by_checkpoint(db, path)
             self._overcome[path] = errors
 
     def take(self, table: str, path: Path) -> None:
-        """Moves a `SortedFile` into a table, over rows with the same keys. Raises OSError."""
+        """Moves a file from `SstWriter` into a column family, overwriting rows with equal keys.
+
+        Raises OSError.
+        """
         options = IngestExternalFileOptions()
         options.set_move_files(True)
-        with _told(f"{path} cannot be taken by the database"):
+        with _told(f"{path} cannot be ingested into the database"):
             self._db.get_column_family(table).ingest_external_file([str(path)], options)
 
     def _flush_by_checkpoint(self, db: Rdict, path: Path) -> None:
-        """Flushes by making a checkpoint: that reports errors, but holds the GIL."""
+        """Flushes by creating a checkpoint, which reports errors but holds the GIL."""
         failure = f"the database in {path} could not be flushed"
         with checkpoint_folder(path.parent) as checkpoint, _told(failure):
             Checkpoint(db).create_checkpoint(str(checkpoint))
 
     def compact(self) -> None:
-        """Rewrites the files that have deleted rows. Rows that a read can still see go when it has
-        ended. Blocks; for a worker thread. Raises OSError if a file could not be written.
+        """Defragments the database: runs a full RocksDB compaction to drop deleted rows.
+
+        Rows that a running read can still see are dropped after it ends. Blocks; call it on a
+        worker thread. Raises OSError if a file could not be written.
         """
-        # Where space matters, rows that a read has kept may not stay for a day. A young database is
-        # compacted unasked, and keeps the delay for when it has grown.
+        # Where space matters, rows that a read has pinned must not stay for a day. A database that
+        # is still small is defragmented automatically, and keeps the delay for when it has grown.
         if self._delay and (self.is_small or self.size() > SMALL):
             with suppress(Exception):  # a full disk must not prevent the defragmentation
                 self._delay_rewrites(0)
@@ -149,8 +177,8 @@ class Engine:
             table.compact_range(None, None)
         if db.property_int_value(_ERRORS) != errors:  # `compact_range` reports no error
             raise OSError(
-                f"the database in {path} could not be defragmented: is its disk full? "
-                "The file LOG there has the reason"
+                f"the database in {path} could not be defragmented: check the free disk space, "
+                "and see the file LOG in that directory for the cause"
             )
 
     def _delay_rewrites(self, seconds: int) -> None:
@@ -159,61 +187,68 @@ class Engine:
         self._delay = seconds
 
     def interrupt(self) -> None:
-        """Ends a `compact` that is under way, before the database is closed."""
+        """Cancels RocksDB's background work, including a running `compact`. Call it before
+        `close`.
+        """
         self._db.cancel_all_background(wait=False)
 
     def checkpoint(self, path: Path) -> None:
-        """Makes a copy of the database, of hard links, in a new folder. There may be files that do
-        not belong to it: see `prune`. Blocks, without the GIL. Raises OSError.
+        """Flushes, and creates a hard-linked copy of the database in the new directory `path`.
+
+        The copy may contain extra files: see `prune_checkpoint`. Blocks, releasing the GIL. Raises
+        OSError.
         """
         self.flush()
-        with _told(f"no checkpoint of the database in {self.path}"):
+        with _told(f"cannot create a checkpoint of the database in {self.path}"):
             path.mkdir(mode=0o700)
             try:
                 _link(Path(self._db.path()), path)
             except OSError:
-                # RocksDB's own way, which holds the GIL until the disk has done all, copies files
-                # where there are no hard links.
+                # Without hard links, fall back to RocksDB's checkpoint. It copies the files, but
+                # holds the GIL until all I/O is done.
                 shutil.rmtree(path)
                 Checkpoint(self._db).create_checkpoint(str(path))
 
     def exchange(self, other: "Engine") -> None:
-        """Swaps databases with another engine. Reads under way finish on the old one."""
+        """Swaps databases with another engine. In-flight reads finish on the old database."""
         self._db, other._db = other._db, self._db
         self.path, other.path = other.path, self.path
         self.tables, other.tables = other.tables, self.tables
         self._delay, other._delay = other._delay, self._delay
 
     def size(self) -> int:
-        """Bytes of all files and memtables."""
+        """Returns the total size of all SST files and memtables, in bytes."""
         return self._sum("rocksdb.total-sst-files-size") + self._sum(
             "rocksdb.cur-size-all-mem-tables"
         )
 
     def size_of_present(self) -> int:
-        """The same without the files that a defragmentation has replaced, or is writing: the quota
-        is not for these.
+        """Returns the size in bytes that counts against the quota.
+
+        Unlike `size`, it excludes files that a defragmentation has replaced or is still writing.
         """
         return self._sum("rocksdb.live-sst-files-size") + self._sum(
             "rocksdb.cur-size-all-mem-tables"
         )
 
     def size_in_use(self) -> int:
-        """An estimate, in bytes, of the size after a `compact`."""
+        """Returns an estimate of the size after a defragmentation, in bytes."""
         return min(
             self.size(),
             self._sum("rocksdb.estimate-live-data-size")
-            # RocksDB takes new files for dead whose keys lie between those of newer ones.
+            # RocksDB's estimate omits level-0 files whose key range overlaps that of newer ones.
             + sum(map(_new_files, self._all()))
             + self._sum("rocksdb.cur-size-all-mem-tables"),
         )
 
     def close(self) -> None:
-        """Flushes and closes the database. If it cannot be flushed, the disk keeps the state of the
-        last flush. Iterators and snapshots must be gone, or files stay open.
+        """Flushes and closes the database. If the flush fails, the last flushed state stays on
+        disk.
+
+        Release all iterators and snapshots first, or files stay open.
         """
-        # `Rdict.close` flushes only its own family. So everything must be flushed before: else a
-        # crash or an error between two of them would leave the families at different moments.
+        # `Rdict.close` flushes only its own column family. Flush all of them first, or a crash or
+        # an error between two closes would leave them at different applied indexes.
         try:
             self.flush()
         except OSError:
@@ -231,16 +266,18 @@ class Engine:
 
 
 def _new_files(table: Rdict) -> int:
-    """The bytes of a table's files that are not merged with older ones yet, to half a MiB."""
+    """Returns the size of a column family's level-0 files in bytes, rounded to a MiB."""
     lines = (table.property_value("rocksdb.levelstats") or "").splitlines()
     sizes = {level: int(size) for level, _, size in (line.split() for line in lines[2:] if line)}
     return sizes.get("0", 0) * _MIB
 
 
 def _link(database: Path, copy: Path) -> None:
-    """Links the files of an open database, and copies the manifest, which lists them. RocksDB adds
-    to it when a file is whole, and before it removes one. So all that it lists are linked if it has
-    not grown meanwhile. Others may be there, too, some of them half written.
+    """Hard-links the SST files of an open database into `copy`, and copies its MANIFEST.
+
+    RocksDB appends to the MANIFEST after it completes a file and before it deletes one. So if the
+    MANIFEST did not grow during the linking, every file that it lists is linked. Unlisted files may
+    be linked too, some of them incomplete.
     """
     linked = set[str]()
     while True:
@@ -257,7 +294,10 @@ def _link(database: Path, copy: Path) -> None:
 
 
 def prune(copy: Path, state: Rdict) -> None:
-    """Removes from a checkpoint the files that do not belong to it, by its open `state_table`."""
+    """Deletes the SST files of a checkpoint that its MANIFEST does not list.
+
+    `state` is the checkpoint's state table, from `open_state_table`.
+    """
     files = {file["name"].lstrip("/") for file in state.live_files()}
     for file in copy.glob("*.sst"):
         if file.name not in files:
@@ -265,18 +305,20 @@ def prune(copy: Path, state: Rdict) -> None:
 
 
 def _manifest(folder: Path) -> tuple[str, int]:
-    """The name of a database's manifest, and its size."""
+    """Returns the file name and the size of a database's current MANIFEST."""
     missing = None
     while (name := (folder / _POINTER).read_text(errors="replace").strip()) != missing:
-        with suppress(FileNotFoundError):  # RocksDB has begun a new one
+        with suppress(FileNotFoundError):  # RocksDB has switched to a new MANIFEST
             return name, (folder / name).stat().st_size
         missing = name
     raise OSError(f"{folder / _POINTER} names {name!r}, which does not exist")
 
 
 class SortedFile:
-    """A file of one or more rows in key order, for `Engine.take`: so RocksDB does not log the rows,
-    nor hold and sort them in memory. Errors are OSErrors with RocksDB's own text.
+    """Writes one or more rows, in key order, to an SST file for `Engine.ingest`.
+
+    Ingestion spares RocksDB from logging, buffering and sorting the rows. Methods raise OSError
+    with RocksDB's message.
     """
 
     def __init__(self, path: Path) -> None:
@@ -286,7 +328,9 @@ class SortedFile:
             self._writer.open(str(path))
 
     def write(self, rows: list[tuple[bytes, bytes | None]]) -> None:
-        """Adds rows, whose keys come after those written before. None removes a row."""
+        """Appends rows, whose keys must sort after all earlier ones. A value of None is a
+        deletion.
+        """
         writer = self._writer
         with _told(self._failure):
             for key, value in rows:
@@ -296,14 +340,14 @@ class SortedFile:
                     writer[key] = value
 
     def finish(self) -> None:
-        """Brings the file to disk."""
+        """Completes the file and syncs it."""
         with _told(self._failure):
             self._writer.finish()
 
 
 @contextmanager
 def _told(failure: str) -> Iterator[None]:
-    """Turns an error of rocksdict, which has no error classes, into an OSError."""
+    """Converts any error of rocksdict, which has no exception classes, into an OSError."""
     try:
         yield
     except Exception as error:
@@ -312,18 +356,22 @@ def _told(failure: str) -> Iterator[None]:
 
 @contextmanager
 def state_table(path: Path) -> Iterator[Rdict]:
-    """The state table of a database that is not written to: of a checkpoint. Opening it holds the
-    GIL for 20 us a file. Raises OSError.
+    """Opens the state table of a checkpoint, or of another idle database, read-only.
+
+    Opening holds the GIL for 20 us per file. Raises OSError.
     """
     options = _reading()
-    options.set_max_open_files(16)  # RocksDB would open all at once
+    options.set_max_open_files(16)  # by default, RocksDB opens all files immediately
     with _opened_to_read(path, options) as db:
         yield db
 
 
 @contextmanager
 def tables_of(path: Path) -> Iterator[Tables]:
-    """All tables of a database that is not written to: of a checkpoint. Raises OSError."""
+    """Opens all column families of a checkpoint, or of another idle database, read-only.
+
+    Raises OSError.
+    """
     with _opened_to_read(path, _reading()) as db:
         yield Tables.of(db)
 
@@ -340,12 +388,12 @@ def _opened_to_read(path: Path, options: Options) -> Iterator[Rdict]:
 
 
 def has_database(path: Path) -> bool:
-    """Whether RocksDB has created a database in a directory."""
+    """Returns whether RocksDB has created a database in a directory."""
     return (path / _POINTER).exists()
 
 
 def destroy(path: Path) -> bool:
-    """Removes a database that is not open in this process. Returns whether it is gone."""
+    """Deletes a database unless it is open in this process. Returns whether it is gone."""
     try:
         Rdict.destroy(str(path))
     except Exception:  # rocksdict has no error classes
@@ -354,8 +402,9 @@ def destroy(path: Path) -> bool:
 
 
 def _modest_threads() -> Env:
-    """Background threads whose writes give way to the log's syncs. They keep their share of the
-    processor: writes wait for them in the end (decision 0060).
+    """Returns an environment whose background threads yield I/O priority to WAL fsyncs.
+
+    Their CPU priority is not lowered, because writes eventually wait for them (decision 0060).
     """
     env = Env()
     env.lower_thread_pool_io_priority()
@@ -365,23 +414,25 @@ def _modest_threads() -> Env:
 
 def _reading() -> Options:
     options = Options(raw_mode=True)
-    # The kernel reads ahead where a scan is on its way: on a cold store that is up to twice as fast
-    # as what RocksDB does about it. Reads of single keys do not change.
+    # Use the kernel's readahead for scans. With a cold cache it is up to twice as fast as RocksDB's
+    # own, and point reads are not affected.
     options.set_advise_random_on_open(False)
     return options
 
 
 def _options(cache: Cache, block: int = 0) -> Options:
-    """Memtables grow by `block` bytes; 0 for RocksDB's own choice."""
+    """Returns a column family's options. Memtables allocate `arena_block_bytes` at a time; 0
+    selects RocksDB's default.
+    """
     options = _reading()
     options.set_write_buffer_size(_FILE)
     options.set_arena_block_size(block)
     options.set_max_write_buffer_number(16)
     options.set_target_file_size_base(_FILE)
-    options.set_target_file_size_multiplier(2)  # for each level: a large store has few files
+    options.set_target_file_size_multiplier(2)  # per level, so that a large database has few files
     options.set_max_bytes_for_level_base(_FIRST_LEVEL)
     options.set_level_zero_file_num_compaction_trigger(_NEW_FILES)
-    options.set_max_compaction_bytes(25 * _FILE)  # RocksDB's own choice for files of that size
+    options.set_max_compaction_bytes(25 * _FILE)  # RocksDB's default for this file size
     most = max(_FEWEST_NEW_FILES, min(database_files() // 4, _MOST_NEW_FILES))
     options.set_level_zero_slowdown_writes_trigger(most)
     options.set_level_zero_stop_writes_trigger(2 * most)

@@ -1,15 +1,18 @@
-"""The errors of the Raft log on disk."""
+"""Errors of the write-ahead log (WAL)."""
 
 from pathlib import Path
 
 
 class NoRoomError(OSError):
-    """The disk has no room for a new segment. Nothing was written: to sync again is safe."""
+    """The disk has too little free space for a new WAL segment.
+
+    Nothing was written and the pending frame is kept, so it is safe to call `Wal.sync` again.
+    """
 
 
 class DamagedLogError(Exception):
-    """The log is damaged, and not by a write that a crash has cut short."""
+    """The WAL is corrupt in a way that a torn write at its tail does not explain."""
 
     def __init__(self, path: Path, offset: int, what: str) -> None:
-        super().__init__(f"the log is damaged: {what} in {path} at byte {offset}")
+        super().__init__(f"the WAL is corrupt: {what} in {path} at byte {offset}")
         self.path, self.offset = path, offset

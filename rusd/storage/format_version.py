@@ -1,13 +1,14 @@
-"""Which programs can read a data directory: a number in its file FORMAT.
+"""The format version of a data directory, which keeps older versions of rusd from opening it.
+
+The version is stored in the file FORMAT, with the name of the program that wrote it:
 
     format 3
     program rusd 0.2.0
 
-The second line names the program that wrote the number. Each feature level
-(`rusd.runtime.feature_levels`) has a format. A start never changes it: so an older program can be
-started again on the directory, until the cluster's level is raised. The format is raised before
-that, and from then on an older program refuses the directory. A directory without that file counts
-as 0; 0 and 1 are from before 0.1.0.
+Each feature level (`rusd.runtime.feature_levels`) has one format. Starting a newer rusd does not
+raise the format, so rollback stays possible until the upgrade is finalized. The format is raised
+before the cluster's feature level is, and from then on older versions reject the directory. A
+directory without the file has format 0. Formats 0 and 1 predate rusd 0.1.0.
 """
 
 import re
@@ -19,12 +20,12 @@ from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.datadir import replace_file
 
 _FIRST: Final = 2
-"""The format of feature level 1, of rusd 0.1.0."""
+"""The format of feature level 1, which is that of rusd 0.1.0."""
 _FILE: Final = "FORMAT"
 
 
 class EtcdDataError(OSError):
-    """The data directory is one of etcd's, and stays as it is."""
+    """The data directory belongs to etcd and cannot be converted. It was not modified."""
 
     def __init__(self, data: Path, reason: str) -> None:
         super().__init__(
@@ -35,12 +36,17 @@ class EtcdDataError(OSError):
 
 
 def claim(data: Path, level: int = LEVEL) -> int | None:
-    """Checks that a program that knows this feature level can read `data`. A new directory gets the
-    level's format, and one from before 0.1.0 that of 0.1.0; on disk when this returns. Returns the
-    lower number that `data` had then; else None.
+    """Checks that a rusd with feature level `level` can read `data`, and initializes its format.
 
-    Raises OSError, and leaves everything as it is, for the data of a newer program, or of etcd,
-    which `rusd.backup.etcd_import` converts before.
+    A new directory gets the format of `level`, and one that predates 0.1.0 gets that of 0.1.0. The
+    change is durable on return.
+
+    Returns:
+        The previous format if the directory predates 0.1.0, otherwise None.
+
+    Raises:
+        OSError: A newer rusd wrote the directory, or etcd did (`rusd.backup.etcd_import` must
+            convert it first). Nothing was changed.
     """
     found = _found(data)
     if found is None:
@@ -58,19 +64,19 @@ def claim(data: Path, level: int = LEVEL) -> int | None:
 
 
 def set_format(data: Path, level: int) -> None:
-    """Gives a directory the format of a feature level. Returns when that is on disk."""
+    """Durably sets a data directory's format to that of a feature level."""
     text = f"format {_format_of(level)}\nprogram rusd {rusd.__version__}\n"
     replace_file(data / _FILE, text)
 
 
 def raise_format(data: Path, level: int) -> None:
-    """As `set_format`, unless the directory has that format, or a higher one."""
+    """Like `set_format`, but does nothing if the directory's format is already as high."""
     if (_found(data) or 0) < _format_of(level):
         set_format(data, level)
 
 
 def is_etcds(data: Path) -> bool:
-    """Whether `data` is the data directory of an etcd. For one of rusd's, it looks at one name."""
+    """Returns whether `data` is a data directory of etcd. Costs one `stat` for one of rusd."""
     return (data / "member" / "snap" / "db").exists() and not (data / _FILE).exists()
 
 
@@ -79,6 +85,7 @@ def _format_of(level: int) -> int:
 
 
 def _found(data: Path) -> int | None:
+    """Returns a data directory's format, or None for a new one. Raises OSError."""
     try:
         text = (data / _FILE).read_text(encoding="utf-8", errors="replace")
     except FileNotFoundError:
@@ -87,7 +94,7 @@ def _found(data: Path) -> int | None:
         return 0 if (data / "member").exists() else None
     matched = re.match(r"format ([0-9]{1,9})\n", text)
     if matched is None:
-        raise OSError(f"{data / _FILE} does not say which format the data directory has")
+        raise OSError(f"{data / _FILE} is corrupt: it has no valid format version")
     return int(matched[1])
 
 

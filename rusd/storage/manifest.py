@@ -25,13 +25,15 @@ KEY_SUFFIX_BYTES: Final = 8
 
 _BLOCK_BYTES: Final = 32 << 10
 _HEADER: Final = struct.Struct("<IHB")
-"""Of a fragment of a record: masked CRC-32C of type and data, length of the data, type."""
+"""The header of a record fragment: masked CRC-32C of type and data, data length, type."""
 _FULL, _LAST = 1, 4
 _CRC_MASK_DELTA: Final = 0xA282EAD8
 _END_OF_FILE_FIELDS: Final = 1
 
 
 class _Tag(IntEnum):
+    """Field tags of a MANIFEST record (a `VersionEdit`)."""
+
     COMPARATOR = 1
     COMPACT_CURSOR = 5
     DELETED_FILE = 6
@@ -42,7 +44,7 @@ class _Tag(IntEnum):
 
 
 _NUMBER_TAGS: Final = frozenset((2, 3, 4, 9, 10, 203))
-"""Fields with one number that does not matter here, such as the next file number."""
+"""Tags of fields that hold one varint and are ignored here, such as the next file number."""
 _IGNORABLE: Final = 1 << 13
 """Set in the tags of fields with a length prefix that older readers may skip."""
 
@@ -91,7 +93,7 @@ def live_files(database: Path, pace: Callable[[], None] = lambda: None) -> list[
 
 
 class _FileSet:
-    """The result of the records so far."""
+    """The set of live files that results from the MANIFEST records applied so far."""
 
     def __init__(self) -> None:
         self.live: dict[int, LiveFile] = {}
@@ -148,6 +150,8 @@ class _FileSet:
 
 
 class _Fields:
+    """A cursor over the varints and length-prefixed strings of one record."""
+
     def __init__(self, record: bytes) -> None:
         self._record, self.position = record, 0
 
@@ -186,7 +190,10 @@ def _records(path: Path) -> Iterator[bytes]:
 
 
 def _has_prefix_with(checksum: int, data: bytes) -> bool:
-    """Whether a fragment that seems cut short is complete, so that its length is corrupt."""
+    """Returns whether a prefix of `data` has the checksum.
+
+    If so, a fragment that seems truncated is in fact complete, and its length field is corrupt.
+    """
     crc = 0
     for position in range(len(data)):
         crc = google_crc32c.extend(crc, data[position : position + 1])

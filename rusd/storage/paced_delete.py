@@ -1,5 +1,7 @@
-"""Removes large files without keeping the disk from the log's syncs. A file system that is mounted
-with `discard` tells the disk of all freed blocks, and a sync waits behind that (decision 0058).
+"""Deletes large files gradually, so that WAL fsyncs are not delayed.
+
+A file system that is mounted with `discard` reports all freed blocks to the disk, and an fsync
+queues behind that (decision 0058).
 """
 
 import os
@@ -11,22 +13,24 @@ from typing import Final
 from rusd.storage.datadir import sync_directory
 
 _STEP: Final = 2 << 20
-"""Bytes that are freed at a time: a millisecond, where 64 MiB take 35."""
+"""The amount freed per step. It takes 1 ms, whereas 64 MiB at once take 35 ms."""
 _MOST_REST: Final = 0.01
-"""Seconds: after a step in which the disk stood still, the removal may have become urgent."""
+"""The longest pause between steps: during a disk stall, the deletion may have become urgent."""
 
 
 def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
-    """Removes a file's name, on disk, and then frees its space. After each step the disk rests for
-    as long as the step took; once `is_urgent` is true, the rest is freed at once. Raises OSError.
+    """Durably unlinks a file, and then frees its space in steps. Raises OSError.
+
+    Each step is followed by a pause as long as the step took. Once `is_urgent` returns true, the
+    remainder is freed immediately.
     """
     try:
         descriptor = os.open(path, os.O_WRONLY | os.O_NOFOLLOW)
-    except OSError:  # a file that cannot be shortened can still be removed
+    except OSError:  # a file that cannot be truncated can still be unlinked
         descriptor = None
     try:
         path.unlink()
-        # A crash must not leave a shortened file with its name.
+        # A crash must not leave a truncated file under its name.
         sync_directory(path.parent)
         if descriptor is not None:
             _free(descriptor, is_urgent)
@@ -37,7 +41,7 @@ def remove_in_steps(path: Path, is_urgent: Callable[[], bool]) -> None:
 
 def _free(descriptor: int, is_urgent: Callable[[], bool]) -> None:
     status = os.fstat(descriptor)
-    if status.st_nlink:  # the file has another name: in a copy made with `cp -l`, for example
+    if status.st_nlink:  # the file has another hard link, for example from `cp -l`
         return
     for size in range(status.st_size - _STEP, 0, -_STEP):
         if is_urgent():
@@ -45,6 +49,6 @@ def _free(descriptor: int, is_urgent: Callable[[], bool]) -> None:
         began = monotonic()
         try:
             os.ftruncate(descriptor, size)
-        except OSError:  # a full disk may refuse that; to close the file frees it, too
+        except OSError:  # this can fail on a full disk; closing the file also frees it
             return
         sleep(min(monotonic() - began, _MOST_REST))

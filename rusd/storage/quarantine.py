@@ -1,6 +1,9 @@
-"""The file DIVERGED in a data directory: the member takes no part in the cluster, also after a
-restart. It may have acknowledged writes that the cluster has lost, or lack promises that it made.
-Such data is never deleted: `rusd.membership.startup` moves it to quarantine, `aside-<time>`.
+"""Marks a data directory as diverged, and moves diverged or corrupt data to quarantine.
+
+The file DIVERGED keeps a member out of the cluster, also after a restart. Such a member may have
+acknowledged writes that the cluster has lost, or may have lost entries or votes that it
+acknowledged. Its data is never deleted: `rusd.membership.startup` moves it to a quarantine
+directory, `aside-<time>`.
 """
 
 import json
@@ -16,7 +19,7 @@ from rusd.storage.datadir import KEYSPACE, make_current, replace_file, sync_dire
 from rusd.storage.wal_dir import WAL_ID_FILE
 
 IDENTITY_FILE: Final = "IDENTITY"
-"""Identifies the data beside it, for when that is unreadable (`rusd.membership.local`)."""
+"""Records the member's identity in case its data becomes unreadable (`rusd.membership.local`)."""
 _FILE: Final = "DIVERGED"
 _ASIDE: Final = "aside-"
 _NAME: Final = f"{_ASIDE}%Y%m%dT%H%M%SZ"
@@ -25,7 +28,7 @@ _MOST: Final = 3
 
 
 def kept_divergence(data: Path) -> Divergence | None:
-    """The divergence that the member's data directory tells of, if any. Raises OSError."""
+    """Returns the divergence recorded in the data directory, or None. Raises OSError."""
     try:
         text = (data / _FILE).read_text(encoding="utf-8")
     except FileNotFoundError:
@@ -33,17 +36,19 @@ def kept_divergence(data: Path) -> Divergence | None:
     try:
         return Divergence(**json.loads(text))
     except (ValueError, TypeError):
-        raise OSError(f"{data / _FILE} does not say how the member has diverged") from None
+        raise OSError(f"{data / _FILE} is corrupt: it has no valid divergence record") from None
 
 
 def keep_divergence(data: Path, divergence: Divergence) -> None:
-    """Returns when the divergence is on disk. Raises OSError."""
+    """Durably records a divergence in the data directory. Raises OSError."""
     replace_file(data / _FILE, json.dumps(asdict(divergence)) + "\n")
 
 
 def put_aside(data: Path, wal: str, now: float) -> Path:
-    """Moves a member's files into a new folder in its data directory, with those of --wal-dir, and
-    returns that. No process may use them; `now` is in seconds since 1970. Raises OSError.
+    """Moves the member's files to a new quarantine directory in `data`, and returns its path.
+
+    The WAL files in --wal-dir (`wal`) move to a subdirectory of the same name there. No process may
+    be using the files. `now` is a Unix time in seconds. Raises OSError.
     """
     while (aside := data / time.strftime(_NAME, time.gmtime(now))).exists():
         now += 1
@@ -60,8 +65,8 @@ def put_aside(data: Path, wal: str, now: float) -> Path:
     with suppress(FileNotFoundError):
         (data / _FILE).rename(aside / _FILE)
     sync_directory(data)
-    # RocksDB knows its databases by their paths. An object of this process may still hold the old
-    # one open: so the new one gets a path that none has had.
+    # RocksDB identifies open databases by path, and an object in this process may still hold the
+    # old one open. So the new database gets a path that was never used.
     keyspace = data / "member" / f"{KEYSPACE}-{aside.name}"
     keyspace.mkdir(0o700, parents=True, exist_ok=True)
     make_current(keyspace)
@@ -69,14 +74,16 @@ def put_aside(data: Path, wal: str, now: float) -> Path:
 
 
 def was_put_aside(data: Path) -> bool:
-    """Whether there is data of the member's that was put aside."""
+    """Returns whether the data directory contains a quarantine directory."""
     return any(data.glob(f"{_ASIDE}*"))
 
 
 def blocking_aside(data: Path, now: float) -> Path | None:
-    """The folder that keeps damaged data from being put aside again, if any: it has damaged data of
-    the last day, or is the oldest of three. So a disk that damages more is noticed, and not filled
-    with copies. `now` is in seconds since 1970.
+    """Returns the quarantine directory that forbids quarantining corrupt data again, or None.
+
+    That is one with corrupt (not diverged) data from the last 24 hours, or the oldest one if there
+    are three or more. This way, a disk that keeps corrupting data gets noticed and does not fill up
+    with copies. `now` is a Unix time in seconds.
     """
     asides = sorted(data.glob(f"{_ASIDE}*"))
     yesterday = time.strftime(_NAME, time.gmtime(now - _DAY))
@@ -87,11 +94,11 @@ def blocking_aside(data: Path, now: float) -> Path | None:
 
 
 def has_log(wal: str) -> list[Path]:
-    """The files of a log in --wal-dir, if that is set."""
+    """Returns the WAL segment files in --wal-dir (`wal`), or none if the flag is not set."""
     return sorted(Path(wal).glob("*.log")) if wal else []
 
 
 def forget_divergence(data: Path) -> None:
-    """The member's data becomes that of a new cluster."""
+    """Removes the divergence record, when the member's data starts a new cluster."""
     with suppress(FileNotFoundError):
         (data / _FILE).unlink()

@@ -1,4 +1,4 @@
-"""Reads the rows that are left in a corrupt database, and says where rows may be missing.
+"""Reads the intact rows of a corrupt database, and reports where rows may be missing.
 
 An unreadable block hides more than its own rows: it may hold the newer version or the deletion of a
 row that is still readable in an older file. Such rows are marked as unverified.
@@ -18,10 +18,10 @@ from rusd.storage.manifest import KEY_SUFFIX_BYTES, LiveFile
 from rusd.storage.sst import PROPERTIES, RANGE_DELETIONS, Handle, TableFile, entries, open_table
 
 _PUT: Final = 1
-"""RocksDB's type of a row with a value. All other types that rusd writes are deletions."""
+"""RocksDB's value type of a row with a value. All other types that rusd writes are deletions."""
 _TRAILER_BYTES: Final = 5
 _MAX_BLOCK_BYTES: Final = 16 << 20
-"""The search for a block without the index gives up after this many bytes."""
+"""Without the index, the search for the end of a block stops after this many bytes."""
 _MAX_SEQUENCE: Final = 1 << 56
 
 
@@ -30,7 +30,7 @@ class Row(NamedTuple):
 
     key: bytes
     value: bytes | None
-    """None if it is deleted."""
+    """The value, or None if the row is deleted."""
     is_verified: bool
     """False if unreadable data may hold a newer version."""
 
@@ -46,12 +46,12 @@ class Gap(NamedTuple):
 class _RangeDeletion(NamedTuple):
     first: bytes
     last: bytes
-    """Exclusive."""
+    """The end of the range, exclusive."""
     sequence: int
 
 
 class _Version(NamedTuple):
-    """Sorts by key, and the newest version of a key first."""
+    """One version of a row. Versions sort by key, and then newest first."""
 
     key: bytes
     negated_sequence: int
@@ -62,17 +62,17 @@ class _Version(NamedTuple):
 
 @dataclass(slots=True)
 class _Survey:
-    """The readable data blocks of one file."""
+    """The intact data blocks of one SST file."""
 
     file: LiveFile
     blocks: list[Handle] = field(default_factory=list)
 
 
 class TableReader:
-    """Reads one table of a database that is not being written to. Changes nothing."""
+    """Reads one column family of an idle, possibly corrupt database, without modifying it."""
 
     def __init__(self, database: Path, files: Iterable[LiveFile]) -> None:
-        """Verifies `files`, which are all files of the table. Raises OSError."""
+        """Verifies `files`, which must be all SST files of the column family. Raises OSError."""
         self._database = database
         self.gaps: list[Gap] = []
         self.errors: list[str] = []
@@ -108,11 +108,13 @@ class TableReader:
             yield Row(key, value, is_verified)
 
     def is_unverified(self, key: bytes) -> bool:
-        """Whether unreadable data may determine a row, or its absence. Valid after `rows`."""
+        """Returns whether unreadable data may affect a key's row. Call it after exhausting
+        `rows`.
+        """
         return key not in self._verified_in_gaps and self.has_gap(key, key)
 
     def has_gap(self, first: bytes, last: bytes) -> bool:
-        """Whether a gap overlaps the keys from `first` to `last`, inclusive."""
+        """Returns whether a gap overlaps the keys from `first` to `last`, inclusive."""
         return any(gap.first <= last and first <= gap.last for gap in self.gaps)
 
     def _versions(self, run: list[_Survey], advance: Callable[[int], object]) -> Iterator[_Version]:
@@ -213,7 +215,10 @@ def describe_file(path: Path) -> LiveFile | None:
 
 
 def _ingested_table(value: bytes) -> str:
-    """A file that a restore wrote does not name its table. See `mvcc.records` for the values."""
+    """Infers the column family of an ingested SST file, which does not record it, from a value.
+
+    See `rusd.mvcc.encoding` for the value formats.
+    """
     if len(value) == REVISION.size:
         return HISTORY
     return EVENTS if value and value[REVISION.size] else LATEST
@@ -234,7 +239,7 @@ def _blocks_without_index(table: TableFile, file: LiveFile) -> Iterator[Handle]:
 
 
 def _after_blocks(table: TableFile, survey: _Survey) -> bytes:
-    """Returns the first key that the blocks found so far say nothing about."""
+    """Returns the first key that the intact blocks found so far do not cover."""
     return _keys(table, survey.blocks[-1])[-1] + b"\0" if survey.blocks else survey.file.first_key
 
 
@@ -243,6 +248,10 @@ def _keys(table: TableFile, handle: Handle) -> list[bytes]:
 
 
 def _split(stored_key: bytes, first_sequence: int) -> tuple[bytes, int, int]:
-    """Returns key, sequence number and type. Only the MANIFEST has an ingested file's sequence."""
+    """Splits an internal key into user key, sequence number and value type.
+
+    The sequence number of an ingested file is only in the MANIFEST, and is passed as
+    `first_sequence`.
+    """
     suffix = int.from_bytes(stored_key[-KEY_SUFFIX_BYTES:], "little")
     return stored_key[:-KEY_SUFFIX_BYTES], max(suffix >> 8, first_sequence), suffix & 0xFF

@@ -39,7 +39,7 @@ _COMPRESSION_TYPE: Final = re.compile(b"[\0\4]")
 _TYPE_MULTIPLIER: Final = 0x6B9083D9
 """RocksDB mixes the compression type into the checksum with this factor."""
 _READ_BYTES: Final = 1 << 20
-"""Bytes per read. Each read releases the GIL, and a busy event loop is slow to give it back."""
+"""The read size. Each read releases the GIL, and a busy event loop is slow to return it."""
 
 
 class Handle(NamedTuple):
@@ -169,7 +169,10 @@ def entries(block: bytes) -> Iterator[tuple[bytes, bytes]]:
 
 
 def _entries_end(block: bytes) -> int:
-    """A block ends with the offsets of its restart points and their number, four bytes each."""
+    """Returns the offset at which a block's entries end.
+
+    They are followed by the offsets of the restart points and by their count, four bytes each.
+    """
     return len(block) - 4 * (int.from_bytes(block[-4:], "little") + 1)
 
 
@@ -185,7 +188,7 @@ def _matches(digest: int, data: memoryview, trailer_offset: int) -> bool:
 
 
 def _decompress(data: bytes) -> bytes:
-    """Decodes the LZ4 block format, after the varint with the size that RocksDB puts first."""
+    """Decodes an LZ4 block, which RocksDB prefixes with the uncompressed size as a varint."""
     output, position = bytearray(), varint_at(data, 0)[1]
     while True:
         token = data[position]

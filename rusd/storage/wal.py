@@ -1,22 +1,34 @@
-"""The Raft log on disk: entries and hard state, which survive a crash once `sync` has returned.
+"""The write-ahead log (WAL), which persists Raft entries and the hard state.
 
-The log is a row of segment files, `member/wal/<sequence>-<first index>.log`. All records between
-two syncs are one *frame*, written and synced with one system call. Segments have their full size
-from the start: to sync a file that grows takes longer. A later entry with the same index replaces
-the earlier one and all that follow it.
+The WAL is a sequence of segment files, `member/wal/<sequence>-<first index>.log`. All records
+between two calls of `Wal.sync` form one *frame*, which Linux writes and syncs in one system call.
+Segments are preallocated, because fsync is slower on a file that grows. Integers are little-endian.
 
     frame         magic (4), crc32 of the rest (4), length of the records (4),
                   crc32 of the length (4), records
     record        kind (1), length (4), body
     entry         term (8), index (8), data
-    marked entry  kind (1), term (8), index (8), data: an entry whose kind is not 0
+    typed entry   entry kind (1), term (8), index (8), data: an entry whose kind is not 0
     hard state    term (8), vote (8), commit (8)
     snapshot      index (8), term (8): a snapshot that is about to be installed
-    beginning     index (8), term (8): a snapshot that replaces everything before this segment
+    reset         index (8), term (8): a snapshot that replaces everything before this segment
 
-Little-endian. Only the last frame can be unfinished, since the one before it was synced first: an
-unfinished last frame was never acknowledged and is dropped; any other bad frame is damage, and
-stops the start.
+Durability invariants (--unsafe-no-fsync voids them for a power loss or a kernel crash):
+
+1. A record is durable once `Wal.sync` has returned, and not before. The member must not send a
+   vote or acknowledge an entry earlier (Raft thesis, section 3.8).
+2. A frame is atomic: recovery finds all of its records or none.
+3. Synced frames are never overwritten. To replace entries, a later frame repeats an index, which
+   supersedes the earlier entry with that index and all entries after it.
+4. A frame is written only after the previous one is durable, so only the last frame can be torn. A
+   torn frame was never acknowledged, and recovery drops it. Any other invalid frame, or a gap
+   between segments, is corruption: recovery raises CorruptWalError instead of skipping it.
+5. A segment gets its name only when its first frame is durable. That frame repeats the hard state
+   and the last snapshot record, so deleting earlier segments loses neither.
+6. Segments are deleted oldest first, so a crash leaves no gap. The caller must have flushed the
+   backend past their entries: the WAL is the only local copy of unflushed writes.
+7. After an I/O error the WAL rejects every further sync, because a later successful fsync would not
+   prove that the failed write is on disk. DiskFullError is the exception: nothing was written.
 """
 
 import errno
@@ -39,13 +51,14 @@ from rusd.storage.errors import DamagedLogError, NoRoomError
 from rusd.storage.paced_delete import remove_in_steps
 
 Put = Callable[[int, bytes, int], None]
-"""Writes to a file: descriptor, data, offset."""
+"""Writes to a file. The arguments are the file descriptor, the data and the offset."""
 
 SEGMENT_BYTES = 64 << 20  # not Final: the simulation lowers it, also where it is compiled
 _UNFINISHED: Final = "next"
+"""The temporary name of a new segment until its first frame is durable."""
 _KEPT_FREE, _KEPT_PART = 192 << 20, 8
-"""Bytes of the disk that stay free beside a new segment, or an eighth of the disk if that is less.
-The keyspace needs them for the segment's entries.
+"""Free space that must remain after a new segment is allocated: 192 MiB, or an eighth of the disk
+if that is less. The backend needs it to apply the segment's entries.
 """
 _MAGIC: Final = b"RWL1"
 _FRAME: Final = struct.Struct("<4sIII")
@@ -59,17 +72,20 @@ _KIND_ENTRY, _KIND_HARD_STATE, _KIND_MARKED_ENTRY, _KIND_SNAPSHOT, _KIND_BEGINNI
 _SECTOR: Final = 512
 _MAX_FRAME: Final = 1 << 30
 _FULL_FRAME: Final = 64 << 20
-"""A frame with more bytes than this is written without waiting for a call of `sync`."""
+"""A pending frame larger than this is written without waiting for a call of `sync`."""
 _SHORT_FRAME, _ZEROED = 8 << 10, 64 << 10
-"""A short frame that enters a new stretch of the second size is written with zeros up to the
-stretch's end. The first write to a block that is only allocated costs a commit of the file system's
-journal, which waits for other files (decision 0003).
+"""A small frame that enters a new 64 KiB extent is padded with zeros to the extent's end.
+
+The first write to a block that is only preallocated costs a commit of the file system's journal,
+which waits for other files (decision 0003). The padding pays that cost once for many frames.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Mark:
-    """The place of a snapshot in the log: the last entry that it covers."""
+    """The position of a snapshot in the Raft log: index and term of the last entry that it
+    covers.
+    """
 
     index: int = 0
     term: int = 0
@@ -77,7 +93,7 @@ class Mark:
 
 @dataclass(frozen=True, slots=True)
 class TornTail:
-    """A last frame that was not written whole; it was dropped."""
+    """The location of a partially written last frame, which recovery dropped."""
 
     path: Path
     offset: int
@@ -86,6 +102,8 @@ class TornTail:
 
 @dataclass(slots=True)
 class _Segment:
+    """A segment file, with its sequence number and the indexes of its first and last entry."""
+
     sequence: int
     path: Path
     first: int
@@ -93,8 +111,10 @@ class _Segment:
 
 
 class Wal:
-    """The open log of one member, for one thread at a time. After an OSError it takes no more
-    entries, since its state on disk is unknown; a NoRoomError changes nothing.
+    """The open write-ahead log of one member. It is not thread-safe.
+
+    After an OSError other than DiskFullError its state on disk is unknown, and every later `sync`
+    fails.
     """
 
     def __init__(
@@ -104,8 +124,18 @@ class Wal:
         remover: Executor | None = None,
         disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space,
     ) -> None:
-        """`put` writes to a file. With `system.write` (--unsafe-no-fsync) the kernel decides when
-        that reaches the disk. `remover` removes old files. `disk_space` is as in `system`.
+        """Opens or creates the WAL, verifies all frames, and drops a torn tail.
+
+        Args:
+            directory: The directory of the segment files.
+            write_frame: Writes and syncs a frame. With `syscalls.write` (--unsafe-no-fsync), the
+                kernel decides when the frame reaches the disk.
+            remover: Deletes old segments in the background. The default is a dedicated thread.
+            disk_space: Returns the free and the total bytes of a path's file system.
+
+        Raises:
+            CorruptWalError: A frame is corrupt or a segment is missing.
+            OSError: A file could not be read or written.
         """
         self.directory = directory
         self._put, self._disk_space = put, disk_space
@@ -113,14 +143,16 @@ class Wal:
         self.torn: TornTail | None = None
         self.hard_state = HardState()
         self.first_index = 0
-        """0 for an empty log; one more than a snapshot's index where the log begins after one."""
+        """The lowest index in the WAL: 0 if it is empty, and the snapshot's index + 1 after a
+        reset.
+        """
         self.last_index = 0
         self.snapshot = Mark()
-        """The snapshot that was noted last, installed or not."""
+        """The last snapshot that was recorded, whether or not it was then installed."""
         self.syncs = Histogram(DISK_SECONDS)
-        """Seconds that writing and syncing a frame took."""
+        """Latency of writing and syncing a frame, in seconds."""
         self.written = 0
-        """Bytes of frames that were written since the log was opened."""
+        """Total size of the frames written since the WAL was opened."""
         self._failed = False
         self._remover = remover or ThreadPoolExecutor(1, "log-remover")
         self._removal: Future[None] | None = None
@@ -134,7 +166,7 @@ class Wal:
         self._waiting: list[bytes] = []
         self._waiting_bytes = 0
         self._lowest = self._last = 0
-        """Lowest and last index of the entries that wait; 0 when there is none."""
+        """The lowest and the last index in the pending frame; 0 if it has no entries."""
         self._waiting_state: HardState | None = None
         self._check()
         if not self._segments:
@@ -143,7 +175,10 @@ class Wal:
             self._reopen()
 
     def entries(self, after: int) -> Iterator[Entry]:
-        """The entries with an index over `after`, in order. Not to be mixed with `append`."""
+        """Yields the synced entries whose index is greater than `after`, in order.
+
+        Do not append to the WAL while iterating. Raises CorruptWalError and OSError.
+        """
         for position, segment in enumerate(self._segments):
             if segment.last <= after:
                 continue
@@ -164,12 +199,12 @@ class Wal:
                     yield kept[index]
 
     def append(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
-        """`write` and `sync`: returns when all of it is on disk."""
+        """Calls `write` and `sync`: the entries and the hard state are durable on return."""
         self.write(entries, hard_state)
         self.sync()
 
     def write(self, entries: Sequence[Entry], hard_state: HardState | None = None) -> None:
-        """Adds to the frame that the next `sync` writes. A crash before that may lose it."""
+        """Adds entries and a hard state to the pending frame. They are not durable until `sync`."""
         parts = self._waiting
         for entry in entries:
             data = entry.data
@@ -187,21 +222,24 @@ class Wal:
             self._waiting_state = hard_state
             parts += _hard_state_record(hard_state)
         if self._waiting_bytes > _FULL_FRAME:
-            with suppress(NoRoomError):  # then the frame waits for the next sync
+            with suppress(NoRoomError):  # the frame stays pending until the next sync
                 self.sync()
 
     def sync(self) -> None:
-        """Writes everything that was added since the last sync, and returns when it is on disk.
-        Blocks, without the GIL. Raises OSError, and NoRoomError when the frame has to wait.
+        """Writes the pending frame, and returns when it is durable. Blocks, releasing the GIL.
+
+        Raises:
+            DiskFullError: There is no space for a new segment. The frame stays pending.
+            OSError: This write or an earlier one failed. The WAL cannot be used any more.
         """
         if self._failed:
-            raise OSError("the log has failed before and takes no more")
+            raise OSError("the WAL rejects writes after an earlier I/O error: restart the member")
         if not self._waiting:
             return
         frame = _frame(self._waiting)
         try:
             first = self._lowest or self.last_index + 1
-            # A segment's name has its lowest index: entries with a lower one need a new segment.
+            # A segment's name states its lowest index, so a lower index needs a new segment.
             if self._offset + len(frame) > SEGMENT_BYTES or first < self._segments[-1].first:
                 self._roll(first)
             began = monotonic()
@@ -222,16 +260,20 @@ class Wal:
         self._lowest = self._last = 0
 
     def note_snapshot(self, index: int, term: int) -> None:
-        """Notes, on disk, that a snapshot is about to be installed. After a crash, this explains to
-        `reconcile` why the state machine is at `index` and the log is not.
+        """Durably records that a snapshot is about to be installed.
+
+        After a crash, the record lets `reconcile` tell an interrupted installation, which leaves
+        the state machine ahead of the WAL, from lost entries.
         """
         self._waiting += _mark_record(_KIND_SNAPSHOT, Mark(index, term))
         self.sync()
         self.snapshot = Mark(index, term)
 
     def reset(self, index: int, term: int) -> None:
-        """Drops all entries: the log begins after a snapshot. A crash leaves it as it was or will
-        be.
+        """Drops all entries and restarts the WAL after the snapshot at `index` and `term`.
+
+        The reset is atomic: a crash leaves either the old WAL or the new one. The hard state is
+        kept. Raises OSError.
         """
         self.sync()
         self.snapshot = Mark(index, term)
@@ -246,22 +288,25 @@ class Wal:
         self.first_index, self.last_index = index + 1, index
 
     def reconcile(self, applied: int) -> None:
-        """Finishes a reset that a crash has prevented. `applied` is the state machine's index. If
-        that is the index of the last noted snapshot, and the log has no entry of that index and
-        term, then the snapshot was installed, and the log is still the one from before.
+        """Completes a `reset` that a crash prevented. `applied` is the backend's applied index.
+
+        If `applied` is the index of the last recorded snapshot, and the WAL has no entry with that
+        index and term, then the snapshot was installed but the WAL was not reset.
         """
         index, term = self.snapshot.index, self.snapshot.term
         if applied != index or not index or self.first_index > index:
             return
         entry = next(self.entries(index - 1), None) if self.last_index >= index else None
-        # If the log has the entry of that index and term, it leads to the snapshot: all entries
-        # before it are the same, too (paper, figure 3, log matching).
+        # A WAL that has the entry with this index and term already matches the snapshot, and so do
+        # all earlier entries (Log Matching Property, Raft paper, figure 3).
         if entry is None or entry.term != term:
             self.reset(index, term)
 
     def drop_before(self, index: int) -> None:
-        """Removes the segments whose entries are all below `index`, in the background. The next
-        call, or `close`, raises an error of that.
+        """Deletes, in the background, the segments whose entries are all below `index`.
+
+        The last segment is always kept. The backend must have been flushed up to `index - 1`. If
+        the deletion fails, the next call that waits for it, or `close`, raises the error.
         """
         number = 0
         while number < len(self._segments) - 1 and self._segments[number].last < index:
@@ -270,10 +315,11 @@ class Wal:
 
     @property
     def segments(self) -> int:
-        """How many files the log has."""
+        """The number of segment files."""
         return len(self._segments)
 
     def close(self) -> None:
+        """Closes the WAL and waits for background deletions. A pending frame is discarded."""
         if self._fd >= 0:
             os.close(self._fd)
             self._fd = -1
@@ -281,13 +327,14 @@ class Wal:
         self._remover.shutdown()
 
     def _finish_removal(self) -> None:
+        """Makes a background deletion run at full speed, waits for it, and raises its error."""
         if self._removal is not None:
             removal, self._removal = self._removal, None
             self._awaits_removal = True
             removal.result()
 
     def _drop(self, number: int) -> None:
-        """Begins to remove the first segments."""
+        """Starts deleting the oldest `count` segments."""
         if number:
             self._finish_removal()
             paths = [segment.path for segment in self._segments[:number]]
@@ -297,18 +344,21 @@ class Wal:
             self.first_index = self._segments[0].first
 
     def _remove(self, paths: list[Path]) -> None:
-        """Removes segments, the oldest first, so that a crash leaves no gap."""
+        """Deletes segment files, oldest first, so that a crash leaves no gap."""
         for path in paths:
             remove_in_steps(path, lambda: self._awaits_removal)
 
     def _roll(self, first: int) -> None:
-        # Room for the next segment comes first: if there is none, nothing has changed.
+        """Closes the current segment and starts a new one, whose lowest index is `first`."""
+        # Allocate first, so that a full disk leaves the current segment unchanged.
         descriptor = self._make_room()
         self._end_segment()
         self._start_segment(first, descriptor)
 
     def _make_room(self) -> int:
-        """The descriptor of a new file with a segment's space. Leaves room for the keyspace."""
+        """Like `_allocate_segment`, but raises DiskFullError unless enough space remains for the
+        backend.
+        """
         free, size = self._disk_space(self.directory)
         kept = min(_KEPT_FREE, size // _KEPT_PART)
         if free < SEGMENT_BYTES + kept:
@@ -317,13 +367,14 @@ class Wal:
                 return self._make_room()
             raise NoRoomError(
                 errno.ENOSPC,
-                f"{os.strerror(errno.ENOSPC)}: {free >> 20} MiB are free, a new segment of the log"
-                f" needs {SEGMENT_BYTES + kept >> 20} MiB to be",
+                f"{os.strerror(errno.ENOSPC)}: {free >> 20} MiB are free, but a new WAL segment"
+                f" requires {SEGMENT_BYTES + kept >> 20} MiB of free space",
                 str(self.directory),
             )
         return self._open_next()
 
     def _open_next(self) -> int:
+        """Preallocates a segment under its temporary name, and returns its file descriptor."""
         unfinished = self.directory / _UNFINISHED
         descriptor = os.open(unfinished, os.O_CREAT | os.O_TRUNC | os.O_WRONLY, 0o600)
         try:
@@ -337,13 +388,13 @@ class Wal:
         return descriptor
 
     def _end_segment(self) -> None:
-        """Cuts the segment off after its last frame, and closes it."""
+        """Truncates the current segment after its last frame, and closes it."""
         os.ftruncate(self._fd, self._offset)
         os.close(self._fd)
         self._fd = -1
 
     def _start_segment(self, first: int, descriptor: int, begins: bool = False) -> None:
-        """The file that `_open_next` made gets its name when its first frame is on disk."""
+        """Makes a preallocated file the current segment: syncs its first frame, then renames it."""
         sequence = self._segments[-1].sequence + 1 if self._segments else 1
         path = self.directory / f"{sequence:016d}-{first:020d}.log"
         self._fd, self._offset = descriptor, 0
@@ -353,8 +404,9 @@ class Wal:
         self._segments.append(_Segment(sequence, path, first, first - 1))
 
     def _reopen(self) -> None:
+        """Opens the last segment for appending."""
         self._fd = os.open(self._segments[-1].path, os.O_WRONLY)
-        # Bytes after the last frame are a torn frame: they become zeros again.
+        # Any data after the last valid frame is a torn frame. Replace it with zeros.
         os.ftruncate(self._fd, self._offset)
         syscalls.allocate(self._fd, SEGMENT_BYTES)
         if self._offset:
@@ -363,7 +415,10 @@ class Wal:
             self._write_beginning()
 
     def _write_beginning(self, begins: bool = False) -> None:
-        """Repeats the hard state and the snapshot's mark: earlier segments may be dropped."""
+        """Writes a segment's first frame, which repeats the hard state and the snapshot record.
+
+        Earlier segments can then be deleted. With `is_reset`, the frame also invalidates them.
+        """
         records = [*_hard_state_record(self.hard_state)]
         if self.snapshot.index:
             records += _mark_record(_KIND_BEGINNING if begins else _KIND_SNAPSHOT, self.snapshot)
@@ -373,7 +428,9 @@ class Wal:
         syscalls.sync(self._fd)
 
     def _check(self) -> None:
-        """Reads all frames: finds the ends of the log, the hard state, and damage."""
+        """Reads all frames to recover the index range and the hard state. Raises
+        CorruptWalError.
+        """
         begins_at = 0
         damage: DamagedLogError | None = None
         for position, segment in enumerate(self._segments):
@@ -404,7 +461,7 @@ class Wal:
             self.first_index = self._segments[0].first if self.last_index else 0
 
     def _on_bad_frame(self, position: int) -> "Callable[[bytes, int], None]":
-        """A function for `_frames` that notes a torn tail, and raises DamagedLogError else."""
+        """Returns a callback for `_frames` that records a torn tail or raises CorruptWalError."""
         segment = self._segments[position]
         is_last = position == len(self._segments) - 1
 
@@ -421,10 +478,10 @@ class Wal:
 
 @dataclass(slots=True)
 class ReadableLog:
-    """What is left of a log that may have corrupt frames."""
+    """The readable contents of a WAL that may have corrupt frames."""
 
     entries: dict[int, Entry]
-    """By index, in order. Some indexes may be missing."""
+    """The entries by index, in order. Some indexes may be missing."""
     errors: list[str]
     commit: int = 0
     """The entries up to this index are committed."""
@@ -492,7 +549,7 @@ def _intact_frames(directory: Path, errors: list[str]) -> Iterator[list[tuple[in
 
 
 def is_unused(directory: Path) -> bool:
-    """Whether a directory has no log, or one that was opened and never written."""
+    """Returns whether a directory has no WAL, or only one that was created and never written to."""
     paths = list(directory.glob("*.log"))
     if len(paths) > 1:
         return False
@@ -529,7 +586,7 @@ def _frame(records: list[bytes]) -> bytes:
 
 
 def _with_zeros(frame: bytes, offset: int) -> bytes:
-    """A frame for an offset, and the zeros that are written with it: see `_ZEROED`."""
+    """Returns the frame to write at `offset`, with any padding: see `_ZERO_FILL_EXTENT_BYTES`."""
     end = offset + len(frame)
     if len(frame) > _SHORT_FRAME or (offset - 1) // _ZEROED == (end - 1) // _ZEROED:
         return frame
@@ -555,7 +612,11 @@ def _entry(kind: int, body: bytes) -> Entry:
 def _frames(
     path: Path, on_bad_frame: Callable[[bytes, int], None]
 ) -> Iterator[tuple[int, list[tuple[int, bytes]]]]:
-    """The frames of a segment: offset of the end, and records (kind, body)."""
+    """Yields the end offset and the (kind, body) records of each frame of a segment.
+
+    At the first invalid frame, calls `on_bad_frame` with the segment's data and the offset, and
+    stops.
+    """
     data = _contents(path)
     offset = 0
     while offset < len(data):
@@ -580,7 +641,7 @@ def _records(data: bytes, offset: int, end: int) -> list[tuple[int, bytes]]:
 
 
 def _contents(path: Path) -> bytes:
-    """A segment's bytes, without the end of the file where nothing was ever written."""
+    """Returns a segment's bytes, without the preallocated tail that was never written."""
     with path.open("rb") as file:
         fd, end = file.fileno(), 0
         with suppress(OSError):  # no data after `end`
@@ -591,7 +652,7 @@ def _contents(path: Path) -> bytes:
 
 
 def _frame_end(data: bytes, offset: int) -> int | None:
-    """Where the frame at an offset ends; None when it is not whole."""
+    """Returns the end offset of the frame at `offset`, or None if it is incomplete or invalid."""
     if offset + _FRAME.size > len(data):
         return None
     magic, crc, length, length_crc = _FRAME.unpack_from(data, offset)
@@ -606,8 +667,10 @@ def _frame_end(data: bytes, offset: int) -> int | None:
 
 
 def _is_torn(data: bytes, offset: int) -> bool:
-    """Whether a bad frame looks like a last write that did not get to its end: no whole frame
-    follows, and a sector of it is still zeros, or missing.
+    """Returns whether an invalid frame can be explained by an interrupted last write.
+
+    That requires that no valid frame follows it, and that one of its sectors is missing or all
+    zeros.
     """
     if len(data[offset:].rstrip(b"\0")) < _FRAME.size:
         return True

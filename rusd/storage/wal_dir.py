@@ -8,9 +8,11 @@ from rusd.storage.datadir import replace_file, sync_directory, wal_directory
 from rusd.storage.wal import is_unused
 
 _NOTE: Final = "LOG"
-"""A file in the data directory: the path of --wal-dir at the last start, if it was ever set."""
+"""The file in the data directory that records --wal-dir as of the last start, if it was
+ever set.
+"""
 WAL_ID_FILE: Final = "WAL-ID"
-"""With --wal-dir, the same random ID is stored beside the database and beside the WAL."""
+"""The file that pairs a separate WAL directory with its database: both hold the same random ID."""
 
 
 def last_log(data: Path, wal: str) -> Path:
@@ -31,27 +33,30 @@ def last_log(data: Path, wal: str) -> Path:
 
 
 def find_log(data: Path, wal: str) -> Path:
-    """As `wal_directory`. Raises OSError when --wal-dir was changed and the log was not moved."""
+    """Returns the WAL directory to use at startup, and records a change of --wal-dir (`wal`).
+
+    Raises OSError if --wal-dir was changed but the WAL files were not moved.
+    """
     folder, note = wal_directory(data, wal).absolute(), data / _NOTE
     last = note.read_text(encoding="utf-8").rstrip("\n") if note.exists() else ""
     before = wal_directory(data, last).absolute()
     if folder != before:
         if is_unused(folder) and not is_unused(before):
-            for path in folder.glob("*.log"):  # rusd 0.1.0 began a new log there
+            for path in folder.glob("*.log"):  # rusd 0.1.0 created an empty WAL there
                 path.unlink()
             raise OSError(
-                f"the member's log is still in {before}: move its files to {folder}, "
-                "or leave --wal-dir as it was"
+                f"the member's WAL is still in {before}: move its files to {folder}, "
+                "or restore the previous --wal-dir"
             )
         replace_file(note, f"{folder}\n" if wal else "")
     return folder
 
 
 def is_foreign_log(data: Path, wal: str) -> bool:
-    """Whether --wal-dir has a WAL that was written for another database. Raises OSError.
+    """Returns whether the WAL in --wal-dir was written for another database. Raises OSError.
 
-    Entries name no database, so replaying them would silently merge two histories. A WAL without
-    an ID was written by 0.1.0, or was moved here without it, and cannot be checked.
+    Entries do not identify their database, so replaying them would silently merge two histories. A
+    WAL without an ID cannot be checked: 0.1.0 wrote it, or it was moved here without the ID file.
     """
     if not wal or not any(Path(wal).glob("*.log")):
         return False
@@ -62,8 +67,8 @@ def pair_log(data: Path, wal: str) -> None:
     """Marks --wal-dir, if it is set, as the WAL of the database in `data`. Raises OSError."""
     if not wal or _read_id(data / "member") == _read_id(Path(wal)) != "":
         return
-    # A new WAL gets a new ID, so that the one it has replaced is refused if it returns.
-    # In this order, a crash leaves no mismatch.
+    # A new WAL gets a new ID, so that the WAL it replaced is rejected if it reappears. The order of
+    # the steps ensures that a crash leaves no mismatch.
     (Path(wal) / WAL_ID_FILE).unlink(missing_ok=True)
     sync_directory(Path(wal))
     text = f"{secrets.token_hex(16)}\n"

@@ -1,4 +1,4 @@
-"""Reads and writes bbolt databases: the file format in which etcd keeps its data."""
+"""Reads and writes bbolt databases, the file format of etcd's backend and snapshots."""
 
 from rusd.backup.bbolt.layout import BboltError
 from rusd.backup.bbolt.reader import Database

@@ -1,4 +1,4 @@
-"""Checks that every page of a file is either used once, or free."""
+"""Checks that every page of a bbolt file is either referenced exactly once or in the freelist."""
 
 from typing import Final
 
@@ -11,10 +11,10 @@ _FREE: Final = 2
 
 
 class Accounting:
-    """The use of each page, when `visit` was called for every page of all trees."""
+    """Tracks the use of each page. Call `visit` for every page of every bucket, then `finish`."""
 
     def __init__(self, database: Database) -> None:
-        """Raises BboltError when a meta page, the root or the freelist is damaged."""
+        """Raises BboltError if a meta page, the root bucket or the freelist is corrupt."""
         if database.damaged_meta is not None:
             raise database.damaged_meta
         self._pages = bytearray(database.meta.pages)
@@ -23,22 +23,26 @@ class Accounting:
         freelist = database.meta.freelist
         for number in database.free_pages(self.visit):
             if not 2 <= number < len(self._pages):
-                raise BboltError(freelist, f"the freelist has page {number}, which is not there")
+                raise BboltError(freelist, f"the freelist has page {number}, which is out of range")
             if self._pages[number] != _UNKNOWN:
-                raise BboltError(number, "it is in the freelist, and is there twice or in use")
+                raise BboltError(number, "in the freelist twice, or both free and in use")
             self._pages[number] = _FREE
         database.visit_root(self.visit)
 
     def visit(self, number: int, count: int) -> None:
-        """Notes that `count` pages from `number` on are used, as one node. Raises BboltError."""
+        """Marks `count` pages, starting at page `number`, as used by one node. Raises
+        BboltError.
+        """
         for page in range(number, number + count):
             if self._pages[page] == _FREE:
-                raise BboltError(page, "it is used, and in the freelist")
+                raise BboltError(page, "both in use and in the freelist")
             if self._pages[page] == _USED:
-                raise BboltError(page, "it is used twice")
+                raise BboltError(page, "referenced twice")
             self._pages[page] = _USED
 
     def finish(self) -> None:
-        """Raises BboltError for a page that is neither used nor free. To be called at the end."""
+        """Raises BboltError if a page is neither used nor free. Call it after visiting
+        all pages.
+        """
         if self._knows_free and (lost := self._pages.find(_UNKNOWN)) >= 0:
-            raise BboltError(lost, "it is neither used nor in the freelist")
+            raise BboltError(lost, "neither in use nor in the freelist")

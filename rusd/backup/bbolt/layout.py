@@ -1,22 +1,23 @@
-"""How a bbolt file is laid out: its pages and their content. All integers are little-endian.
+"""The bbolt file format. All integers are little-endian.
 
-A file is a row of pages of one size. A page has a head and runs on over `overflow` further pages:
+A file is a sequence of equally sized pages. A page starts with a header, and its content continues
+on `overflow` further pages:
 
-    head      page id (8), kind (2), count (2), overflow (4)
+    header    page id (8), kind (2), count (2), overflow (4)
 
-Pages 0 and 1 are meta pages, written in turn; the valid one with the higher transaction counts:
+Pages 0 and 1 are meta pages, written alternately. The valid one with the higher txid is current:
 
     meta      magic (4), version (4), page size (4), flags (4), root bucket's header (16),
-              page of the freelist (8), pages in use (8), transaction (8), FNV-1a 64 of that (8)
+              freelist page (8), pages in use (8), txid (8), FNV-1a 64 of these fields (8)
 
-The freelist page lists the unused pages. A bucket is a B+ tree of other pages. A node of the tree
-has first the heads of its items, then the items' bytes; a position counts from the item's own head:
+The freelist page lists the unused pages. A bucket is a B+ tree of pages. A node holds its element
+headers, followed by the keys and values. A position is relative to the element's own header:
 
-    branch    position (4), key's size (4), page id (8)             for each child, by its first key
-    leaf      flags (4), position (4), key's size (4), value's size (4)               for each item
+    branch    position (4), key size (4), page id (8)               per child, with its first key
+    leaf      flags (4), position (4), key size (4), value size (4)                      per item
 
-An item with flag 1 is a bucket: its value is that bucket's header (root page, sequence), and, when
-the root page is 0, the bucket's one leaf page itself.
+An item with flag 1 is a bucket. Its value is the bucket header (root page, sequence). If the root
+page is 0, the bucket is inline: its only leaf page follows the header.
 """
 
 from struct import Struct
@@ -24,12 +25,12 @@ from typing import Final
 
 HEAD: Final = Struct("<QHHI")
 META: Final = Struct("<IIIIQQQQQ")
-"""Without the checksum that follows."""
+"""The fields of a meta page, without the checksum that follows them."""
 CHECKSUM: Final = Struct("<Q")
 BRANCH: Final = Struct("<IIQ")
 LEAF: Final = Struct("<IIII")
 BUCKET: Final = Struct("<QQ")
-"""Page id of its root, sequence."""
+"""A bucket header: root page ID and sequence."""
 
 KIND_BRANCH: Final = 0x01
 KIND_LEAF: Final = 0x02
@@ -46,11 +47,13 @@ MAGIC: Final = 0xED0CDAED
 VERSION: Final = 2
 FLAG_BUCKET: Final = 0x01
 NO_FREELIST: Final = 2**64 - 1
-"""In place of the freelist's page, when the freelist was not stored."""
+"""The freelist's page ID in a file that does not store a freelist."""
 MANY: Final = 0xFFFF
-"""A freelist's count when the real one is in the first eight bytes of its body."""
+"""A freelist page's count if the actual count is in the first eight bytes of its body."""
 PAGE_SIZES: Final = tuple(1 << power for power in range(10, 17))
-"""1 KiB to 64 KiB: a bbolt file has the page size of the machine that made it."""
+"""The supported page sizes, 1 KiB to 64 KiB. bbolt uses that of the machine that creates
+the file.
+"""
 MAX_KEY: Final = 32768
 
 _FNV_BASIS: Final = 0xCBF29CE484222325
@@ -58,7 +61,7 @@ _FNV_PRIME: Final = 0x100000001B3
 
 
 class BboltError(Exception):
-    """A file that is no whole bbolt database. The text names the page."""
+    """The file is not a valid bbolt database. The message names the corrupt page."""
 
     def __init__(self, page: int, what: str) -> None:
         super().__init__(f"page {page}: {what}")
@@ -66,7 +69,7 @@ class BboltError(Exception):
 
 
 def fnv1a(data: bytes) -> int:
-    """The 64-bit FNV-1a hash, by which a meta page is checked."""
+    """Returns the 64-bit FNV-1a hash of `data`, which is the checksum of a meta page."""
     result = _FNV_BASIS
     for byte in data:
         result = (result ^ byte) * _FNV_PRIME & 0xFFFFFFFFFFFFFFFF

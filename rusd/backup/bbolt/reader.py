@@ -1,4 +1,4 @@
-"""Reads a bbolt file through a memory map. Damage gives a BboltError that names the page."""
+"""Reads a bbolt file through a memory map. Corruption raises a BboltError that names the page."""
 
 import mmap
 import os
@@ -33,22 +33,26 @@ from rusd.backup.bbolt.layout import (
 
 Item = tuple[bytes, bytes]
 Visit = Callable[[int, int], None]
-"""Called for each page that a pass visits, with its id and its length in pages."""
+"""A callback for each page that a traversal reads: its ID, and its length including
+overflow pages.
+"""
 _DEPTH: Final = 64
-"""Most levels of a tree: with two children a branch, no file can have more."""
+"""The maximum depth of a tree. With two children per branch, no valid file is deeper."""
 
 
 class Meta(NamedTuple):
+    """The fields of a meta page that are needed to read the file."""
+
     page_size: int
     root: int
     freelist: int
     pages: int
-    """Number of pages in use: the file may end after them."""
+    """The number of pages in use (the high water mark). The file may end after them."""
     transaction: int
 
 
 class Page(NamedTuple):
-    """A page, with the overflow pages that it continues on. `body` begins with the page's head."""
+    """A page with its overflow pages. `body` starts with the page header."""
 
     id: int
     kind: int
@@ -58,7 +62,9 @@ class Page(NamedTuple):
 
 
 class Child(NamedTuple):
-    """A page of a tree, and the keys that may be in it: from `first` on, before `end`."""
+    """A page of a tree, and the range of keys that it may hold: `first` inclusive, `end`
+    exclusive.
+    """
 
     page: int
     first: bytes | None
@@ -66,17 +72,17 @@ class Child(NamedTuple):
 
 
 class Bucket(NamedTuple):
-    """Where a bucket is: on a page of its own, or, with `root` 0, in `inline`."""
+    """The location of a bucket: its root page, or the bytes in `inline` if `root` is 0."""
 
     holder: int
-    """The page that has the bucket's header."""
+    """The page that contains the bucket's header."""
     root: int
     sequence: int
     inline: bytes
 
 
 class Leaf(NamedTuple):
-    """The items of a leaf page, in key order: each has flags, a key and a value."""
+    """The items of a leaf page in key order, as parallel lists of flags, keys and values."""
 
     page: int
     flags: tuple[int, ...]
@@ -85,12 +91,12 @@ class Leaf(NamedTuple):
 
 
 class Database:
-    """An open file. Raises OSError when it cannot be read, BboltError when it is damaged."""
+    """An open, read-only bbolt file. Raises OSError on I/O errors and BboltError on corruption."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
         self.damaged_meta: BboltError | None = None
-        """The error in the other meta page, if one of the two is damaged."""
+        """The error of the unused meta page, if one of the two is corrupt."""
         with path.open("rb") as file:
             self.file_size = os.fstat(file.fileno()).st_size
             if self.file_size < HEAD.size + META.size + CHECKSUM.size:
@@ -102,7 +108,7 @@ class Database:
             if self.meta.pages * self.meta.page_size > self.file_size:
                 raise BboltError(
                     self.file_size // self.meta.page_size,
-                    f"the file ends here; {self.meta.pages} pages are in use",
+                    f"the file is truncated here; {self.meta.pages} pages are in use",
                 )
             self.buckets = self._buckets()
         except BaseException:
@@ -116,44 +122,48 @@ class Database:
         self.close()
 
     def close(self) -> None:
-        """Lets go of the file, once nothing that was read refers to it any more."""
+        """Closes the file. The memory map stays until no page that was read refers to it."""
         self.buckets = {}
         self._view.release()
         try:
             self._map.close()
         except BufferError:
-            # An exception that is being raised refers to a page: the map is freed with it.
+            # A propagating exception refers to a page. The map is freed with the exception.
             return
 
     @property
     def size(self) -> int:
-        """Bytes that are in use, from the file's beginning."""
+        """The size of the pages in use, in bytes."""
         return self.meta.pages * self.meta.page_size
 
     def items(self, bucket: bytes, visit: Visit | None = None) -> Iterator[Item]:
-        """The items of a bucket, in key order; none where there is no such bucket."""
+        """Yields a bucket's keys and values in key order, or nothing if the bucket does
+        not exist.
+        """
         for keys, values in self.pages(bucket, visit):
             yield from zip(keys, values, strict=True)
 
     def pages(
         self, bucket: bytes, visit: Visit | None = None
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
-        """As `items`, but a page's keys and values at a time, which is faster."""
+        """Yields a bucket's keys and values one leaf page at a time, which is faster than
+        `items`.
+        """
         found = self.buckets.get(bucket)
         if found is None:
             return
         for number, flags, keys, values in self._leaves(found, visit):
             if any(flags):
                 key = next(key for key, flag in zip(keys, flags, strict=True) if flag)
-                raise BboltError(number, f"key {_shown(key)} is a bucket within a bucket")
+                raise BboltError(number, f"key {_shown(key)} is a nested bucket")
             yield keys, values
 
     def visit_root(self, visit: Visit) -> None:
-        """Visits the pages that the buckets' names are on."""
+        """Calls `visit` for each page of the root bucket, which holds the names of the buckets."""
         self._buckets(visit)
 
     def free_pages(self, visit: Visit | None = None) -> memoryview:
-        """The ids of the freelist, as 8-byte integers; empty when it was not stored."""
+        """Returns the page IDs in the freelist as 8-byte integers, or none if it was not stored."""
         if self.meta.freelist == NO_FREELIST:
             return memoryview(b"").cast("Q")
         page = self.page(self.meta.freelist)
@@ -170,16 +180,18 @@ class Database:
         return page.body[start : start + 8 * count].cast("Q")
 
     def page(self, number: int) -> Page:
-        """A page in use, with its overflow pages; no meta page."""
+        """Returns the page with ID `number`, including its overflow pages. It must not be a meta
+        page.
+        """
         size = self.meta.page_size
         if not 2 <= number < self.meta.pages:
             raise BboltError(number, f"outside of the {self.meta.pages} pages in use")
         start = number * size
         own, kind, count, overflow = HEAD.unpack_from(self._view, start)
         if own != number:
-            raise BboltError(number, f"it says that it is page {own}")
+            raise BboltError(number, f"its header has the page ID {own}")
         if number + overflow >= self.meta.pages:
-            raise BboltError(number, f"it runs on over {overflow} pages, past the last one")
+            raise BboltError(number, f"its {overflow} overflow pages extend past the last page")
         return Page(
             number, kind, count, overflow + 1, self._view[start : start + (overflow + 1) * size]
         )
@@ -189,14 +201,14 @@ class Database:
         problems: list[BboltError] = []
         sizes = [*PAGE_SIZES]
         for number in (0, 1):
-            # If the first page is damaged, the page size is not known: the second one is looked for
-            # with all sizes.
+            # If the first meta page is corrupt, the page size is unknown, so try every size to find
+            # the second one.
             best: BboltError | None = None
             for size in sizes:
                 try:
                     meta = self._read_meta(number, number * size)
                     if number and meta.page_size != size:
-                        raise BboltError(number, f"it speaks of pages of {meta.page_size} bytes")
+                        raise BboltError(number, f"inconsistent page size {meta.page_size}")
                 except BboltError as error:
                     best = best or error
                     continue
@@ -204,7 +216,7 @@ class Database:
                 sizes = [meta.page_size]
                 break
             else:
-                assert best is not None, "there are sizes"
+                assert best is not None, "at least one size was tried"
                 problems.append(best)
         if not found:
             raise problems[0]
@@ -214,20 +226,20 @@ class Database:
     def _read_meta(self, number: int, start: int) -> Meta:
         end = start + HEAD.size + META.size
         if end + CHECKSUM.size > self.file_size:
-            raise BboltError(number, "the file ends before it")
+            raise BboltError(number, "the file is truncated before this page")
         own, kind, _, _ = HEAD.unpack_from(self._view, start)
         packed = bytes(self._view[start + HEAD.size : end])
         magic, version, page_size, _, root, _, freelist, pages, transaction = META.unpack(packed)
         if magic != MAGIC:
-            raise BboltError(number, "no bbolt database: the meta page's magic number is not there")
+            raise BboltError(number, "not a bbolt database: invalid magic number")
         if version != VERSION:
             raise BboltError(number, f"format version {version}, not {VERSION}")
         if CHECKSUM.unpack_from(self._view, end)[0] != fnv1a(packed):
             raise BboltError(number, "the meta page's checksum is wrong")
         if own != number or kind != KIND_META:
-            raise BboltError(number, f"the head of page {own}, a {_kind(kind)} page")
+            raise BboltError(number, f"expected a meta page, found {_kind(kind)} page {own}")
         if page_size not in PAGE_SIZES:
-            raise BboltError(number, f"pages of {page_size} bytes")
+            raise BboltError(number, f"unsupported page size {page_size}")
         return Meta(page_size, root, freelist, pages, transaction)
 
     def _buckets(self, visit: Visit | None = None) -> dict[bytes, Bucket]:
@@ -236,9 +248,9 @@ class Database:
         for leaf in self._leaves(root, visit):
             for flags, name, value in zip(leaf.flags, leaf.keys, leaf.values, strict=True):
                 if flags != FLAG_BUCKET:
-                    raise BboltError(leaf.page, f"item {_shown(name)} of the root is no bucket")
+                    raise BboltError(leaf.page, f"item {_shown(name)} is not a bucket")
                 if len(value) < BUCKET.size:
-                    raise BboltError(leaf.page, f"the header of bucket {_shown(name)} is cut short")
+                    raise BboltError(leaf.page, f"the header of bucket {_shown(name)} is truncated")
                 page, sequence = BUCKET.unpack_from(value)
                 buckets[name] = Bucket(leaf.page, page, sequence, value[BUCKET.size :])
         return buckets
@@ -258,7 +270,7 @@ class Database:
             yield _inline(bucket)
             return
         seen = bytearray((self.meta.pages + 7) // 8)
-        # Children that are yet to be visited, a level each.
+        # For each level of the tree, the children that remain to be visited.
         levels: list[Iterator[Child]] = [iter([Child(bucket.root, None, None)])]
         while levels:
             child = next(levels[-1], None)
@@ -268,7 +280,7 @@ class Database:
             number = child.page
             page = self.page(number)
             if seen[number >> 3] & 1 << (number & 7):
-                raise BboltError(number, "it is in the tree twice")
+                raise BboltError(number, "referenced twice in the tree")
             seen[number >> 3] |= 1 << (number & 7)
             if visit is not None:
                 visit(number, page.pages)
@@ -287,19 +299,19 @@ class Database:
 def _inline(bucket: Bucket) -> Leaf:
     body = memoryview(bucket.inline)
     if len(body) < HEAD.size:
-        raise BboltError(bucket.holder, "a bucket within this page is cut short")
+        raise BboltError(bucket.holder, "an inline bucket is truncated")
     _, kind, count, overflow = HEAD.unpack_from(body)
     if kind != KIND_LEAF or overflow:
-        raise BboltError(bucket.holder, "a bucket within this page is no leaf")
+        raise BboltError(bucket.holder, "an inline bucket is not a leaf")
     leaf = _leaf(Page(bucket.holder, kind, count, 0, body))
     size = HEAD.size + count * LEAF.size + sum(map(len, chain(leaf.keys, leaf.values)))
     if size != len(body):
-        raise BboltError(bucket.holder, "a bucket within this page has more than its items")
+        raise BboltError(bucket.holder, "an inline bucket has trailing data")
     return leaf
 
 
 def _children(page: Page, child: Child) -> list[Child]:
-    """The children of a branch page, which itself is `child` of another."""
+    """Returns the children of a branch page, whose own key range is given by `child`."""
     _, _, count, _, body = page
     if not count:
         raise BboltError(page.id, "a branch without children")
@@ -312,12 +324,12 @@ def _children(page: Page, child: Child) -> list[Child]:
     for position, size, number in BRANCH.iter_unpack(body[HEAD.size : table]):
         stop = start + size
         if head + position != start or stop > len(body):
-            raise BboltError(page.id, f"the key of child page {number} is not in its place")
+            raise BboltError(page.id, f"the key of child page {number} has an invalid offset")
         keys.append(bytes(body[start:stop]))
         numbers.append(number)
         head, start = head + BRANCH.size, stop
     if child.first is not None and keys[0] < child.first:
-        raise BboltError(page.id, f"key {_shown(keys[0])} belongs elsewhere")
+        raise BboltError(page.id, f"key {_shown(keys[0])} is out of range")
     children = list(map(Child, numbers, keys, [*keys[1:], child.end]))
     for one in children:
         if one.end is not None and one.first is not None and one.first >= one.end:
@@ -326,20 +338,20 @@ def _children(page: Page, child: Child) -> list[Child]:
 
 
 def _check_bounds(leaf: Leaf, child: Child) -> None:
-    """Raises BboltError when a leaf has keys outside of the bounds that the branches above give."""
+    """Raises BboltError if a leaf has keys outside the range that its parent branches allow."""
     if child.first is None:
         return
     if not leaf.keys:
         raise BboltError(leaf.page, "a leaf without items below a branch")
     first, last = leaf.keys[0], leaf.keys[-1]
     if first < child.first or (child.end is not None and last >= child.end):
-        raise BboltError(
-            leaf.page, f"keys that belong elsewhere: {_shown(first)} to {_shown(last)}"
-        )
+        raise BboltError(leaf.page, f"keys out of range: {_shown(first)} to {_shown(last)}")
 
 
 def _leaf(page: Page) -> Leaf:
-    """The items of a leaf page, parsed together: one by one takes three times as long."""
+    """Parses all items of a leaf page in bulk. Parsing them one by one takes three times
+    as long.
+    """
     _, _, count, _, body = page
     table = HEAD.size + count * LEAF.size
     end = len(body)
@@ -350,8 +362,7 @@ def _leaf(page: Page) -> Leaf:
     del sizes[::4]
     positions = sizes[::3]
     del sizes[::3]
-    # Key, value, key, value: one comes right after the other. Where it does not, a size or a
-    # position is wrong.
+    # Keys and values alternate without gaps. Otherwise, a size or a position is corrupt.
     edges = list(accumulate(sizes, initial=table))
     starts = list(map(add, positions, range(HEAD.size, table, LEAF.size)))
     if starts != edges[:-1:2] or edges[-1] > end:
@@ -360,7 +371,7 @@ def _leaf(page: Page) -> Leaf:
             for number, start in enumerate(starts)
             if start != edges[2 * number] or edges[2 * number + 2] > end
         )
-        raise BboltError(page.id, f"item {wrong} is not in its place")
+        raise BboltError(page.id, f"item {wrong} has an invalid offset")
     data = bytes(body)
     parts = [data[start:stop] for start, stop in pairwise(edges)]
     return Leaf(page.id, flags, parts[::2], parts[1::2])

@@ -1,5 +1,7 @@
-"""Writes a bbolt file: buckets of sorted items, which are gone through twice. The first pages say
-where the root is, and the root comes last: so the file need not be kept before it is sent.
+"""Writes a bbolt file sequentially from buckets of sorted items, in two passes.
+
+The meta pages come first but refer to the root, which comes last. `measure` therefore computes the
+layout first, so that `write` can stream the file without storing it.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,20 +29,21 @@ from rusd.backup.bbolt.layout import (
 _FREELIST_PAGE: Final = 2
 
 _FULL: Final = 16
-"""A leaf is full when the next item needs another page and no more than a 16th of it is free. Large
-values would leave up to half of each page free, if one page were enough.
+"""A leaf is full when the next item needs another page and at most 1/16 of the leaf is free.
+
+With single-page leaves, large values would leave up to half of each page unused.
 """
 _LEAF_BYTES: Final = 64 << 10
-"""A leaf that is larger is full in any case: bbolt writes a leaf as a whole."""
+"""A larger leaf is always full, because bbolt rewrites a leaf as a whole."""
 
 Items = Iterable[tuple[bytes, bytes]]
-"""Keys and values of a bucket, in key order."""
+"""The keys and values of a bucket, in key order."""
 Buckets = Iterable[tuple[bytes, Items]]
-"""Names of buckets, in any order, and what is in each."""
+"""The names of buckets, in any order, each with its items."""
 
 
 class Layout(NamedTuple):
-    """What a file's first pages say of the rest."""
+    """The values that the meta pages need: page size, page count and root page ID."""
 
     page_size: int
     pages: int
@@ -48,17 +51,25 @@ class Layout(NamedTuple):
 
     @property
     def size(self) -> int:
+        """The file size in bytes."""
         return self.pages * self.page_size
 
 
 def measure(buckets: Buckets, page_size: int = 4096) -> Layout:
-    """The layout of the file that `write` makes. Raises ValueError for impossible items."""
+    """Returns the layout of the file that `write` would produce.
+
+    Raises ValueError for duplicate buckets, and for keys that are empty, too long or out of order.
+    """
     return _Writer(None, page_size).write(buckets)
 
 
 def write(file: BinaryIO, buckets: Buckets, layout: Layout) -> None:
-    """Writes a database from its first byte to its last, in the `layout` that `measure` gave."""
-    # Both meta pages name the same root, so that one whole page is enough.
+    """Writes a database sequentially, with the `layout` that `measure` returned for the same
+    buckets.
+
+    Raises ValueError if the buckets do not match the layout.
+    """
+    # Both meta pages refer to the same root, so either one is sufficient.
     for number in (0, 1):
         meta = META.pack(
             MAGIC,
@@ -74,11 +85,11 @@ def write(file: BinaryIO, buckets: Buckets, layout: Layout) -> None:
         page = HEAD.pack(number, KIND_META, 0, 0) + meta + CHECKSUM.pack(fnv1a(meta))
         file.write(page.ljust(layout.page_size, b"\0"))
     if _Writer(file, layout.page_size).write(buckets) != layout:
-        raise ValueError("the buckets are not those that were measured")
+        raise ValueError("the buckets do not match the measured layout")
 
 
 class _Writer:
-    """The pages after the meta pages. Without a file they are only counted."""
+    """Writes the pages that follow the meta pages. Without a file, it only counts them."""
 
     def __init__(self, file: BinaryIO | None, page_size: int) -> None:
         self._file, self._page_size = file, page_size
@@ -89,14 +100,15 @@ class _Writer:
         headers: dict[bytes, bytes] = {}
         for name, items in buckets:
             if name in headers:
-                raise ValueError(f"bucket {name!r} is there already")
+                raise ValueError(f"duplicate bucket {name!r}")
             headers[name] = self._tree(items, self._page_size // 4)
         root, _ = BUCKET.unpack(self._tree(sorted(headers.items()), 0, FLAG_BUCKET))
         return Layout(self._page_size, self._next, root)
 
     def _tree(self, items: Items, inline_bytes: int, flags: int = 0) -> bytes:
-        """Writes a tree and returns its bucket's header. A tree that fits in `inline_bytes` is not
-        written, but is a part of the header.
+        """Writes a bucket's B+ tree and returns its header.
+
+        A bucket that fits in `inline_bytes` is not written, but appended to the header.
         """
         levels: list[_Branch] = []
         keys: list[bytes] = []
@@ -106,7 +118,7 @@ class _Writer:
             if not last < key:
                 raise ValueError(f"key {key!r} does not come after {last!r}")
             if len(key) > MAX_KEY:
-                raise ValueError(f"a key of {len(key)} bytes")
+                raise ValueError(f"a key of {len(key)} bytes is too long")
             last = key
             needed = LEAF.size + len(key) + len(value)
             free = -size % page_size
@@ -130,7 +142,7 @@ class _Writer:
         return BUCKET.pack(root, 0)
 
     def _add(self, levels: list["_Branch"], level: int, key: bytes, page: int) -> None:
-        """Adds a page to the branch of a level, and writes that branch first if it is full."""
+        """Adds a child page to the branch at `level`, first writing that branch if it is full."""
         if level == len(levels):
             levels.append(_Branch())
         branch = levels[level]
@@ -151,7 +163,7 @@ class _Writer:
 
 
 class _Branch:
-    """The branch page of a level that is being filled."""
+    """A branch page that is being filled."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
@@ -164,7 +176,7 @@ class _Branch:
         self.size += BRANCH.size + len(key)
 
     def take(self) -> tuple[int, int, list[bytes]]:
-        """Count, size and body of the page. The branch is empty afterwards."""
+        """Returns the page's element count, size and body, and empties the branch."""
         keys, children, size = self.keys, self.children, self.size
         heads: list[bytes] = []
         position = BRANCH.size * len(keys)
@@ -176,7 +188,7 @@ class _Branch:
 
 
 def _leaf(keys: list[bytes], values: list[bytes], flags: int) -> Iterator[bytes]:
-    """The body of a leaf page. It is made only when it is written."""
+    """Yields the body of a leaf page. It is a generator, so that `measure` skips the encoding."""
     heads: list[int] = []
     data: list[bytes] = []
     position = LEAF.size * len(keys)

@@ -1,4 +1,4 @@
-"""Members and backups to test with."""
+"""Helpers that create members' data and snapshot files, for the backup tests."""
 
 import random
 from collections.abc import Iterator
@@ -45,7 +45,10 @@ IDENTITY = Identity(77, Member(ID=7, name="new", peerURLs=["http://n:2380"]))
 
 
 def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
-    """Apply puts, deletes, transactions, leases and compactions, swept or not."""
+    """Applies random puts, deletes, transactions, lease grants and compactions, and an alarm.
+
+    Only some of the compactions are carried out physically.
+    """
     keys = [b"key%d" % number for number in range(15)] + [b"\0", b"\xff\xff"]
     keyspace = site.applier.keyspace
 
@@ -82,14 +85,14 @@ def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
 
 
 def swept(keyspace: Keyspace) -> None:
-    """Sweep compacted revisions, if there are any."""
+    """Runs the pending physical compaction, if there is one."""
     if keyspace.swept < keyspace.compacted:
         for _ in sweep(keyspace):
             pass
 
 
 def exported(site: Site, target: Path) -> Path:
-    """A backup of a member, without a checksum."""
+    """Exports a member's database to `target`, without a checksum, and returns that path."""
     checkpoint = target.with_name(target.name + ".checkpoint")
     site.engine.flush()
     site.engine.checkpoint(checkpoint)
@@ -99,14 +102,14 @@ def exported(site: Site, target: Path) -> Path:
 
 
 def restored(backup: Path, data: Path, bump: Bump | None = None, wal: str = "") -> Marks:
-    """Make a data directory."""
+    """Restores a snapshot file into the data directory `data`."""
     with Backup(backup) as opened:
         return restore(opened, IDENTITY, data, wal, bump or Bump(), lambda _: None)
 
 
 @contextmanager
 def serving(data: Path, wal: str = "") -> Iterator[Applier]:
-    """The state of a member that starts in a data directory."""
+    """Recovers the state machine from a data directory, as a starting member does."""
     engine = Engine(data / "member")
     log = Wal(Path(wal) if wal else data / "member" / "wal")
     lessor = Lessor(lambda: 0.0)
@@ -120,7 +123,9 @@ def serving(data: Path, wal: str = "") -> Iterator[Applier]:
 
 
 def content(applier: Applier) -> tuple[object, ...]:
-    """All that a member has of keys and leases, at every revision that can be asked for."""
+    """Returns a member's keys at every readable revision, and its leases, alarms and
+    history hash.
+    """
     keyspace = applier.keyspace
     ranges = [
         run(read_range(keyspace, RangeRequest(key=b"\0", range_end=b"\0", revision=revision)))
@@ -134,12 +139,12 @@ def content(applier: Applier) -> tuple[object, ...]:
 
 
 def made(path: Path, records: Items, **buckets: Items) -> Path:
-    """A backup with any content."""
+    """Writes a snapshot file with arbitrary bucket contents, and returns its path."""
     named = {name.encode(): items for name, items in buckets.items()}
     return written(path, {schema.KEY: records, **named}, 4096)
 
 
 def record(main: int, key: bytes = b"k", sub: int = 0, lease: int = 0) -> tuple[bytes, bytes]:
-    """One put."""
+    """Returns the key and the value of one put in the `key` bucket."""
     kv = KeyValue(key=key, create_revision=main, mod_revision=main, version=1, lease=lease)
     return schema.pack_revision(main, sub), kv.SerializeToString()

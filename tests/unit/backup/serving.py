@@ -1,4 +1,4 @@
-"""A member that serves only a backup, to clients that have logged in as ann."""
+"""A fake gRPC server that streams a snapshot to clients authenticated as the user ann."""
 
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -20,11 +20,14 @@ TOKEN = "ann.hers"
 
 @contextmanager
 def served(answer: Answer, credentials: grpc.ServerCredentials | None = None) -> Iterator[str]:
-    """Yield host:port of a member that answers Snapshot so, by TLS if it has credentials."""
+    """Runs a server whose Snapshot method calls `handler`, and yields its host:port.
+
+    It uses TLS if `credentials` is given.
+    """
 
     def snapshot(_: SnapshotRequest, context: Any) -> Iterator[SnapshotResponse]:
         if dict(context.invocation_metadata()).get("token") != TOKEN:
-            context.abort(grpc.StatusCode.PERMISSION_DENIED, "not for you")
+            context.abort(grpc.StatusCode.PERMISSION_DENIED, "permission denied")
         yield from answer(context)
 
     def authenticate(request: AuthenticateRequest, _: Any) -> AuthenticateResponse:
@@ -45,9 +48,9 @@ def served(answer: Answer, credentials: grpc.ServerCredentials | None = None) ->
         ),
     }
     server = grpc.server(ThreadPoolExecutor(2))
-    for service, (name, handler) in methods.items():
+    for service, (name, method) in methods.items():
         server.add_generic_rpc_handlers(
-            [grpc.method_handlers_generic_handler(f"etcdserverpb.{service}", {name: handler})]
+            [grpc.method_handlers_generic_handler(f"etcdserverpb.{service}", {name: method})]
         )
     if credentials is None:
         port = server.add_insecure_port("127.0.0.1:0")
@@ -61,7 +64,7 @@ def served(answer: Answer, credentials: grpc.ServerCredentials | None = None) ->
 
 
 def in_blocks(content: bytes, block: int) -> Iterator[SnapshotResponse]:
-    """As a server sends it, in blocks of any size."""
+    """Yields `content` as Snapshot responses of `block` bytes each."""
     left = len(content)
     for start in range(0, len(content), block):
         blob = content[start : start + block]

@@ -1,4 +1,4 @@
-"""A download is there when it is whole, and not before. A pipe gets it as it arrives."""
+"""Tests of snapshot downloads: a file appears only when complete, and a pipe is streamed to."""
 
 import os
 import threading
@@ -25,7 +25,7 @@ DIGEST = sha256(CONTENT).digest()
 
 
 def saved(target: str, path: Path, password: str = "hers") -> tuple[int, list[int]]:
-    """Download; return the size, and the numbers that the progress function was given."""
+    """Downloads a snapshot, and returns its size and the arguments of the progress callbacks."""
     told: list[int] = []
 
     def begin(size: int) -> Callable[[int], None]:
@@ -39,7 +39,7 @@ def saved(target: str, path: Path, password: str = "hers") -> tuple[int, list[in
 
 @pytest.mark.parametrize("block", [7, 1000, 10_000, 100_000])
 def test_a_download_is_checked_and_saved_whole(block: int, tmp_path: Path) -> None:
-    """Wherever the blocks end, the last 32 bytes are the checksum."""
+    """The last 32 bytes are the checksum, wherever the message boundaries fall."""
     path = tmp_path / "backup"
     with served(lambda _: in_blocks(CONTENT + DIGEST, block)) as target:
         size, told = saved(target, path)
@@ -67,7 +67,7 @@ def test_a_backup_that_its_reader_does_not_take_whole_fails() -> None:
     os.close(read)
     with (
         served(lambda _: in_blocks(CONTENT + DIGEST, 1000)) as target,
-        pytest.raises(OSError, match="the program that reads the backup has ended"),
+        pytest.raises(OSError, match="the program that reads the snapshot has exited"),
     ):
         saved(target, Path(f"/dev/fd/{write}"))
     os.close(write)
@@ -86,14 +86,14 @@ def broken(context: Any) -> Iterator[SnapshotResponse]:
         (lambda _: in_blocks(CONTENT, 1000), "hers", DigestError, "SHA-256"),
         (lambda _: iter(()), "hers", DigestError, "SHA-256"),
         (broken, "hers", Failure, "the member stops"),
-        (lambda _: iter(()), "wrong", Failure, "not for you"),
+        (lambda _: iter(()), "wrong", Failure, "permission denied"),
     ],
-    ids=["wrong checksum", "wrong content", "no checksum", "nothing", "broken off", "no right"],
+    ids=["wrong checksum", "wrong content", "no checksum", "empty", "aborted", "denied"],
 )
 def test_what_is_not_whole_is_not_there(
     answer: Answer, password: str, error: type[Exception], reason: str, tmp_path: Path
 ) -> None:
-    """Nothing is left, and a file of that name stays as it was."""
+    """No temporary file remains, and an existing file of that name is unchanged."""
     path = tmp_path / "backup"
     path.write_bytes(b"the one before")
     with served(answer) as target, pytest.raises(error, match=reason):

@@ -1,4 +1,4 @@
-"""rusd starts on a data directory that etcdutl has made, and on none that an etcd has used."""
+"""Tests that rusd converts a data directory from etcdutl, but not one on which etcd has run."""
 
 import json
 import os
@@ -38,7 +38,7 @@ FOUNDERS = (
 
 
 def etcdutl_restore(programs: Path, backup: Path, data: Path, *flags: str) -> None:
-    """Make a data directory with the real etcdutl."""
+    """Restores a snapshot file into `data` with the real etcdutl."""
     command = (programs / "etcdutl", "snapshot", "restore", backup, "--data-dir", data)
     subprocess.run(
         [*command, "--skip-hash-check", *flags], check=True, capture_output=True, timeout=60
@@ -46,7 +46,7 @@ def etcdutl_restore(programs: Path, backup: Path, data: Path, *flags: str) -> No
 
 
 def files(folder: Path) -> dict[str, bytes]:
-    """The content of all files, without the zeros at their ends."""
+    """Returns the contents of all files under a directory, without trailing zeros."""
     return {
         str(path.relative_to(folder)): path.read_bytes().rstrip(b"\0")
         for path in sorted(folder.rglob("*"))
@@ -56,17 +56,19 @@ def files(folder: Path) -> dict[str, bytes]:
 
 @pytest.fixture(scope="module")
 def original(tmp_path_factory: pytest.TempPathFactory, etcd_programs: Path) -> Path:
-    """What etcdutl makes for a member that is alone, of a backup with one key."""
+    """Returns a data directory that etcdutl restored for a single member, with one key."""
     folder = tmp_path_factory.mktemp("original")
     backup = made(folder / "backup", dict([record(2)]), meta={})
     etcdutl_restore(etcd_programs, backup, folder / "data")
-    os.truncate(folder / "data" / "member" / FIRST, 4096)  # to copy it quickly: it ends with zeros
+    os.truncate(
+        folder / "data" / "member" / FIRST, 4096
+    )  # drop trailing zeros, so that copies are fast
     return folder / "data"
 
 
 @pytest.fixture
 def small(original: Path, tmp_path: Path) -> Path:
-    """A copy of it."""
+    """Returns a private copy of the data directory that etcdutl restored."""
     return shutil.copytree(original, tmp_path / "small")
 
 
@@ -76,7 +78,7 @@ def small(original: Path, tmp_path: Path) -> Path:
 async def test_a_converted_directory_is_what_rusd_would_have_restored(
     version: str, bump: Bump, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """With the same flags: keys at all revisions, leases, alarms, members and all ids."""
+    """With the same flags, both have the same history, leases, alarms, members and IDs."""
     if version == "3.5":
         programs = request.getfixturevalue("etcd_programs")
     else:
@@ -98,7 +100,7 @@ async def test_a_converted_directory_is_what_rusd_would_have_restored(
 def test_etcd_can_go_back_and_what_it_has_used_is_refused(
     small: Path, tmp_path: Path, etcd_command: Sequence[str]
 ) -> None:
-    """It ignores the files that rusd has left. Its own writes are safe from rusd."""
+    """Etcd ignores the files that rusd left, and rusd does not touch etcd's later writes."""
     ours, etcd = Member(rusd_command(), tmp_path), Member(etcd_command, tmp_path)
     small.rename(ours.data_dir)
     try:
@@ -126,7 +128,7 @@ def _append(path: Path, record: bytes) -> None:
 @pytest.mark.parametrize(
     ("name", "change", "match"),
     [
-        # An etcd that finds no majority writes nothing else.
+        # Without quorum, etcd writes nothing but this file.
         ("wal/0.tmp", Path.touch, "other files"),
         (f"wal/{1:016x}-{5:016x}.wal", Path.touch, "other files"),
         (FIRST, lambda path: _append(path, b"more"), "cannot be read"),
@@ -146,23 +148,23 @@ def test_a_log_that_etcdutl_has_not_just_made_is_refused(
 
 
 def test_a_database_that_is_ahead_of_the_log_is_refused(small: Path) -> None:
-    """An etcd has used it with a log that is elsewhere."""
+    """This happens if etcd has run on the database with a separate WAL directory."""
     ahead = {schema.CONSISTENT_INDEX: (2).to_bytes(8, "big")}
     made(small / "member" / "snap" / "db", dict([record(2)]), meta=ahead)
-    with pytest.raises(EtcdDataError, match="has writes that its log lacks"):
+    with pytest.raises(EtcdDataError, match="has writes that its WAL lacks"):
         convert(small, "", QUIET)
 
 
 STEPS = (
     *((Path, "mkdir"), (Path, "rename"), (Path, "unlink"), (os, "fsync")),
-    *((Engine, "take"), (syscalls, "write_synced")),
+    *((Engine, Engine.take.__name__), (syscalls, "write_synced")),
 )
 
 
 def test_a_crash_anywhere_leaves_etcds_directory_or_the_converted_one(
     original: Path, tmp_path: Path
 ) -> None:
-    """Each start finds what the crashes before it have left."""
+    """Each attempt starts from the files that the previous crashes left."""
     before, data = files(original), tmp_path / "data"
     seen: list[bool] = []
     for survived in range(200):

@@ -1,4 +1,4 @@
-"""The program that converts: it stops when it should, and says why."""
+"""Tests of the export worker process and of the snapshot that it writes."""
 
 import random
 import sys
@@ -13,7 +13,7 @@ from tests.unit.node.snapshot.transferring import SENDER, site
 
 
 async def test_the_program_ends_with_the_member_that_started_it(tmp_path: Path) -> None:
-    """Also while nobody reads what it writes."""
+    """The worker must exit even while it is blocked on a full pipe."""
     async with site(tmp_path / "member", SENDER) as member:
         fill(member, random.Random(1))
         exported(member, tmp_path / "backup")
@@ -24,12 +24,12 @@ async def test_the_program_ends_with_the_member_that_started_it(tmp_path: Path) 
         assert parent.stderr is not None
         (size,) = SIZE.unpack(parent.stdout.read(SIZE.size))
         parent.kill()
-        assert parent.stderr.read() == b"", "both have ended"
+        assert parent.stderr.read() == b"", "both have exited"
         assert len(parent.stdout.read()) < size
 
 
 async def test_a_backup_has_the_rows_that_each_etcd_writes(tmp_path: Path) -> None:
-    """Also for a member without users: `etcdutl snapshot status` counts them."""
+    """`etcdutl snapshot status` counts these rows, so a member without users needs them too."""
     async with site(tmp_path / "member", SENDER) as member:
         fill(member, random.Random(1))
         with Database(exported(member, tmp_path / "backup")) as backup:

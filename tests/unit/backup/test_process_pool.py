@@ -1,4 +1,4 @@
-"""Work in other processes: its exceptions are raised here, and no process is left running."""
+"""Tests of the process pool: exceptions reach the parent, and no process is left running."""
 
 import os
 import signal
@@ -16,7 +16,7 @@ SECONDS = 30.0
 
 
 def test_work_begins_with_what_is_in_memory_and_all_of_it_is_done(tmp_path: Path) -> None:
-    """More than run at the same time."""
+    """There are more tasks than the concurrency limit."""
 
     def write(name: str) -> None:
         (tmp_path / name).write_text(name)
@@ -37,7 +37,6 @@ def one(work: Callable[[], None]) -> None:
 
 
 def test_what_it_raises_is_raised_here() -> None:
-    """With its text."""
 
     def fail() -> None:
         raise OSError("the disk is full")
@@ -47,13 +46,12 @@ def test_what_it_raises_is_raised_here() -> None:
 
 
 def test_a_process_that_is_killed_is_an_error() -> None:
-    """As one may be that takes too much memory."""
+    """The OOM killer may kill a worker, for example."""
     with pytest.raises(OSError, match="was killed"):
         one(lambda: os.kill(os.getpid(), signal.SIGKILL))
 
 
 def test_who_gives_up_leaves_no_process() -> None:
-    """For any exception."""
 
     def give_up() -> None:
         with Forks(2) as forks:

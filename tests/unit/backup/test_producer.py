@@ -1,4 +1,4 @@
-"""A running member's backups: whole, bounded in number, and removed after use."""
+"""Tests of a running member's backups: they are complete, limited in number, and cleaned up."""
 
 import asyncio
 import sys
@@ -16,7 +16,7 @@ from tests.unit.running import SECONDS, until
 
 @asynccontextmanager
 async def opened(directory: Path) -> AsyncIterator[tuple[Site, Backups]]:
-    """A member that has something to back up."""
+    """Yields a member with data and its backup producer. Checks that no checkpoint is left."""
     async with site(directory / "member", SENDER) as member:
         member.fill(100)
         backups = Backups(member.engine)
@@ -31,7 +31,7 @@ async def opened(directory: Path) -> AsyncIterator[tuple[Site, Backups]]:
 async def test_only_a_large_backup_takes_a_process(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """To start one costs 0.2 s of the processor. The content is the same."""
+    """Starting a process costs 0.2 s of CPU time. Both ways produce the same snapshot."""
     async with opened(tmp_path) as (_, backups):
 
         async def content() -> bytes:
@@ -47,7 +47,7 @@ async def test_only_a_large_backup_takes_a_process(
 async def test_who_does_not_wait_ends_the_work(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The process is killed, its files are removed, and the next one gets its turn."""
+    """The worker is killed, its checkpoint is deleted, and the next backup can start."""
     endless, started = tmp_path / "endless", tmp_path / "started"
     endless.write_text(f"#!/bin/sh\n: >{started}\nexec sleep 1000\n")
     endless.chmod(0o700)
@@ -78,7 +78,7 @@ async def test_who_does_not_wait_ends_the_work(
 async def test_a_failure_is_told_with_its_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """In the process that converts the backup, before it starts, and in the database."""
+    """Covers a failure of the worker process and a failure of the checkpoint."""
     async with opened(tmp_path) as (member, backups):
 
         async def expect(reason: str) -> None:
@@ -91,7 +91,7 @@ async def test_a_failure_is_told_with_its_reason(
 
         with monkeypatch.context() as patch:
             patch.setattr(sys, "executable", "/bin/false")
-            await expect("could not be converted: it ended with 1")
+            await expect("could not be converted: exit status 1")
         with monkeypatch.context() as patch:
             patch.setattr(member.engine, "checkpoint", refuse)
             await expect("no space")
@@ -100,10 +100,10 @@ async def test_a_failure_is_told_with_its_reason(
 async def test_a_process_that_ends_halfway_ends_the_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """It has said how much there is: a part of that is no backup."""
+    """The worker has announced the size, so a shorter output must not pass as a backup."""
     program = tmp_path / "program"
     program.write_text(
-        "#!/bin/sh\nprintf '\\0\\0\\0\\0\\0\\0\\0\\011half'\necho it is damaged >&2\nexit 1\n"
+        "#!/bin/sh\nprintf '\\0\\0\\0\\0\\0\\0\\0\\011half'\necho it is corrupt >&2\nexit 1\n"
     )
     program.chmod(0o700)
     monkeypatch.setattr(sys, "executable", str(program))
@@ -111,12 +111,12 @@ async def test_a_process_that_ends_halfway_ends_the_backup(
     async with opened(tmp_path) as (_, backups), backups.open() as backup:
         assert backup.size == 9
         assert backup.read(2) == b"ha"
-        with pytest.raises(BackupError, match="it is damaged"):
+        with pytest.raises(BackupError, match="it is corrupt"):
             backup.read(7)
 
 
 async def test_only_so_many_are_open_and_wait(tmp_path: Path) -> None:
-    """A backup is refused when the queue is full; one that is closed lets the next in."""
+    """A request is rejected when the queue is full. Closing a backup admits the next request."""
     async with opened(tmp_path) as (_, backups):
         count = 0
 

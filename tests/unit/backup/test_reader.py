@@ -1,4 +1,4 @@
-"""The status of a backup, and the errors for a damaged one."""
+"""Tests of a snapshot file's status and of its checksum."""
 
 from hashlib import sha256
 from pathlib import Path
@@ -12,7 +12,7 @@ from tests.unit.backup.files import Items, made, record
 
 
 def tombstone(main: int, key: bytes) -> Items:
-    """One delete."""
+    """Returns the record of one delete in the `key` bucket."""
     return {schema.pack_revision(main) + schema.TOMBSTONE: KeyValue(key=key).SerializeToString()}
 
 
@@ -30,16 +30,14 @@ def tombstone(main: int, key: bytes) -> Items:
 def test_a_status_counts_the_keys_that_live(
     records: Items, revision: int, keys: int, tmp_path: Path
 ) -> None:
-    """As etcdutl 3.6 and 3.7 do of the same records, with the one that has no key."""
+    """The counts match those of etcdutl 3.6 and 3.7, which also count a record without a key."""
     with Backup(made(tmp_path / "backup", records)) as backup:
         status = backup.status(lambda _: None)
     assert (status.revision, status.total_key) == (revision, keys)
 
 
 def test_damage_that_contradicts_no_page_is_found_by_the_checksum(tmp_path: Path) -> None:
-    """Of a value, or of the checksum itself. `tests/unit/backup/bbolt/test_damage.py` has all
-    others.
-    """
+    """Flips a bit in a value and in the checksum. `bbolt/test_corruption.py` covers the rest."""
     path = made(tmp_path / "backup", dict([record(2, b"k899")]))
     whole = path.read_bytes()
     whole += sha256(whole).digest()
@@ -48,7 +46,7 @@ def test_damage_that_contradicts_no_page_is_found_by_the_checksum(tmp_path: Path
         data[place] ^= 1
         path.write_bytes(data)
         with (
-            pytest.raises(DigestError, match="no page or record tells where"),
+            pytest.raises(DigestError, match="location of the corruption is unknown"),
             Backup(path) as backup,
         ):
             backup.check_digest(lambda _: None)

@@ -1,4 +1,4 @@
-"""The numbers that are read from the bytes of records are those that protobuf reads."""
+"""Tests that the fast parser of snapshot records agrees with protobuf."""
 
 import random
 
@@ -9,7 +9,7 @@ from rusd.pb.kv_pb2 import KeyValue
 
 
 def test_numbers_are_protobufs_or_there_are_none() -> None:
-    """Of records as etcd writes them, and of the same with a byte that is damaged."""
+    """Checks records as etcd writes them, and the same records with one corrupt byte."""
     chance = random.Random(1)
     damaged = 0
     for _ in range(2000):
@@ -26,7 +26,7 @@ def test_numbers_are_protobufs_or_there_are_none() -> None:
         wanted = kv.create_revision, kv.version, kv.lease
         row = REVISION.pack(mod, 0)
         assert Records([row], [False], [value]).numbers() == [wanted]
-        # The byte is one of those around the key and the value.
+        # Keys and values are all zeros, so this picks a tag, a length or a number.
         place = chance.choice([at for at, byte in enumerate(value) if byte])
         broken = bytearray(value)
         broken[place] = chance.randrange(256)
@@ -43,7 +43,7 @@ def test_numbers_are_protobufs_or_there_are_none() -> None:
 
 
 def test_a_tombstone_has_no_numbers() -> None:
-    """Only its key is written."""
+    """A tombstone stores only its key."""
     row, value = REVISION.pack(5, 0), KeyValue(key=b"k").SerializeToString()
     assert Records([row], [True], [value]).numbers() == [(0, 0, 0)]
     assert Records([row], [False], [value]).numbers() == []

@@ -1,4 +1,4 @@
-"""A member restored from a backup has all that the backed up member had."""
+"""Tests that a restored member has all the data of the member that was backed up."""
 
 import random
 from pathlib import Path
@@ -32,8 +32,9 @@ from tests.unit.node.snapshot.transferring import SENDER, site
 async def test_a_restored_member_has_what_the_one_before_had(
     round_: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Keys at all revisions, leases, alarms, compactions that are swept or are yet to be; in one
-    run of records, and in many.
+    """Compares the history, leases, alarms, and finished and pending compactions.
+
+    The records are converted in one run in the first round, and in many runs in the second.
     """
     if round_ % 2:
         monkeypatch.setattr(reader, "_PAGES_A_STEP", 1)
@@ -57,7 +58,7 @@ async def test_a_restored_member_has_what_the_one_before_had(
 
 
 async def test_a_bump_raises_the_revision_and_compacts(tmp_path: Path) -> None:
-    """Live keys stay, and the next revision is a new one."""
+    """Live keys are kept, and the next write gets the revision after the bumped one."""
     async with site(tmp_path / "before", SENDER) as before:
         fill(before, random.Random(1))
         backup = exported(before, tmp_path / "backup")
@@ -74,8 +75,9 @@ async def test_a_bump_raises_the_revision_and_compacts(tmp_path: Path) -> None:
 
 
 def test_records_are_taken_however_they_are_written(tmp_path: Path) -> None:
-    """With a long key, fields in another order than etcd's, or a lease that is not there: as in
-    etcd, the key outlives it. The log may be elsewhere (--wal-dir).
+    """Covers a long key, reordered protobuf fields, a missing lease, and --wal-dir.
+
+    As in etcd, a key whose lease is missing is kept.
     """
     row, plain = record(2, lease=5)
     other, long = record(3, b"k" * 200)
@@ -93,7 +95,6 @@ def test_records_are_taken_however_they_are_written(tmp_path: Path) -> None:
 
 
 def test_users_and_roles_and_whether_they_count_are_taken(tmp_path: Path) -> None:
-    """With the revision of all that."""
     user = User(name=b"ann", password=b"hash", roles=["r"]).SerializeToString()
     role = Role(name=b"r").SerializeToString()
     for enabled in (b"\x00", b"\x01"):
@@ -113,7 +114,7 @@ def test_users_and_roles_and_whether_they_count_are_taken(tmp_path: Path) -> Non
 
 
 def test_an_empty_store_is_restored(tmp_path: Path) -> None:
-    """A new etcd has revision 1 and nothing else."""
+    """A new etcd cluster has revision 1 and no records."""
     restored(made(tmp_path / "backup", {}), tmp_path / "data")
     assert claim(tmp_path / "data") is None, "it has this program's format"
     with serving(tmp_path / "data") as after:
@@ -121,7 +122,7 @@ def test_an_empty_store_is_restored(tmp_path: Path) -> None:
 
 
 def test_a_revision_that_only_a_compaction_knows_counts(tmp_path: Path) -> None:
-    """Older etcds remove the tombstone of the compacted revision itself."""
+    """Older versions of etcd also remove the tombstone at the compacted revision."""
     compacted = {schema.FINISHED_COMPACTION: schema.pack_revision(9)}
     backup = made(tmp_path / "backup", dict([record(3)]), meta=compacted)
     assert restored(backup, tmp_path / "data")[:3] == (9, 9, 9)
@@ -129,7 +130,7 @@ def test_a_revision_that_only_a_compaction_knows_counts(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("what", ["data", "log"])
 def test_what_is_there_is_not_overwritten(what: str, tmp_path: Path) -> None:
-    """Neither a data directory nor a log; an empty one may be used."""
+    """The data directory and the WAL directory may exist, but must be empty."""
     backup = made(tmp_path / "backup", dict([record(2)]))
     (tmp_path / "data").mkdir()
     (tmp_path / "log").mkdir()
@@ -147,26 +148,26 @@ _ALARM = AlarmMember(memberID=1).SerializeToString() + b"\xff"
 @pytest.mark.parametrize(
     ("buckets", "match"),
     [
-        ({"key": {b"short": b""}}, "is no revision"),
-        ({"key": {schema.pack_revision(2) + b"x": b""}}, "is no revision"),
-        ({"key": {schema.pack_revision(2): b"\xff\xff"}}, "2/0 is no record"),
-        ({"key": {schema.pack_revision(5): record(4)[1]}}, "5/0 says that it is 4"),
-        ({"key": {schema.pack_revision(5): b"\x0a"}}, "5/0 is no record"),
-        ({"key": {schema.pack_revision(5): b"\x0a\x04k\x18\x05"}}, "5/0 is no record"),
-        ({"key": {schema.pack_revision(1 << 63): b""}}, "is no revision"),
+        ({"key": {b"short": b""}}, "not a valid revision"),
+        ({"key": {schema.pack_revision(2) + b"x": b""}}, "not a valid revision"),
+        ({"key": {schema.pack_revision(2): b"\xff\xff"}}, "2/0 is not a valid KeyValue"),
+        ({"key": {schema.pack_revision(5): record(4)[1]}}, "5/0 has mod_revision 4"),
+        ({"key": {schema.pack_revision(5): b"\x0a"}}, "5/0 is not a valid KeyValue"),
+        ({"key": {schema.pack_revision(5): b"\x0a\x04k\x18\x05"}}, "5/0 is not a valid KeyValue"),
+        ({"key": {schema.pack_revision(1 << 63): b""}}, "not a valid revision"),
         ({"key": {schema.pack_revision(5, 1 << 32): b""}}, "5 has too many changes"),
         ({"key": {}, "lease": {(5).to_bytes(8, "big"): _LEASE}}, "has lease 6"),
         ({"key": {}, "alarm": {_ALARM: b""}}, "bucket alarm"),
         ({"key": {}, "authUsers": {b"ann": b""}}, "bucket authUsers"),
-        ({"key": {}, "authRoles": {b"\xff": Role(name=b"\xff").SerializeToString()}}, "no name"),
-        ({"key": {}, "meta": {schema.FINISHED_COMPACTION: b"?"}}, "is no revision"),
+        ({"key": {}, "authRoles": {b"\xff": Role(name=b"\xff").SerializeToString()}}, "UTF-8"),
+        ({"key": {}, "meta": {schema.FINISHED_COMPACTION: b"?"}}, "not a valid revision"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
 )
 def test_content_that_is_not_etcds_is_refused_by_name(
     buckets: dict[str, dict[bytes, bytes]], match: str, tmp_path: Path
 ) -> None:
-    """By `verify` and by `restore`, which leaves nothing."""
+    """Both errors name the invalid content, and the failed restore leaves no files."""
     backup = made(tmp_path / "backup", buckets.pop("key"), **buckets)
     with Backup(backup) as opened, pytest.raises(SchemaError, match=match):
         opened.verify(lambda _: None)
@@ -176,16 +177,14 @@ def test_content_that_is_not_etcds_is_refused_by_name(
 
 
 def test_a_database_of_something_else_is_refused(tmp_path: Path) -> None:
-    """One without a bucket for keys."""
     path = tmp_path / "other"
     made(path, {})
     path.write_bytes(path.read_bytes().replace(b"key", b"kex"))
-    with Backup(path) as opened, pytest.raises(SchemaError, match="no database of etcd's"):
+    with Backup(path) as opened, pytest.raises(SchemaError, match="not an etcd database"):
         opened.verify(lambda _: None)
 
 
 def test_the_checksum_is_that_of_all_before_it(tmp_path: Path) -> None:
-    """Without one, or with another byte, it is refused."""
     path = made(tmp_path / "backup", dict([record(2)]))
     with Backup(path) as opened, pytest.raises(DigestError, match="no checksum"):
         opened.check_digest(lambda _: None)

@@ -61,7 +61,7 @@ class Source:
         return current(self.data / "member")
 
     def log(self, *requests: tuple[int, Message], uncommitted: int = 0) -> None:
-        """Appends entries to the WAL alone, one frame each."""
+        """Appends entries to the WAL without applying them, one frame each."""
         with closing(Wal(self.data / "member" / "wal")) as wal:
             last = self.index + len(requests) - uncommitted
             for kind, request in requests:
@@ -70,7 +70,10 @@ class Source:
                 wal.append([entry], HardState(1, 0, min(self.index, last)))
 
     def files(self) -> dict[Path, bytes]:
-        """All files except RocksDB's LOG, to which it writes when its last handle is collected."""
+        """Returns the contents of all files except RocksDB's LOG.
+
+        RocksDB writes to LOG when its last handle is garbage-collected.
+        """
         paths = (path for path in self.data.rglob("*") if path.is_file() and path.name != "LOG")
         return {path: path.read_bytes() for path in paths}
 

@@ -40,7 +40,7 @@ def test_a_whole_backup_passes_and_a_damaged_one_is_named(backup: Path) -> None:
     backup.write_bytes(data)
     refused = run("verify", backup, "--skip-hash-check")
     assert refused.exit_code == 1
-    assert f"{backup} is damaged: page 3: it says that it is page 2" in refused.stderr
+    assert f"{backup} is damaged: page 3: its header has the page ID 2" in refused.stderr
     backup.write_bytes(gzip.compress(data))
     refused = run("restore", backup)
     assert refused.stderr == f"Error: {backup} is compressed: unpack it first, with gunzip\n"

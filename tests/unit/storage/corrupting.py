@@ -15,6 +15,6 @@ def flip(path: Path, offset: int, bit: int = 0) -> None:
 
 
 def largest_file(database: Path, table: str) -> Path:
-    """Returns the largest file of one table."""
+    """Returns the largest SST file of a column family."""
     files = [file for file in live_files(database) if file.table == table]
     return database / max(files, key=lambda file: file.size).name

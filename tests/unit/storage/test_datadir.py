@@ -1,4 +1,4 @@
-"""rusd/storage/datadir.py: a crash at any moment leaves one folder as the keyspace."""
+"""Tests of the data directory: the active database, cleanup after a crash, and permissions."""
 
 import shutil
 from pathlib import Path
@@ -19,10 +19,10 @@ def test_the_keyspace_is_the_plain_folder_until_another_one_is_named(tmp_path: P
 
 @pytest.mark.parametrize("name", ["keyspace-gone", "", "../keyspace-a", "wal"])
 def test_a_name_of_no_keyspace_stops_the_start(tmp_path: Path, name: str) -> None:
-    """A member with an empty keyspace in its place would have forgotten its promises."""
+    """Starting with an empty database instead would lose acknowledged writes."""
     (tmp_path / "wal").mkdir()
     (tmp_path / "CURRENT").write_text(name)
-    with pytest.raises(OSError, match="is not there"):
+    with pytest.raises(OSError, match="does not exist"):
         current(tmp_path)
 
 
@@ -42,14 +42,14 @@ def test_only_what_is_left_over_is_removed(tmp_path: Path) -> None:
 
 
 def modes(folder: Path) -> dict[str, int]:
-    """The rights of each file in a folder."""
+    """Returns the permission bits of each file under a directory, by name."""
     return {path.name: path.stat().st_mode & 0o777 for path in folder.rglob("*")}
 
 
 def test_only_the_owner_can_read_a_members_files(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """The directory itself may be the administrator's: other users can look into it before."""
+    """The mode of the data directory itself is the operator's choice, and only causes a warning."""
     keyspace = tmp_path / "member" / "keyspace"
     keyspace.mkdir(parents=True)
     for path in (keyspace / "1.sst", tmp_path / "notes"):

@@ -1,4 +1,4 @@
-"""rusd/storage/engine.py: after a crash, the whole database is that of one moment."""
+"""Tests of the RocksDB engine: atomic flushes, checkpoints, size accounting and defragmentation."""
 
 import errno
 import os
@@ -19,7 +19,7 @@ from tests.members import wait_for
 
 FILL_ROWS, VALUE = 100, b"v" * 20_000
 FULL = 24
-"""Fills after which RocksDB has flushed by itself."""
+"""The number of calls of `write_batch` after which RocksDB has flushed automatically."""
 
 
 @pytest.fixture
@@ -30,7 +30,7 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
 
 
 def fill(tables: Tables, number: int) -> None:
-    """One write to all families; `number` tells which was the last that a copy has."""
+    """Writes one batch to all column families. `number` identifies it in a copy of the database."""
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family, tables.history_family):
         for row in range(FILL_ROWS):
@@ -40,7 +40,7 @@ def fill(tables: Tables, number: int) -> None:
 
 
 def found(tables: Tables) -> tuple[int, list[int]]:
-    """The last fill that the state table knows of, and the fills that each other table has."""
+    """Returns the last batch number in the state table, and the batch count of each other table."""
     number = int(tables.state.get(b"number") or b"-1")
     return number, [
         sum(1 for _ in rows(table, b"", None)) // FILL_ROWS
@@ -49,14 +49,15 @@ def found(tables: Tables) -> tuple[int, list[int]]:
 
 
 def crashed(engine: Engine, target: Path) -> Tables:
-    """The tables that a crash at this moment would leave."""
+    """Returns the tables that a crash would leave now."""
     shutil.copytree(engine.path.parent, target)
     return Engine(target).tables
 
 
 def test_a_flush_writes_all_families(engine: Engine, tmp_path: Path) -> None:
-    """A state row that names more of the log than the other tables have would lose writes. What was
-    not flushed is gone after a crash, and all of it.
+    """A state table that is ahead of the other tables would lose writes.
+
+    A crash must discard all unflushed data, in every column family.
     """
     for number in range(2):
         fill(engine.tables, number)
@@ -145,7 +146,7 @@ def test_what_is_no_checkpoint_is_named(
 
 
 def test_databases_are_exchanged_under_those_who_use_them(tmp_path: Path) -> None:
-    """A read under way ends on the database that it began with, which can go afterwards."""
+    """An in-flight read finishes on its original database, which can be destroyed afterwards."""
     engine = Engine(tmp_path / "member")
     fill(engine.tables, 0)
     other = Engine(tmp_path / "member", tmp_path / "member" / "keyspace-other")
@@ -173,7 +174,7 @@ def test_databases_are_exchanged_under_those_who_use_them(tmp_path: Path) -> Non
 
 
 def test_rows_in_new_files_are_in_use(engine: Engine) -> None:
-    """Also where the keys of one file lie between those of another."""
+    """This must hold even if the key ranges of the files overlap."""
     for start in (0, 1):
         batch = new_batch()
         for row in range(start, 60, 2):
@@ -202,17 +203,17 @@ def test_compaction_gives_the_space_of_deleted_rows_back(engine: Engine) -> None
 
 @pytest.mark.parametrize("has_ended", [False, True])
 def test_rows_that_a_read_kept_go_with_a_defragmentation(engine: Engine, has_ended: bool) -> None:
-    """Or the quota's alarm would stay after the defragmentation that was to end it."""
+    """Otherwise the NOSPACE alarm would outlast the defragmentation that should clear it."""
     tables, engine.is_small = engine.tables, True
     fill(tables, 0)
     reads = [rows(tables.events, b"", None)]
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family):
         batch.delete_range(b"%08d" % 0, b"%08d" % 1, family)
-    batch.put(b"number", b"none")  # as in each write of a member, a row of the state comes last
+    batch.put(b"number", b"none")  # as in a member's writes, a state row comes last
     tables.write(batch)
     for table in (tables.latest, tables.events):
-        table.compact_range(None, None)  # as RocksDB does by itself
+        table.compact_range(None, None)  # as RocksDB does in the background
     before = engine.size()
     if has_ended:
         reads.clear()
@@ -222,7 +223,7 @@ def test_rows_that_a_read_kept_go_with_a_defragmentation(engine: Engine, has_end
 
 
 def test_a_defragmentation_leaves_files_without_deleted_rows(engine: Engine) -> None:
-    """Near the quota, a member defragments again and again."""
+    """This matters because a member near its quota defragments repeatedly."""
     fill(engine.tables, 0)
     engine.compact()
     files = set(engine.path.glob("*.sst"))
@@ -240,9 +241,9 @@ def test_a_scan_has_no_file_written_again(engine: Engine) -> None:
     for number in range(9):
         fill(engine.tables, number)
         engine.flush()
-    engine.compact()  # moves all of them down; by itself, RocksDB may leave up to seven
+    engine.compact()  # moves all files down; background compaction may leave up to seven
     wait_for(is_calm, 30, "new files in the last level")
-    # Those of one fill each: the files of history and state have been merged.
+    # Files with one batch each. The files of history and state have been merged.
     files = {
         file["name"]
         for file in events.live_files()
@@ -278,8 +279,10 @@ os._exit(0)
 
 
 def test_a_flush_that_fails_is_never_taken_for_one_that_did_not(tmp_path: Path) -> None:
-    """The log would be dropped on the word of it. The limit on file sizes stands for a full disk;
-    the second attempt must not pass because the first has taken the error.
+    """A flush that falsely succeeds would let the member delete WAL segments that it needs.
+
+    The file size limit simulates a full disk. The second attempt must fail too, although the first
+    one has consumed the error.
     """
     done = subprocess.run(
         [sys.executable, "-c", FAILING_FLUSH, str(tmp_path)],
@@ -341,8 +344,9 @@ os._exit(0)
 
 
 def test_a_close_that_cannot_flush_all_families_flushes_none(tmp_path: Path) -> None:
-    """Else the state table would say that the log was applied further than the other tables know.
-    The state's row would fit on the disk, the event does not.
+    """Otherwise the applied index in the state table would be ahead of the other tables.
+
+    The state row would fit on the disk, but the event does not.
     """
     subprocess.run([sys.executable, "-c", FAILING_CLOSE, str(tmp_path)], check=True, timeout=60)
     engine = Engine(tmp_path)
@@ -352,7 +356,7 @@ def test_a_close_that_cannot_flush_all_families_flushes_none(tmp_path: Path) -> 
 
 
 def test_a_defragmentation_does_not_count_twice(engine: Engine) -> None:
-    """While it writes new files, or a reader holds the old ones, the quota's size stays."""
+    """The size that counts against the quota excludes old files that a reader still holds open."""
     for _ in range(3):
         fill(engine.tables, 0)
         engine.flush()

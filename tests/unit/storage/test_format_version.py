@@ -1,6 +1,4 @@
-"""A data directory says which programs can read it: newer programs open older ones, and no older
-program touches a newer one.
-"""
+"""Tests of the format version: newer versions open older data, and older ones reject newer data."""
 
 import base64
 import tarfile
@@ -14,13 +12,15 @@ from rusd.storage.format_version import claim, raise_format
 from rusd.testing import Member
 
 _OLDEST = Path(__file__).with_name("data") / "format-0.tar.xz"
-"""Written by the first rusd that could recover, before Raft and before formats had numbers, and
-killed: k1 v1, k2 v2, k3 v3, k1 again, k2 deleted, leased x with a lease; compacted at 4.
+"""A data directory of the first rusd that could recover, from before Raft and format versions.
+
+Its history: put k1 v1, k2 v2, k3 v3 and k1 again; delete k2; put leased x with a lease; compact at
+4. The member was then killed.
 """
 
 
 def tree(folder: Path) -> dict[str, tuple[int, int]]:
-    """Every file with its size and the time of its last change."""
+    """Returns the size and modification time of every file under a directory."""
     return {
         str(path.relative_to(folder)): (path.stat().st_size, path.stat().st_mtime_ns)
         for path in sorted(folder.rglob("*"))
@@ -58,7 +58,7 @@ def test_the_older_program_is_shut_out_when_the_level_is_raised_and_not_before(
 @pytest.mark.parametrize("text", ["", "1", "format x\n", "format -1\n", "\0" * 40, "format 1"])
 def test_a_number_that_cannot_be_read_is_not_guessed(tmp_path: Path, text: str) -> None:
     (tmp_path / "FORMAT").write_text(text)
-    with pytest.raises(OSError, match="does not say which format"):
+    with pytest.raises(OSError, match="no valid format version"):
         claim(tmp_path)
     assert (tmp_path / "FORMAT").read_text() == text
 

@@ -1,4 +1,4 @@
-"""A large file is freed in steps, and only when it has no name any more."""
+"""Tests of paced deletion: a file is truncated in steps, and only after its last link is gone."""
 
 import os
 from pathlib import Path

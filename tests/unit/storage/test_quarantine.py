@@ -1,4 +1,4 @@
-"""rusd/storage/quarantine.py: a member puts damaged data aside again, but not again and again."""
+"""Tests of the limits on how often corrupt data is quarantined."""
 
 import time
 from pathlib import Path

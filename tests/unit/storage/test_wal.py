@@ -1,4 +1,4 @@
-"""rusd/storage/wal.py: appended entries are there, torn ones are dropped, damage is told."""
+"""Tests of the WAL: synced entries survive, torn tails are dropped, and corruption is reported."""
 
 import os
 import random
@@ -38,7 +38,9 @@ def segments(directory: Path) -> list[Path]:
 
 
 def written(*appends: list[Entry], directory: Path) -> list[int]:
-    """A log of these appends; returns where each frame ended in the last segment."""
+    """Writes a WAL with these appends, and returns the end offset of each frame in the last
+    segment.
+    """
     log = Wal(directory)
     ends = [log._offset]
     for entries in appends:
@@ -49,16 +51,16 @@ def written(*appends: list[Entry], directory: Path) -> list[int]:
 
 
 def noise(size: int, seed: int = 1) -> bytes:
-    """Bytes without a zero, so that no part of them looks unwritten."""
+    """Returns random nonzero bytes, so that no part of them looks unwritten."""
     source = random.Random(seed)
     return bytes(source.randrange(1, 256) for _ in range(size))
 
 
 LOGS = st.lists(
     st.tuples(
-        st.integers(0, 4).map(lambda short: short - 1),  # how far the last append is replaced
+        st.integers(0, 4).map(lambda short: short - 1),  # how much of the log's tail is replaced
         st.lists(st.one_of(st.binary(max_size=40), st.just(b"x" * 1500)), max_size=4),
-        st.booleans(),  # a hard state with it
+        st.booleans(),  # whether a hard state is written too
         st.sampled_from(["", "", "reopen", "drop"]),
     ),
     max_size=14,
@@ -72,7 +74,7 @@ def test_gives_back_what_was_appended_last_for_each_index(
     steps: list[tuple[int, list[bytes], bool, str]],
     data: st.DataObject,
 ) -> None:
-    """Suffixes are replaced within and across segments, the log is opened again, and shortened."""
+    """Replaces suffixes within and across segments, and reopens and truncates the WAL."""
     directory = tmp_path_factory.mktemp("log")
     log = Wal(directory)
     model: list[Entry] = []
@@ -111,7 +113,7 @@ def test_a_roll_without_room_hurries_the_removal_of_old_segments(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     def remove_late(path: Path, is_urgent: Callable[[], bool]) -> None:
-        wait_for(is_urgent, 10, "the need for room")
+        wait_for(is_urgent, 10, "the removal to become urgent")
         path.unlink()
 
     monkeypatch.setattr(wal_module, "remove_in_steps", remove_late)
@@ -145,7 +147,9 @@ def test_segments_below_an_index_are_removed_and_no_others(tmp_path: Path) -> No
 def test_short_frames_find_their_blocks_written(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Zeros come once for many frames, are no frame, and end with the segment."""
+    """The zero fill is written once for many frames, is not read as a frame, and ends with the
+    segment.
+    """
     monkeypatch.setattr(wal_module, "SEGMENT_BYTES", 200_000)
     writes: list[tuple[int, int]] = []
 
@@ -164,7 +168,7 @@ def test_short_frames_find_their_blocks_written(
 
 
 def check_torn(directory: Path, kept: list[Entry]) -> None:
-    """Opens a log with a torn end: nothing before it is lost, and the log goes on."""
+    """Opens a WAL with a torn tail, and checks that earlier entries survive and appends work."""
     log = Wal(directory)
     assert contents(log) == kept
     assert log.last_index == len(kept)
@@ -226,7 +230,7 @@ def test_a_torn_frame_may_hold_what_looks_like_a_frame(tmp_path: Path) -> None:
 
 
 def test_a_flipped_bit_anywhere_stops_the_start(tmp_path: Path) -> None:
-    """In the last frame too: it may have been acknowledged."""
+    """This includes the last frame, because it may have been acknowledged."""
     origin = tmp_path / "origin"
     ends = written(
         [Entry(1, 1, noise(30, 1))],
@@ -270,7 +274,7 @@ def test_a_torn_frame_before_the_last_segment_and_a_missing_segment_are_damage(
 
 @pytest.mark.parametrize("allocated", [0, 4096])
 def test_a_crash_while_a_segment_begins_loses_nothing(tmp_path: Path, allocated: int) -> None:
-    """Not even the hard state, once the segments before are dropped."""
+    """The hard state also survives the later deletion of the earlier segments."""
     log = Wal(tmp_path)
     entries = [Entry(1, 1, b"a"), Entry(1, 2, b"b")]
     log.append(entries, HardState(3, 4, 2))
@@ -296,14 +300,14 @@ def failing(_: int) -> None:
 def test_after_a_failed_append_the_log_takes_no_more(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, sync: bool
 ) -> None:
-    """A sync that succeeds after a failed one does not say that the first one's data is on disk."""
+    """A successful fsync after a failed one does not prove that the earlier data is on disk."""
     fail: Callable[..., None] = lambda *_: failing(0)  # noqa: E731
     log = Wal(tmp_path, syscalls.write_synced if sync else syscalls.write)
     monkeypatch.setattr(os, "pwritev" if sync and ONE_CALL else "pwrite", fail)
     with pytest.raises(OSError, match="Input/output error"):
         log.append([Entry(1, 1, b"a")])
     monkeypatch.undo()
-    with pytest.raises(OSError, match="takes no more"):
+    with pytest.raises(OSError, match="earlier I/O error"):
         log.append([Entry(1, 2, b"b")])
     assert log.last_index == 0
     log.close()
@@ -313,7 +317,7 @@ def test_after_a_failed_append_the_log_takes_no_more(
 def test_a_roll_without_room_waits_and_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
-    """Entries that had to wait are in the log once, despite several attempts; so are later ones."""
+    """Pending entries are written exactly once, despite several attempts, and so are later ones."""
     log = Wal(tmp_path)
     log.append([Entry(1, 1, noise(3000))])
     before = os.statvfs(tmp_path)
@@ -413,7 +417,7 @@ def test_after_a_reset_the_log_begins_after_the_snapshot(tmp_path: Path) -> None
 
 
 def test_a_log_is_dropped_for_a_snapshot_unless_it_leads_there(tmp_path: Path) -> None:
-    """A snapshot may be noted and never installed: the log went on and got there by itself."""
+    """A recorded snapshot may never be installed, if the log reaches its index by replication."""
     for term in (1, 2):
         log = Wal(tmp_path / str(term))
         log.append([Entry(1, index, b"") for index in range(1, 4)])

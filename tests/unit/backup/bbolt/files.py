@@ -1,4 +1,4 @@
-"""Database files for tests: written with given content, and read back whole."""
+"""Helpers that write and read whole bbolt files, for tests."""
 
 from pathlib import Path
 
@@ -8,11 +8,11 @@ from rusd.backup.bbolt.check import Accounting
 Buckets = dict[bytes, dict[bytes, bytes]]
 
 SMALL = 1024
-"""A page size at which little data makes a deep tree."""
+"""A page size that yields a deep tree from little data."""
 
 
 def written(path: Path, buckets: Buckets, page_size: int = SMALL) -> Path:
-    """Write a file, with every bucket's items in order."""
+    """Writes a bbolt file with the given buckets, and returns its path."""
     ordered = [(name, sorted(items.items())) for name, items in buckets.items()]
     layout = measure(ordered, page_size)
     with path.open("wb") as file:
@@ -22,7 +22,7 @@ def written(path: Path, buckets: Buckets, page_size: int = SMALL) -> Path:
 
 
 def read(path: Path, *, strictly: bool = True) -> Buckets:
-    """Read everything; `strictly`, with every page accounted for."""
+    """Reads all buckets. With `check_pages`, also checks that every page is used once or free."""
     with Database(path) as database:
         accounting = Accounting(database) if strictly else None
         visit = None if accounting is None else accounting.visit

@@ -1,4 +1,4 @@
-"""A damaged file gives an error that names the page, or the damage is where nothing is lost."""
+"""Tests of corrupt bbolt files: the error names the page, or at most one item is affected."""
 
 import random
 from pathlib import Path
@@ -28,17 +28,17 @@ BUCKETS: Buckets = {
 
 @pytest.fixture
 def whole(tmp_path: Path) -> bytearray:
-    """A file with every kind of page."""
+    """Returns the bytes of a valid file with every kind of page."""
     return bytearray(written(tmp_path / "whole", BUCKETS).read_bytes())
 
 
 def parts_of(buckets: Buckets) -> list[object]:
-    """Names and items in the order of the file."""
+    """Returns the bucket names and the items, in file order."""
     return [part for name in sorted(buckets) for part in (name, *sorted(buckets[name].items()))]
 
 
 def different(found: Buckets) -> int:
-    """The number of names and items that have changed."""
+    """Returns the number of bucket names and items that differ from `BUCKETS`."""
     pairs = zip(parts_of(found), parts_of(BUCKETS), strict=True)
     return sum(1 for seen, wanted in pairs if seen != wanted)
 
@@ -46,7 +46,7 @@ def different(found: Buckets) -> int:
 def test_a_flipped_bit_is_found_or_changes_one_item_at_most(
     whole: bytearray, tmp_path: Path
 ) -> None:
-    """Every region of the file, every few bytes, any bit."""
+    """Flips a random bit in every eleventh byte of the file."""
     seed = random.SystemRandom().randrange(1 << 32)
     print(f"seed {seed}")
     chance = random.Random(seed)
@@ -73,7 +73,7 @@ def test_a_flipped_bit_is_found_or_changes_one_item_at_most(
 
 
 def page_of(whole: bytearray, kind: int) -> int:
-    """The first page of a kind."""
+    """Returns the ID of the first page of a kind."""
     for start in range(2 * SMALL, len(whole), SMALL):
         number, found, _, _ = HEAD.unpack_from(whole, start)
         if found == kind and number == start // SMALL:
@@ -82,18 +82,18 @@ def page_of(whole: bytearray, kind: int) -> int:
 
 
 def expect(whole: bytearray, tmp_path: Path, match: str) -> None:
-    """Read a file that must be refused so."""
-    path = tmp_path / "damaged"
+    """Checks that reading `data` as a file raises a BboltError that matches `match`."""
+    path = tmp_path / "corrupt"
     path.write_bytes(whole)
     with pytest.raises(BboltError, match=match):
         read(path)
 
 
 def test_a_tree_with_a_loop_is_not_followed(whole: bytearray, tmp_path: Path) -> None:
-    """A branch that has itself, or another page twice, below it."""
+    """A branch refers to itself, or to another page twice."""
     branch = page_of(whole, KIND_BRANCH)
     first = branch * SMALL + HEAD.size
-    for child, what in ((branch, "twice"), (page_of(whole, KIND_LEAF), "elsewhere|order|twice")):
+    for child, what in ((branch, "twice"), (page_of(whole, KIND_LEAF), "out of range|order|twice")):
         looped = bytearray(whole)
         position, size, _ = BRANCH.unpack_from(looped, first + BRANCH.size)
         BRANCH.pack_into(looped, first + BRANCH.size, position, size, child)
@@ -105,7 +105,7 @@ def test_a_tree_with_a_loop_is_not_followed(whole: bytearray, tmp_path: Path) ->
 
 
 def with_meta(whole: bytearray, **changes: int) -> bytearray:
-    """A copy whose meta pages say something else, with the right checksums."""
+    """Returns a copy with changed fields in both meta pages, and with valid checksums."""
     names = (
         "magic",
         "version",
@@ -128,21 +128,21 @@ def with_meta(whole: bytearray, **changes: int) -> bytearray:
 
 
 def test_what_the_meta_pages_say_is_checked(whole: bytearray, tmp_path: Path) -> None:
-    """With checksums that are right."""
+    """The checksums are valid, so only the validation of the fields can detect the corruption."""
     pages = len(whole) // SMALL
     for changes, match in (
-        ({"page_size": 1000}, "page 0: pages of 1000 bytes"),
+        ({"page_size": 1000}, "page 0: unsupported page size 1000"),
         ({"root": pages + 5}, f"page {pages + 5}: outside of the {pages} pages"),
-        ({"root": 0}, "page 0: a bucket within this page is cut short"),
+        ({"root": 0}, "page 0: an inline bucket is truncated"),
         ({"freelist": page_of(whole, KIND_LEAF)}, "a leaf page where the freelist should be"),
-        ({"pages": 2**60}, "the file ends here"),
+        ({"pages": 2**60}, "the file is truncated here"),
     ):
         expect(with_meta(whole, **changes), tmp_path, match)
     expect(whole[:50], tmp_path, "page 0: the file has only 50 bytes")
 
 
 def test_one_meta_page_is_enough_but_not_whole(whole: bytearray, tmp_path: Path) -> None:
-    """A crash may leave one torn: the file is read, and said to be damaged."""
+    """A crash may tear one meta page. The file is still readable, but verification fails."""
     for number in (0, 1):
         damaged = bytearray(whole)
         damaged[number * SMALL + 40] ^= 1
@@ -163,13 +163,13 @@ def test_one_meta_page_is_enough_but_not_whole(whole: bytearray, tmp_path: Path)
 def test_pages_in_the_freelist_are_not_used_and_no_page_is_lost(
     whole: bytearray, tmp_path: Path
 ) -> None:
-    """The freelist and the trees divide the pages between them."""
+    """Every page belongs either to the freelist or to a tree."""
     free = bytearray(whole)
     HEAD.pack_into(free, 2 * SMALL, 2, 0x10, 1, 0)
     free[2 * SMALL + HEAD.size : 2 * SMALL + HEAD.size + 8] = (4).to_bytes(8, "little")
-    expect(free, tmp_path, "page 4: it is used, and in the freelist")
+    expect(free, tmp_path, "page 4: both in use and in the freelist")
     lost = with_meta(whole, pages=len(whole) // SMALL + 1) + bytes(SMALL)
-    expect(lost, tmp_path, f"page {len(whole) // SMALL}: it is neither used nor in the freelist")
+    expect(lost, tmp_path, f"page {len(whole) // SMALL}: neither in use nor in the freelist")
     many = bytearray(whole)
     HEAD.pack_into(many, 2 * SMALL, 2, 0x10, 0xFFFF, 0)
     many[2 * SMALL + HEAD.size : 2 * SMALL + HEAD.size + 8] = (2**40).to_bytes(8, "little")

@@ -1,4 +1,4 @@
-"""A written database reads back the same, and takes only the pages that it needs."""
+"""Tests that the bbolt reader returns exactly what the writer wrote."""
 
 from io import BytesIO
 from os import truncate
@@ -22,14 +22,13 @@ _BUCKETS = st.dictionaries(st.binary(min_size=1, max_size=20), _ITEMS, max_size=
 
 @given(_BUCKETS, st.sampled_from(PAGE_SIZES))
 def test_every_bucket_is_read_as_it_was_written(buckets: Buckets, page_size: int) -> None:
-    """With any keys and values, and with any size of pages."""
     with TemporaryDirectory() as folder:
         path = written(Path(folder) / "db", buckets, page_size)
         assert read(path) == buckets
 
 
 def test_a_deep_tree_is_in_order(tmp_path: Path) -> None:
-    """Long keys in small pages make several levels of branches."""
+    """Long keys in small pages create several levels of branches."""
     items = {b"%06d" % number + b"k" * 200: b"%d" % number for number in range(3000)}
     path = written(tmp_path / "db", {b"deep": items, b"beside": {b"a": b"b"}})
     with Database(path) as database:
@@ -39,7 +38,7 @@ def test_a_deep_tree_is_in_order(tmp_path: Path) -> None:
 
 
 def test_a_value_larger_than_a_page_runs_on_over_the_next_ones(tmp_path: Path) -> None:
-    """As a page of its own, and as the second of two."""
+    """A large value is tested alone in its leaf, and as the second of two items."""
     items = {b"a": b"x" * 100_000, b"b": b"y", b"c": b"z" * 3_000_000, b"d": b""}
     path = written(tmp_path / "db", {b"large": items}, 4096)
     assert read(path) == {b"large": items}
@@ -51,26 +50,26 @@ def test_a_value_larger_than_a_page_runs_on_over_the_next_ones(tmp_path: Path) -
     ids=lambda keys: str(len(keys[0])),
 )
 def test_keys_that_bbolt_cannot_have_are_refused(keys: list[bytes]) -> None:
-    """Out of order, twice, empty, or too long."""
+    """The keys are out of order, duplicated, empty, or too long."""
     with pytest.raises(ValueError, match="key"):
         measure([(b"name", [(key, b"") for key in keys])], SMALL)
 
 
 def test_a_bucket_is_written_once() -> None:
-    """A second one of the same name would hide the first."""
-    with pytest.raises(ValueError, match="is there already"):
+    """A second bucket of the same name would hide the first."""
+    with pytest.raises(ValueError, match="duplicate bucket"):
         measure([(b"name", []), (b"name", [])])
 
 
 def test_what_was_not_measured_is_not_written_as_if_it_were() -> None:
-    """The first pages have left for a client when the last ones are made."""
+    """The meta pages are already sent to the client when the last pages are written."""
     layout = measure([(b"name", [(b"a", b"b" * 5000)])])
-    with pytest.raises(ValueError, match="not those that were measured"):
+    with pytest.raises(ValueError, match="do not match the measured layout"):
         write(BytesIO(), [(b"name", [(b"a", b"b" * 9000)])], layout)
 
 
 def test_half_a_file_is_no_database(tmp_path: Path) -> None:
-    """Its first pages are whole."""
+    """The meta pages of the truncated file are intact."""
     path = written(tmp_path / "db", {b"name": {b"%04d" % key: b"v" * 99 for key in range(999)}})
     truncate(path, path.stat().st_size // 2)
     with pytest.raises(BboltError):
@@ -78,7 +77,7 @@ def test_half_a_file_is_no_database(tmp_path: Path) -> None:
 
 
 def test_the_hash_of_a_meta_page_is_fnv_1a() -> None:
-    """Its authors' test values."""
+    """The test vectors are from the authors of FNV."""
     assert fnv1a(b"") == 0xCBF29CE484222325
     assert fnv1a(b"a") == 0xAF63DC4C8601EC8C
     assert fnv1a(b"foobar") == 0x85944171F73967E8
