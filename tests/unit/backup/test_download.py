@@ -18,7 +18,7 @@ from rusd.cli.ctl.errors import Failure
 from rusd.cli.ctl.global_flags import Settings
 from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
-from tests.unit.backup.serving import Answer, in_blocks, served
+from tests.unit.backup.fake_server import Answer, in_blocks, served
 
 CONTENT = b"0123456789" * 1000
 DIGEST = sha256(CONTENT).digest()

@@ -36,7 +36,7 @@ from rusd.storage.quarantine import put_aside
 from rusd.storage.wal import Wal, read_past_corruption
 from rusd.storage.wal_dir import find_log
 from tests.members import rusd_command
-from tests.unit.storage.corrupting import flip, largest_file
+from tests.unit.storage.corruption import flip, largest_file
 
 IDENTITY = Identity(1, rpc.Member(ID=1), (rpc.Member(ID=2),))
 LEASE = 7

@@ -26,8 +26,8 @@ from rusd.cli.server import serve
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from tests.lines import run_line
+from tests.unit.backup.fake_server import TOKEN, in_blocks, served
 from tests.unit.backup.files import made, record
-from tests.unit.backup.serving import TOKEN, in_blocks, served
 
 BACKUP = b"0123456789" * 1000 + sha256(b"0123456789" * 1000).digest()
 

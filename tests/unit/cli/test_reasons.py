@@ -12,7 +12,7 @@ from rusd.cli.ctl.connectivity import unreachable
 from rusd.cli.ctl.global_flags import Settings
 from tests.certificates import Certificates
 from tests.members import free_ports
-from tests.unit.backup.serving import served
+from tests.unit.backup.fake_server import served
 
 Start = Callable[..., str]
 

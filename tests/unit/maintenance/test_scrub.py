@@ -16,7 +16,7 @@ from rusd.raft.message import Message, MessageKind
 from rusd.runtime.log import Logger
 from tests.unit.node.snapshot.transferring import Site, pair
 from tests.unit.running import SECONDS, until
-from tests.unit.storage.corrupting import flip, largest_file
+from tests.unit.storage.corruption import flip, largest_file
 from tests.unit.trio import Trio
 
 HOUR_S = 3600

@@ -15,7 +15,7 @@ from rusd.storage.engine import Engine, state_table
 from rusd.storage.manifest import live_files
 from rusd.storage.sst import RANGE_DELETIONS, open_table
 from rusd.storage.verification import verify_database
-from tests.unit.storage.corrupting import flip
+from tests.unit.storage.corruption import flip
 
 
 @pytest.fixture

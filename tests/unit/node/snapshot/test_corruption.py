@@ -9,7 +9,7 @@ from rusd.node.snapshot import protocol
 from rusd.storage.manifest import STATE
 from tests.unit.node.snapshot.transferring import pair
 from tests.unit.running import until
-from tests.unit.storage.corrupting import flip, largest_file
+from tests.unit.storage.corruption import flip, largest_file
 
 
 @pytest.mark.parametrize("table", [EVENTS, LATEST, STATE])
