@@ -30,13 +30,10 @@ Begun = Callable[[], Coroutine[Any, Any, None]]
 class CallTasks:
     """The open calls of a service, each with its task."""
 
-    def __init__(self) -> None:
-        self._calls: Loopback | None = None
-        self._open: set[_CallTask] = set()
-
-    def bind(self, calls: Loopback) -> None:
-        """Sets the loopback that takes the service's own calls to this member."""
+    def __init__(self, calls: Loopback) -> None:
+        """`calls` takes the service's own calls to this member."""
         self._calls = calls
+        self._open: set[_CallTask] = set()
 
     def method(self, path: str, request: type[M], answer: Answer[M]) -> StreamMethod:
         """A method that runs `answer` in a task for each call. It is a streaming method, though it
@@ -44,7 +41,6 @@ class CallTasks:
         """
 
         def opened(stream: ServerStream) -> StreamHandler:
-            assert self._calls is not None
             client = InnerClient(self._calls, stream)
 
             def begin(data: bytes, send: Send) -> Begun:

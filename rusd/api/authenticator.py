@@ -85,7 +85,13 @@ def identity_of(caller: object) -> Identity | None:
 
 
 class Identities:
-    def __init__(self, rights: Rights, authority: Authority, replica: Replica) -> None:
+    def __init__(
+        self,
+        rights: Rights,
+        authority: Authority,
+        replica: Replica,
+        requeue: Callable[[str, Call], None],
+    ) -> None:
         self.rights = rights
         self.store = store = self.rights.store
         self._authority, self._replica = authority, replica
@@ -94,7 +100,7 @@ class Identities:
         self._known_until = 0.0
         self._parked: list[tuple[float, int, str, Call]] = []
         """Calls that wait for their token: deadline, index of the token's entry, method, call."""
-        self.again: Callable[[str, Call], None] = lambda _path, _call: None
+        self.again = requeue
         """Takes a call that was parked, to be handled as if it had just come."""
         store.on_change.append(self._forget)
 

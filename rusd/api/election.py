@@ -9,6 +9,7 @@ from rusd.api.local_client import CallError, InnerClient, first_event
 from rusd.pb import election_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event
+from rusd.wire.inprocess import Loopback
 from rusd.wire.service import StreamMethod
 
 _SERVICE: Final = "/v3electionpb.Election/"
@@ -18,8 +19,8 @@ _NO_LEADER: Final = "election: no leader"
 
 
 class Election:
-    def __init__(self) -> None:
-        self.tasks = CallTasks()
+    def __init__(self, channel: Loopback) -> None:
+        self.tasks = CallTasks(channel)
 
     def methods(self) -> list[StreamMethod]:
         method = self.tasks.method

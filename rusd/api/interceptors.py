@@ -74,6 +74,7 @@ class Gate:
         reads: Reads,
         membership: Membership,
         identities: Identities,
+        dispatcher: Turn,
         election_timeout: float,
     ) -> None:
         """`election_timeout` is in seconds."""
@@ -81,7 +82,7 @@ class Gate:
         self._identities, self._reads = identities, reads
         self._catching_up: set[_Held] = set()
         """Streams whose tokens are ahead of this member. They move to `_held` to be released."""
-        self._turn: Turn | None = None
+        self._turn = dispatcher
         self._loop = asyncio.get_running_loop()
         self._patience, self._grace = _PATIENCE * election_timeout, election_timeout
         self._held: WeakSet[_Held] = WeakSet()
@@ -94,19 +95,14 @@ class Gate:
         replica.on_leader_change.append(self._changed)
         replica.on_conf_change.append(self._changed)
         identities.store.on_change.append(self._changed)
+        self._changed()
 
     def guard(self, methods: Sequence[Method]) -> list[Method]:
-        """The methods, with the streaming ones guarded. `bind` guards the unary ones."""
+        """The methods, with the streaming ones guarded. The dispatcher guards the unary ones."""
         return [
             self._guard(method) if isinstance(method, StreamMethod) else method
             for method in methods
         ]
-
-    def bind(self, turn: Turn) -> None:
-        """Sends unary calls through the gate, but only while there is something to check."""
-        self._turn = turn
-        self._identities.again = turn.add
-        self._changed()
 
     def stop(self) -> None:
         """Ends the streams that are held: the member stops. Clients go on at another member."""
@@ -173,9 +169,8 @@ class Gate:
 
     def _changed(self) -> None:
         leader = self._replica.leader
-        if self._turn is not None:
-            idle = leader and not self._membership.is_learner and not self._identities.store.enabled
-            self._turn.gate = None if idle else self._pass
+        idle = leader and not self._membership.is_learner and not self._identities.store.enabled
+        self._turn.set_gate(None if idle else self._pass)
         if leader and self._timer is not None:
             self._timer.cancel()
             self._timer = None

@@ -67,14 +67,18 @@ class InnerClient:
         self, *creates: rpc.WatchCreateRequest
     ) -> AsyncGenerator[tuple[rpc.ResponseHeader, Event], None]:
         """The events of some ranges, until the next ones are compacted. Raises CallError."""
-        queue = _Responses()
         head = RequestHead(b"/etcdserverpb.Watch/Watch", self._metadata)
         stream: LoopbackStream | None = None
+
+        def resume() -> None:
+            if stream is not None:
+                stream.drained()
+
+        queue = _Responses(resume)
 
         def begin() -> None:
             nonlocal stream
             stream = self._calls.stream(head, queue, self._origin)
-            queue.drained = stream.drained
             for create in creates:
                 stream.message(rpc.WatchRequest(create_request=create).SerializeToString())
 
@@ -99,10 +103,10 @@ def _plain(reason: str) -> str:
 
 
 class _Responses:
-    def __init__(self) -> None:
+    def __init__(self, on_drained: Callable[[], None]) -> None:
         self._queue: asyncio.Queue[rpc.WatchResponse | CallError] = asyncio.Queue()
         self._full = False
-        self.drained: Callable[[], None] = lambda: None
+        self.drained = on_drained
 
     @property
     def congested(self) -> bool:

@@ -6,14 +6,15 @@ from rusd.api.async_handlers import CallTasks, Send
 from rusd.api.concurrency import take_place, wait_turn
 from rusd.api.local_client import CallError, InnerClient
 from rusd.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
+from rusd.wire.inprocess import Loopback
 from rusd.wire.service import StreamMethod
 
 _SERVICE: Final = "/v3lockpb.Lock/"
 
 
 class Lock:
-    def __init__(self) -> None:
-        self.tasks = CallTasks()
+    def __init__(self, channel: Loopback) -> None:
+        self.tasks = CallTasks(channel)
 
     def methods(self) -> list[StreamMethod]:
         method = self.tasks.method

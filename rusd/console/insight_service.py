@@ -26,7 +26,6 @@ from rusd.maintenance.revision_times import RevisionTimes
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.linearizable_read import Reads
-from rusd.node.proposer import Pipeline
 from rusd.node.replica import Replica
 from rusd.node.response_header import Headers
 from rusd.pb import insight_pb2 as pb
@@ -64,7 +63,7 @@ Loads = defaultdict[bytes, pb.Load]
 class Insight:
     def __init__(
         self,
-        pipeline: Pipeline,
+        sampler: Sampler,
         replica: Replica,
         keyspace: Keyspace,
         reads: Reads,
@@ -76,7 +75,7 @@ class Insight:
         self._keyspace, self._replica, self._reads = keyspace, replica, reads
         self._times, self._watch, self._headers = times, watch, headers
         self._identities, self._auth = identities, identities.store
-        self.sampler = Sampler(pipeline.after_entry, keyspace)
+        self.sampler = sampler
 
     def methods(self) -> list[UnaryMethod]:
         return [

@@ -12,6 +12,7 @@ from typing import Any, Final
 from google.protobuf.message import DecodeError
 
 from rusd.mvcc.keyspace import Keyspace
+from rusd.node.after_entry import AfterEntryHooks, AfterEntryPhase
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest, TxnRequest
 from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Status
@@ -47,23 +48,14 @@ class Sample:
 
 
 class Sampler:
-    _turn: Turn
-    """Known from `bind` on."""
-
-    def __init__(self, after_entry: list[Callable[[], None]], keyspace: Keyspace) -> None:
-        """`after_entry` has what follows an entry, as in `Pipeline`."""
-        self._after_entry, self._keyspace = after_entry, keyspace
+    def __init__(self, dispatcher: Turn, after_entry: AfterEntryHooks, keyspace: Keyspace) -> None:
+        self._turn, self._after_entry, self._keyspace = dispatcher, after_entry, keyspace
         self._askers = 0
         self.samples: list[Sample] = []
         self._step = 1
         """One of so many requests is looked at, on average."""
         self._requests = self._changes = 0
         """Numbers of requests, and of transactions, to pass over before the next sample."""
-        self._tracer: Callable[[bytes, list[Call]], list[Call]] | None = None
-        """The turn's own, while the sampler is in its place."""
-
-    def bind(self, turn: Turn) -> None:
-        self._turn = turn
 
     def begin(self) -> None:
         self._askers += 1
@@ -71,17 +63,15 @@ class Sampler:
             return
         self.samples = []
         self._step = max(1, self._step // 2)
-        self._tracer = self._turn.tracer
-        self._turn.tracer = self._look_at_calls
-        # Before the watchers, which take the changes.
-        self._after_entry.insert(0, self._look_at_changes)
+        self._turn.add_observer(self._look_at_calls)
+        self._after_entry.subscribe(AfterEntryPhase.OBSERVE, self._look_at_changes)
 
     def end(self) -> None:
         """A client has its answer, or is gone."""
         self._askers -= 1
         if not self._askers:
-            self._turn.tracer = self._tracer
-            self._after_entry.remove(self._look_at_changes)
+            self._turn.remove_observer(self._look_at_calls)
+            self._after_entry.unsubscribe(self._look_at_changes)
             self.samples = []
 
     def _gap(self) -> int:
@@ -96,9 +86,8 @@ class Sampler:
                 each.weight *= 2
             self._step *= 2
 
-    def _look_at_calls(self, path: bytes, calls: list[Call]) -> list[Call]:
-        """Takes the tracer's place in `Turn`."""
-        passed = calls if self._tracer is None else self._tracer(path, calls)
+    def _look_at_calls(self, path: bytes, calls: list[Call], passed: list[Call]) -> list[Call]:
+        """Samples a batch of calls. This is a `CallObserver`."""
         at, number = self._requests, len(calls)
         if at < number:
             passed = passed.copy()

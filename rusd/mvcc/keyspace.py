@@ -116,8 +116,7 @@ class Keyspace:
         """Monotonic clock in seconds, by which long reads decide when to yield."""
         self.leases = leases
         self.counters = Counters()
-        self.on_damage: Callable[[DamagedTableError], None] = lambda _: None
-        """Called when a read is answered with an error because the tables are damaged."""
+        self._corruption_listeners: list[Callable[[DamagedTableError], None]] = []
         self.transactions: list[Transaction] = []
         """Transactions not yet passed to the watchers. Collected only while `has_watchers`."""
         self.watched = False
@@ -125,6 +124,24 @@ class Keyspace:
         """Copies all events while this member writes the archive."""
         self.journal: Journal | None = None
         """Set while the cluster has an archive."""
+
+    def subscribe_to_corruption(self, listener: Callable[[DamagedTableError], None]) -> None:
+        """Calls `listener` with each error that is passed to `on_damage` from now on."""
+        self._corruption_listeners.append(listener)
+
+    def on_damage(self, error: DamagedTableError) -> None:
+        """Reports to the listeners that a read has failed because the backend is corrupt."""
+        for listener in self._corruption_listeners:
+            listener(error)
+
+    def start_capture(self, recorder: Recorder) -> None:
+        """Copies every later event to `recorder`, which replaces any previous one."""
+        self.recorder = recorder
+
+    def stop_capture(self, recorder: Recorder) -> None:
+        """Stops copying events to `recorder`. Does nothing if another one has replaced it."""
+        if self.recorder is recorder:
+            self.recorder = None
 
     def exchange(self, other: "Keyspace") -> None:
         """Swaps state with another keyspace. Reads in progress finish on the old state."""

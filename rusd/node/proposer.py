@@ -16,6 +16,7 @@ from rusd.auth.store import Identity
 from rusd.config.go_literals import format_duration
 from rusd.mvcc.bulk_delete import Steps
 from rusd.mvcc.metadata import Logged
+from rusd.node.after_entry import AfterEntryHooks
 from rusd.node.environment import REAL, Environment
 from rusd.node.errors import (
     ConnectionLostError,
@@ -98,7 +99,7 @@ class Pipeline:
         self._log, self.limits = log, limits
         self._loop = asyncio.get_running_loop()
         self._now = environment.now
-        self.after_entry: list[Callable[[], None]] = []
+        self.after_entry = AfterEntryHooks()
         """Called in this order after every entry, when its callers are answered."""
         self.on_epoch: list[Callable[[], None]] = []
         """Called when an EPOCH entry is applied."""
@@ -471,7 +472,7 @@ class Pipeline:
         self._follow_up()
 
     def _follow_up(self) -> None:
-        for follow_up in self.after_entry:
+        for follow_up in self.after_entry.callbacks:
             follow_up()
         self._check_idle()
 

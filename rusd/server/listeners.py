@@ -42,7 +42,6 @@ from rusd.wire.fd_budget import Descriptors
 from rusd.wire.grpc import Code, Status
 from rusd.wire.http import HttpHandler
 from rusd.wire.inprocess import Loopback
-from rusd.wire.latency import Timer
 from rusd.wire.limits import Limits
 from rusd.wire.listener import Share, bind_tcp
 from rusd.wire.server import Protocols, Server
@@ -70,7 +69,9 @@ class Ports:
         self._member, self._config, self._tls, self._log = member, config, tls, log
         self._tokens, self._tracing = tokens, tracing
         self._descriptors = Descriptors(log)
-        self._services = services = Services(member, config, log)
+        self._services = services = Services(
+            member, config, log, None if tracing is None else tracing.calls
+        )
         self._exposition = Exposition(
             self._families(),
             [*process_families(), space_family(_folders(config))],
@@ -97,23 +98,19 @@ class Ports:
         methods = services.guarded()
         self._server = server = Server(
             methods if tracing is None else tracing.streams(methods),
-            _front(config, Http(pages).handle, lambda: server.loopback, thread, log).handle,
+            _front(config, Http(pages).handle, services.loopback, thread, log).handle,
             _limits(config),
             standard_logger(log, "rusd.wire"),
+            services.loopback,
         )
-        if tracing is not None:
-            server.turn.tracer = tracing.calls
-        if config.metrics == "extensive":
-            server.turn.timer = Timer()
         paths = [method.path for method in services.methods]
-        self._exposition.families += CallMetrics(server, paths, server.turn.timer).families()
+        self._exposition.register(CallMetrics(server, paths, server.turn.timer).families())
         if has_console:
             requests = request_families(
                 member.pipeline.write_latency, member.reads.read_latency, server.turn.tally.failed
             )
             recent.start([*self._exposition.families, *requests])
         self._monitoring = Server((), Http(monitored).handle, _limits(config), server.log)
-        services.bind(server)
 
     def _families(self) -> list[Family]:
         member, services, config = self._member, self._services, self._config
@@ -167,7 +164,9 @@ class Ports:
     async def listen_to_clients(self, sockets: Mapping[Place, socket]) -> None:
         """Listens for clients. `sockets` are those of the addresses that are already bound."""
         authority, replica = self._member.authority, self._member.replica
-        authority.tokens = self._tokens.tokens(authority.store, lambda: replica.applied_index)
+        authority.activate_tokens(
+            self._tokens.tokens(authority.store, lambda: replica.applied_index)
+        )
         for place, protocols in _client_places(self._config):
             await _serve_at(
                 place, self._server, self._tls, protocols, self._descriptors.clients, sockets
@@ -287,7 +286,7 @@ def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
 def _front(
     config: Config,
     others: HttpHandler,
-    calls: Callable[[], Loopback],
+    channel: Loopback,
     thread: Executor,
     log: Logger,
 ) -> Front:
@@ -296,7 +295,7 @@ def _front(
     def load() -> Callable[[], HttpHandler]:
         from rusd.api.http.gateway import Gateway
 
-        return lambda: Gateway(calls(), thread, config.max_request_bytes + GRPC_OVERHEAD).handle
+        return lambda: Gateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD).handle
 
     def failed(error: Exception) -> None:
         log.error("the gateway could not be loaded", error=error)

@@ -38,6 +38,7 @@ from rusd.membership.repair import CorruptionRepair
 from rusd.membership.startup import Startup, StartupHooks
 from rusd.membership.upgrade_finalizer import Finalization
 from rusd.mvcc.watch import Watchers
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.divergence import report_divergence
 from rusd.node.environment import REAL, Environment
 from rusd.node.error_reporter import Damage
@@ -223,7 +224,7 @@ class Member:
         self.alarms, self.level = applier.alarms, applier.level
         self.authority, self.rights = applier.authority, applier.rights
         self.damage = Damage(log, environment.now)
-        keyspace.on_damage = self.damage.report
+        keyspace.subscribe_to_corruption(self.damage.report)
         self.threads = environment.executor(2, "background")
         self.scrubber = Scrubber(
             engine,
@@ -305,7 +306,9 @@ class Member:
             lambda _: self.times.restart(),
             self.watchers.catch_up,
         ]
-        pipeline.after_entry += [self.truncation.check, self.quota.check, self.watchers.notify]
+        pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.truncation.check)
+        pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota.check)
+        pipeline.after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
         self._opened = opened.pop_all()
 
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:

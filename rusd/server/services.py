@@ -24,20 +24,35 @@ from rusd.config import Config
 from rusd.console.archive_service import PastService
 from rusd.console.cluster_status import Overview
 from rusd.console.insight_service import Insight
+from rusd.console.request_sampler import Sampler
 from rusd.console.yaml_service import Objects
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
+from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import GRPC_OVERHEAD, Member
-from rusd.wire.server import Server
+from rusd.wire.dispatcher import CallTracer, Turn
+from rusd.wire.inprocess import Loopback
+from rusd.wire.latency import Timer
 from rusd.wire.service import StreamMethod, UnaryMethod
 
 
 class Services:
-    def __init__(self, member: Member, config: Config, log: Logger) -> None:
+    def __init__(
+        self, member: Member, config: Config, log: Logger, tracer: CallTracer | None = None
+    ) -> None:
         pipeline, reads, replica = member.pipeline, member.reads, member.replica
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
-        self._pipeline, self._reads, self._replica = pipeline, reads, replica
-        self.identities = identities = Identities(member.rights, member.authority, replica)
+        self._replica = replica
+        timer = Timer() if config.metrics == "extensive" else None
+        dispatcher = Turn((), standard_logger(log, "rusd.wire"), tracer, timer)
+        self.loopback = Loopback(dispatcher, {})
+        """Makes calls to these services from within the process, once a `Server` has it."""
+        pipeline.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
+        reads.on_answered.append(dispatcher.flush)
+        self.identities = identities = Identities(
+            member.rights, member.authority, replica, dispatcher.add
+        )
         self.kv = KV(
             pipeline,
             replica,
@@ -83,8 +98,9 @@ class Services:
             headers,
             config.quota_backend_bytes,
         )
+        sampler = Sampler(dispatcher, pipeline.after_entry, keyspace)
         self.insight = Insight(
-            pipeline, replica, keyspace, reads, member.times, self.watch, headers, identities
+            sampler, replica, keyspace, reads, member.times, self.watch, headers, identities
         )
         self.backup = BackupService(
             Backups(member.engine), Path(config.data_dir, "member", "last-backup"), log
@@ -93,7 +109,8 @@ class Services:
         queries = QueryClient(member.archiver, config.archive_key_file)
         self._past = PastService(queries, keyspace, headers, identities)
         self.passwords = Passwords(_bcrypt_cost(config, log))
-        self._locks, self._elections, self._health = Lock(), Election(), Health()
+        self._locks, self._elections = Lock(self.loopback), Election(self.loopback)
+        self._health = Health()
         self.checks = Checks(
             keyspace,
             membership,
@@ -103,7 +120,9 @@ class Services:
             member.damage,
             lambda: member.monitor.problem,
         )
-        self._gate = Gate(replica, reads, membership, identities, config.election_timeout)
+        self._gate = Gate(
+            replica, reads, membership, identities, dispatcher, config.election_timeout
+        )
         replica.on_divergence.append(self._diverged)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),
@@ -138,16 +157,6 @@ class Services:
 
     def guarded(self) -> Sequence[UnaryMethod | StreamMethod]:
         return self._gate.guard(self.methods)
-
-    def bind(self, server: Server) -> None:
-        """Connects the parts that need it to the server that serves the methods."""
-        # The last to follow an entry: its events must wait in the streams before they are sent.
-        self._pipeline.after_entry.append(server.flush)
-        self._reads.on_answered.append(server.flush)
-        self._gate.bind(server.turn)
-        self.insight.sampler.bind(server.turn)
-        self._locks.tasks.bind(server.loopback)
-        self._elections.tasks.bind(server.loopback)
 
     def _diverged(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:

@@ -38,8 +38,7 @@ class Authority:
     def __init__(self, store: AuthStore, keyspace: Keyspace) -> None:
         self.store = store
         self.tokens: Tokens = NoTokens()
-        """Set when the member has applied what was committed, and starts to serve. Logins that it
-        applies before make no token known: an expired token would be valid again."""
+        """Knows no token until `activate_tokens`."""
         self._keyspace = keyspace
         self.handlers: dict[int, Callable[[Any], Result]] = {
             Kind.AUTH_ENABLE: self._enable,
@@ -55,6 +54,14 @@ class Authority:
             Kind.ROLE_GRANT_PERMISSION: self._role_grant_permission,
             Kind.ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
         }
+
+    def activate_tokens(self, tokens: Tokens) -> None:
+        """Starts recording logins in `tokens`.
+
+        Call it when the member has applied the committed log and starts to serve. Logins that are
+        replayed before that must not be recorded, or an expired token would become valid again.
+        """
+        self.tokens = tokens
 
     def _enable(self, _: Any) -> Result:
         return self._store(self.store.enable())

@@ -23,6 +23,12 @@ from rusd.wire.service import Call, Client, UnaryMethod
 
 _CANCELLED: Final = Status(Code.CANCELLED)
 
+CallTracer = Callable[[bytes, list[Call]], list[Call]]
+"""Takes a method's path and its calls. Returns the calls, with traced ones wrapped."""
+CallObserver = Callable[[bytes, list[Call], list[Call]], list[Call]]
+"""Takes a method's path, its calls as they arrived, and the same calls as wrapped so far. Returns
+the latter, and may wrap them further."""
+
 
 class Flushable(Protocol):
     """A connection that has bytes to write at the end of a turn."""
@@ -56,33 +62,61 @@ class Turn:
     SLICE: Final = 0.004
     """Seconds that one turn spends on beginning unary calls."""
 
-    def __init__(self, methods: Sequence[UnaryMethod], log: logging.Logger) -> None:
+    def __init__(
+        self,
+        methods: Sequence[UnaryMethod],
+        log: logging.Logger,
+        tracer: CallTracer | None = None,
+        timer: Timer | None = None,
+    ) -> None:
         self._log = log
         self._loop = asyncio.get_running_loop()
-        self._batches = [_Batch(method) for method in methods]
-        self.batches = {each.method.path.encode(): each.calls for each in self._batches}
+        self._batches: list[_Batch] = []
+        self.batches: dict[bytes, list[Call]] = {}
         """The lists that collect complete requests, by path. Always the same list objects."""
         self.frames = Rotation(self.wake)
         """Connections with frames that were not parsed."""
         self.messages = Rotation(self.wake)
         """Connections and requests with messages, for streaming calls, that were not handled."""
         self.tally = Tally()
-        self._counted = {method.path: method.path.encode() for method in methods}
-        self.timer: Timer | None = None
+        self._counted: dict[str, bytes] = {}
+        self.timer = timer
         """Measures the time that calls take; None if calls are not timed."""
-        self.tracer: Callable[[bytes, list[Call]], list[Call]] | None = None
+        self.tracer = tracer
         """Traces calls: takes a method's path and its calls, and returns the same calls, with
         connections that report the answers to the tracer. None if calls are not traced."""
         self.gate: Callable[[str, list[Call]], list[Call]] | None = None
         """Takes a method's path and its calls, and returns the calls that may go on to the service.
         The gate answers the others, or keeps them, and gives them to `add` later. None lets all
         calls pass."""
-        self._methods = {method.path: method for method in methods}
+        self.observers: list[CallObserver] = []
+        self._methods: dict[str, UnaryMethod] = {}
         self._returned: dict[str, list[Call]] = {}
         self._withdrawn: set[tuple[object, int]] = set()
         self._dirty: list[Flushable] = []
         self._running = False
         self._scheduled = False
+        self.register(methods)
+
+    def register(self, methods: Sequence[UnaryMethod]) -> None:
+        """Adds unary methods. Call it before the routers that use `batches` are created."""
+        for method in methods:
+            batch, path = _Batch(method), method.path.encode()
+            self._batches.append(batch)
+            self.batches[path] = batch.calls
+            self._counted[method.path], self._methods[method.path] = path, method
+
+    def set_gate(self, gate: Callable[[str, list[Call]], list[Call]] | None) -> None:
+        """Installs the admission check for unary calls. None removes it, and with it its cost."""
+        self.gate = gate
+
+    def add_observer(self, observer: CallObserver) -> None:
+        """Shows each batch of new unary calls to `observer`, until `remove_observer`."""
+        self.observers.append(observer)
+
+    def remove_observer(self, observer: CallObserver) -> None:
+        """Removes an observer. Raises ValueError if it was not added."""
+        self.observers.remove(observer)
 
     def wake(self) -> None:
         """Schedule this turn's callback: a batch has calls, or a connection has bytes to write."""
@@ -181,8 +215,11 @@ class Turn:
                 tally.started[path] += len(calls)
                 if self._withdrawn and not (calls := self._still_wanted(calls)):
                     return
+                arrived = calls
                 if self.tracer is not None:
                     calls = self.tracer(path, calls)
+                for observer in self.observers:
+                    calls = observer(path, arrived, calls)
                 if self.timer is not None:
                     calls = self.timer.time(path, calls)
             if self.gate is not None and not (calls := self.gate(method.path, calls)):

@@ -5,7 +5,7 @@ They are handled like calls from clients, so the gate sees them too.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Final, Protocol, TypeAlias
 
 from rusd.wire.call_stats import Tally
@@ -60,9 +60,18 @@ class Loopback:
     """Makes calls of the methods that `turn` and `streams` have, by path."""
 
     def __init__(self, turn: Turn, streams: Mapping[bytes, StreamMethod]) -> None:
-        self._turn, self._streams = turn, streams
+        self._turn, self._streams = turn, dict(streams)
         self.rotation = turn.messages
         """Shares the loop's time among those that have many messages for a stream."""
+
+    @property
+    def dispatcher(self) -> Turn:
+        """The dispatcher that handles this channel's unary calls."""
+        return self._turn
+
+    def register(self, streams: Iterable[StreamMethod]) -> None:
+        """Adds streaming methods. Unary methods are registered with the dispatcher."""
+        self._streams.update({method.path.encode(): method for method in streams})
 
     def knows(self, path: bytes) -> bool:
         """Whether there is such a method."""

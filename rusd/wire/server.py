@@ -51,12 +51,19 @@ class Server:
         http: HttpHandler,
         limits: Limits,
         log: logging.Logger,
+        loopback: Loopback | None = None,
     ) -> None:
+        """Pass `loopback` if the services needed the in-process channel or its dispatcher for their
+        own construction. `methods` are registered with both.
+        """
         self.limits = limits
         self.log = log
         self.http = http
-        self.turn = Turn([m for m in methods if isinstance(m, UnaryMethod)], log)
+        self.loopback = loopback or Loopback(Turn((), log), {})
+        self.turn = self.loopback.dispatcher
+        self.turn.register([m for m in methods if isinstance(m, UnaryMethod)])
         streams = [m for m in methods if isinstance(m, StreamMethod)]
+        self.loopback.register(streams)
         # As in etcd, clients with TLS may use HTTP/2 for plain requests too.
         plain = plain_method(http)
         self.router = Router(self.turn.batches, streams, limits)
@@ -66,7 +73,6 @@ class Server:
             Protocols.HTTP: Router({}, (), limits, plain),
         }
         """Routers for HTTP/2 over TLS, by the protocols of the listener."""
-        self.loopback = Loopback(self.turn, {m.path.encode(): m for m in streams})
         self._loop = asyncio.get_running_loop()
         self._listeners: list[Listener] = []
         self._arrivals: set[_Arrival] = set()
@@ -128,10 +134,6 @@ class Server:
     def counts(self) -> Counts:
         """The calls until now, including those that services get later in this turn."""
         return self.turn.tally.counts(self.connections, self.turn.batches)
-
-    def flush(self) -> None:
-        """Write the connections' answers now, not at the end of the turn."""
-        self.turn.flush()
 
     def send_away(self) -> None:
         """Stop listening, and ask clients to go to other members. Only unary calls are begun."""

@@ -125,13 +125,16 @@ class Served:
         self._streams: deque[LoopbackStream] = deque()
         applier, replica, services = member.applier, member.replica, member.services
         replica.on_failure.append(lambda _: self._answered.set())
-        member.keyspace.on_damage = lambda error: self._faults.append(f"damage: {error}")
+        member.keyspace.subscribe_to_corruption(
+            lambda error: self._faults.append(f"damage: {error}")
+        )
         # Others apply the log from its start: nothing of it is dropped.
-        member.pipeline.after_entry[:] = [member.watchers.notify]
+        member.pipeline.after_entry.unsubscribe(member.truncation.check)
+        member.pipeline.after_entry.unsubscribe(member.quota.check)
         # Time passes only in `pass_time`.
         member.leases.stop()
-        applier.authority.tokens = SimpleTokens(
-            applier.rights.store, lambda: replica.applied_index, member.clock
+        applier.authority.activate_tokens(
+            SimpleTokens(applier.rights.store, lambda: replica.applied_index, member.clock)
         )
         self._server = called_inside(services, log)
         self.look()

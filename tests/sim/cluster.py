@@ -28,6 +28,7 @@ from rusd.mvcc import bulk_delete, incremental_txn
 from rusd.mvcc.backend import rows
 from rusd.mvcc.hashing import hash_history
 from rusd.node import log_truncation
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
 from rusd.runtime.feature_levels import LEVEL
@@ -405,7 +406,9 @@ class Cluster:
                 self._is_unidentified = True
                 self._empty_when_stopped(simulated, member.replica.id)
         self._seen[simulated.name] = max(1, member.keyspace.compacted)
-        member.pipeline.after_entry.insert(0, partial(self.observe, simulated))
+        member.pipeline.after_entry.subscribe(
+            AfterEntryPhase.OBSERVE, partial(self.observe, simulated)
+        )
         self.observe(simulated)
 
         def note_leadership() -> None:

@@ -14,6 +14,7 @@ from typing import Final
 
 from rusd.mvcc.backend import DamagedTableError, rows
 from rusd.mvcc.encoding import REVISION
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import Event
 from rusd.server.member import Member
 from tests.sim.history import _EVENT
@@ -85,7 +86,9 @@ class Judge:
         copy.undurable.clear()
         copy.is_unreadable = not _is_readable(member)
         require(copy.is_flipped or not copy.is_unreadable, simulated, "opens corrupt data")
-        member.pipeline.after_entry.insert(0, lambda: self._observe(simulated, member))
+        member.pipeline.after_entry.subscribe(
+            AfterEntryPhase.OBSERVE, lambda: self._observe(simulated, member)
+        )
         member.snapshot_receiver.on_swap.insert(0, lambda _: self._installed(simulated, member))
         self._observe(simulated, member)
 

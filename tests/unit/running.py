@@ -199,9 +199,8 @@ def called_inside(services: Services, log: Logger) -> Server:
     def no_http(*_: object) -> None:
         raise AssertionError("no plain request is made")
 
-    server = Server(services.guarded(), no_http, Limits(), standard_logger(log, "rusd.tests"))
-    services.bind(server)
-    return server
+    logger = standard_logger(log, "rusd.tests")
+    return Server(services.guarded(), no_http, Limits(), logger, services.loopback)
 
 
 async def until(done: Any, what: str) -> None:

@@ -147,8 +147,8 @@ class SegmentWriter:
 
     def _stop_recording(self) -> None:
         """Drops the recorded events. The next cut reads them from the events table."""
-        if self._keyspace.recorder is self._recorder:
-            self._keyspace.recorder = None
+        if self._recorder is not None:
+            self._keyspace.stop_capture(self._recorder)
         self._recorder, self._recorded, self._recorded_bytes = None, [], 0
 
     async def cut(self, is_forced: bool = False, with_digest: bool = False) -> Cut:
@@ -308,7 +308,8 @@ class SegmentWriter:
         is_recorded = self._recorder is not None  # `cut` may have exceeded the limit
         recorded, self._recorded, self._recorded_bytes = self._recorded, [], 0
         if not is_recorded:
-            keyspace.recorder = self._recorder = Recorder(self._record)
+            self._recorder = Recorder(self._record)
+            keyspace.start_capture(self._recorder)
         if mark_at(keyspace.tables.state, self._covered) is None:
             return None
         if is_recorded:

@@ -36,6 +36,10 @@ class Exposition:
         self._busy = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
 
+    def register(self, families: Sequence[Family]) -> None:
+        """Adds metrics to be read on the event loop, such as those of this handler's own server."""
+        self.families += families
+
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
         self._waiting.append(exchange)
         if not self._busy:

@@ -36,15 +36,19 @@ class Gated:
 
     def __init__(self, member: Running) -> None:
         self.opened: list[Handler] = []
-        self.identities = Identities(member.rights, member.authority, member.replica)
+        paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)
+        self.turn = Turn([UnaryMethod(path, self._handle) for path in paths], logging.getLogger())
+        self.identities = Identities(member.rights, member.authority, member.replica, self.turn.add)
         self.gate = Gate(
-            member.replica, member.reads, member.membership, self.identities, ELECTION_TIMEOUT
+            member.replica,
+            member.reads,
+            member.membership,
+            self.identities,
+            self.turn,
+            ELECTION_TIMEOUT,
         )
         streams = self.gate.guard([StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT)])
         self.streams = {each.path: cast(StreamMethod, each) for each in streams}
-        paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)
-        self.turn = Turn([UnaryMethod(path, self._handle) for path in paths], logging.getLogger())
-        self.gate.bind(self.turn)
 
     @staticmethod
     def _handle(calls: list[Call]) -> None:

@@ -47,8 +47,8 @@ class Service:
         self.member, self.passwords = member, member.services.passwords
         self.authority = member.applier.authority
         self.store = self.authority.store
-        self.authority.tokens = SimpleTokens(
-            self.store, lambda: member.replica.applied_index, member.clock
+        self.authority.activate_tokens(
+            SimpleTokens(self.store, lambda: member.replica.applied_index, member.clock)
         )
         self.methods = {
             method.path.removeprefix(PREFIX): method
@@ -182,7 +182,7 @@ async def test_a_login_with_a_password_that_changes_meanwhile_fails(
     async with serving(tmp_path) as service:
         await service.do(*ROOT, *ALICE, ENABLE)
         if signs:
-            service.authority.tokens = Signing("key")
+            service.authority.activate_tokens(Signing("key"))
         with held(service.passwords):
             login = asyncio.ensure_future(service.log_in("alice", "secret"))
             while not service.passwords._callers:
@@ -261,13 +261,13 @@ async def test_a_token_that_is_signed_needs_no_entry(tmp_path: Path) -> None:
     async with serving(tmp_path) as service:
         await service.do(*ROOT, *ALICE, ENABLE)
         before = service.member.raw.last_index
-        service.authority.tokens = Signing("key")
+        service.authority.activate_tokens(Signing("key"))
         assert (await service.log_in("alice", "secret")).token == "key:alice:8"
         assert await service.log_in("alice", "wrong") == errors.AUTH_FAILED
-        service.authority.tokens = Signing("")
+        service.authority.activate_tokens(Signing(""))
         assert await service.log_in("alice", "secret") == Status(
             Code.UNKNOWN, "auth: token signing attempted with verify-only key"
         )
-        service.authority.tokens = NoTokens()
+        service.authority.activate_tokens(NoTokens())
         assert await service.log_in("alice", "secret") == errors.AUTH_FAILED
         assert service.member.raw.last_index == before

@@ -166,7 +166,7 @@ async def test_a_read_is_judged_when_it_is_answered(tmp_path: Path) -> None:
         request = RangeRequest(key=b"a")
         assert isinstance(await scene.ask(scene.kv.range, "both", request), bytes)
         tokens = Fixed(scene.users.store.identity("both"))
-        scene.member.applier.authority.tokens = tokens
+        scene.member.applier.authority.activate_tokens(tokens)
         caller = Connection(None, None, b"token")
         scene.kv.range([caller.call(request.SerializeToString())])
         assert isinstance(await caller.answer(), bytes)
@@ -284,7 +284,7 @@ async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
         member, now = scene.member, 0.0
         replica, authority = member.replica, member.applier.authority
         tokens = SimpleTokens(authority.store, lambda: replica.applied_index, lambda: now, 300)
-        authority.tokens = tokens
+        authority.activate_tokens(tokens)
         tokens.add(Login("both", digest("letters"), b""), replica.applied_index)
         token = f"letters.{replica.applied_index}".encode()
         client, alive, by_certificate = Client(None, token), Client(None, token), Client("both")

@@ -42,7 +42,7 @@ class Scene(Gated):
         self.member, self.users, self.clock = member, Users(member), Clock()
         replica, authority = member.replica, member.applier.authority
         self.tokens = SimpleTokens(authority.store, lambda: replica.applied_index, self.clock, TTL)
-        authority.tokens = self.tokens
+        authority.activate_tokens(self.tokens)
 
     def log_in(self, user: str, letters: str = "letters") -> bytes:
         """A token of a user."""

@@ -34,7 +34,9 @@ def _open(member: Running, path: str, token: bytes) -> tuple[RecordedStream, Str
 
 def _use_simple_tokens(member: Running) -> None:
     replica, authority = member.replica, member.applier.authority
-    authority.tokens = SimpleTokens(authority.store, lambda: replica.applied_index, monotonic)
+    authority.activate_tokens(
+        SimpleTokens(authority.store, lambda: replica.applied_index, monotonic)
+    )
 
 
 @asynccontextmanager
@@ -59,7 +61,9 @@ async def _lagging(
         if jwt:
             key = directory / "key"
             key.write_text(secrets.token_hex())
-            authority.tokens = JwtTokens({"sign-method": "HS256", "priv-key": str(key)}, time)
+            authority.activate_tokens(
+                JwtTokens({"sign-method": "HS256", "priv-key": str(key)}, time)
+            )
             token = authority.tokens.sign(users.store.identity("new"))
         else:
             index = trio[1].replica.applied_index

@@ -1,6 +1,5 @@
 """The Insight service: its answers for each user, and its counts."""
 
-import logging
 from collections.abc import Sequence
 from pathlib import Path
 from time import monotonic
@@ -17,8 +16,7 @@ from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
 from rusd.statemachine.entry import Kind
 from rusd.wire.dispatcher import Turn
 from rusd.wire.grpc import Status
-from rusd.wire.service import UnaryMethod
-from tests.unit.running import Recorder, Running, call, running
+from tests.unit.running import Recorder, Running, call, called_inside, running
 from tests.unit.users import RIGHTS, Calling, Users
 
 PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
@@ -133,7 +131,7 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
     """While no client asks, nothing is looked at."""
     async with running(tmp_path) as member:
         insight, turn, client = member.services.insight, sampled(member), Recorder()
-        applied = member.pipeline.after_entry.copy()
+        applied = member.pipeline.after_entry.callbacks.copy()
         caller, began = Recorder(), monotonic()
         insight.sampler.begin()
         puts = [
@@ -153,15 +151,12 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
         assert loads[b"/1/"].read_bytes == pytest.approx(15_000 * 140, rel=0.3)
         assert loads[b"/0/"].writes == pytest.approx(3700, rel=0.4)
         assert loads[b"/0/"].written_bytes == loads[b"/0/"].writes * puts[1].ByteSize()
-        assert (turn.tracer, member.pipeline.after_entry) == (None, applied)
+        assert (turn.observers, member.pipeline.after_entry.callbacks) == ([], applied)
 
 
 def sampled(member: Running) -> Turn:
     """A turn that the member's Insight looks at."""
-    methods = [each for each in member.services.methods if isinstance(each, UnaryMethod)]
-    turn = Turn(methods, logging.getLogger())
-    member.services.insight.sampler.bind(turn)
-    return turn
+    return called_inside(member.services, member.log).turn
 
 
 async def make(turn: Turn, client: Recorder, path: bytes, requests: Sequence[Message]) -> None:

@@ -55,7 +55,8 @@ def test_all_events_that_were_written_are_there_once_and_in_order(script: list[A
     with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
         keyspace, found = opened.keyspace, list[tuple[bytes, bytes]]()
         taken: list[Piece | Packs] = []
-        recorder = keyspace.recorder = Recorder(taken.append)
+        recorder = Recorder(taken.append)
+        keyspace.start_capture(recorder)
         for change, then in (*script, (PutRequest(key=b"last"), "flush")):
             opened.ask(change)
             match then:
@@ -78,7 +79,8 @@ def test_all_events_that_were_written_are_there_once_and_in_order(script: list[A
 def test_a_put_that_begins_the_next_revision_is_noted_without_its_key() -> None:
     with fresh_directory() as directory, closing(Opened(directory, LEASES)) as opened:
         keyspace, taken = opened.keyspace, list[Piece | Packs]()
-        recorder = keyspace.recorder = Recorder(taken.append)
+        recorder = Recorder(taken.append)
+        keyspace.start_capture(recorder)
         for key in (b"a", b"b"):
             opened.ask(PutRequest(key=key))
         keyspace.write()

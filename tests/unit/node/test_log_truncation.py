@@ -12,6 +12,7 @@ from unittest.mock import patch
 import pytest
 
 from rusd.node import log_truncation as truncation
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.log_truncation import Truncation
 from rusd.node.recovery import FIRST
 from rusd.raft.message import MessageKind
@@ -57,7 +58,8 @@ class Truncated:
             needed,
             size,
         )
-        member.pipeline.after_entry[:] = [truncation.check]
+        member.pipeline.after_entry.unsubscribe(member.truncation.check)
+        member.pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, truncation.check)
 
     def _flush(self) -> None:
         if self.flush_error is not None:

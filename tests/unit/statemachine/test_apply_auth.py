@@ -28,7 +28,9 @@ LETTERS = "AbcdefghIjklmnoP"
 def serve(member: Running) -> Tokens:
     """Lets logins make tokens known."""
     authority, replica = member.applier.authority, member.replica
-    authority.tokens = SimpleTokens(authority.store, lambda: replica.applied_index, member.clock)
+    authority.activate_tokens(
+        SimpleTokens(authority.store, lambda: replica.applied_index, member.clock)
+    )
     return authority.tokens
 
 

@@ -15,6 +15,7 @@ from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
 from rusd.auth.store import AuthStore
 from rusd.mvcc.fast_path import GuardedPut
 from rusd.mvcc.txn import Plan
+from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
@@ -141,7 +142,9 @@ async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it
         await users.ask("root", Kind.PUT, PUT_A)
         revision = member.keyspace.revision
         done = []
-        member.pipeline.after_entry.append(lambda: done.append(member.keyspace.compacted))
+        member.pipeline.after_entry.subscribe(
+            AfterEntryPhase.FLUSH, lambda: done.append(member.keyspace.compacted)
+        )
         member.submit(Kind.COMPACT, CompactionRequest(revision=revision))
         member.pipeline.raise_alarm(NOSPACE, 5)
         expiry = Expiry(OF_Z, member.lessor.get(OF_Z).granted)

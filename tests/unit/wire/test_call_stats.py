@@ -125,13 +125,13 @@ def test_a_call_that_waits_and_comes_again_counts_once() -> None:
             parked.extend(calls)
             return []
 
-        turn.gate = park
+        turn.set_gate(park)
         stream = begin(client, "/test.Test/Echo", b"x")
         until(lambda: len(parked) == 1)
         assert counts(running).open[ECHO] == counts(running).started[ECHO] == 1
 
         def go_on() -> None:
-            turn.gate = None
+            turn.set_gate(None)
             turn.add("/test.Test/Echo", parked[0])
 
         running.run(go_on)

@@ -243,7 +243,7 @@ async def test_a_gate_before_the_services_sees_json_calls() -> None:
             connection.fail(stream, Status(Code.PERMISSION_DENIED, "closed"))
         return []
 
-    services.turn.gate = gate
+    services.turn.set_gate(gate)
     exchange = await services.ask("/v3/kv/put", "{}").wait()
     assert exchange.error == (403, {"code": 7, "message": "closed"})
     assert seen == ["/etcdserverpb.KV/Put"]
