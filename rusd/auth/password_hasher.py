@@ -13,10 +13,15 @@ from collections.abc import Callable
 from itertools import count
 from typing import Any, Final, NamedTuple, cast
 
+import rusd
 from rusd.auth.bcrypt_worker import THREADS
 from rusd.auth.errors import PasswordTooLongError
 from rusd.auth.fair_queue import Source, Turns
-from rusd.runtime import installation
+from rusd.runtime.version_guard import (
+    VERSION_MISMATCH_EXIT_CODE,
+    VersionMismatchError,
+    worker_command,
+)
 
 LEAST_COST: Final = 4
 MOST_COST: Final = 31
@@ -138,20 +143,20 @@ class Passwords:
         """Starts the worker process. This waits for the first job: a member without users needs
         none.
         """
-        command, descriptors = installation.command("rusd.auth.bcrypt_worker")
+        command = worker_command("rusd.auth.bcrypt_worker")
         try:
             _, process = await asyncio.get_running_loop().subprocess_exec(
                 lambda: _Process(self._heard, self._ended),
                 *command,
                 stderr=None,
-                pass_fds=descriptors,
                 start_new_session=True,  # signals from a terminal go to the member alone
             )
         except OSError as error:
             self._fail(error)
         else:
-            self._process = process
-            self._hand_over()
+            if process.transport.get_returncode() is None:  # else `_ended` fails the callers
+                self._process = process
+                self._hand_over()
         finally:
             self._starting = None
 
@@ -177,9 +182,12 @@ class Passwords:
         else:
             caller.set_result(result)
 
-    def _ended(self) -> None:
+    def _ended(self, exit_code: int | None) -> None:
         self._process, self._free = None, 0
-        self._fail(ChildProcessError("the bcrypt worker process exited"))
+        reason = "the bcrypt worker process exited"
+        if exit_code == VERSION_MISMATCH_EXIT_CODE:
+            reason = str(VersionMismatchError(rusd.__version__))
+        self._fail(ChildProcessError(reason))
 
     def _fail(self, error: OSError) -> None:
         """Fails all waiting callers. The next job starts a new worker process."""
@@ -195,7 +203,7 @@ class _Process(asyncio.SubprocessProtocol):
 
     transport: asyncio.SubprocessTransport
 
-    def __init__(self, heard: Callable[[bytes], None], ended: Callable[[], None]) -> None:
+    def __init__(self, heard: Callable[[bytes], None], ended: Callable[[int | None], None]) -> None:
         self._heard, self._ended = heard, ended
         self._unread = b""
 
@@ -208,7 +216,7 @@ class _Process(asyncio.SubprocessProtocol):
             self._heard(line)
 
     def process_exited(self) -> None:
-        self._ended()
+        self._ended(self.transport.get_returncode())
 
     def write(self, line: bytes) -> None:
         cast(asyncio.WriteTransport, self.transport.get_pipe_transport(0)).write(line)

@@ -16,7 +16,7 @@ from pathlib import Path
 from threading import Lock
 from typing import IO, Final, TypeVar
 
-from rusd.runtime import installation
+from rusd.runtime.version_guard import worker_command
 from rusd.storage.datadir import checkpoint_folder
 from rusd.storage.engine import Engine
 
@@ -118,14 +118,13 @@ class OpenBackup:
     def _start(self, checkpoint: Path) -> None:
         from rusd.backup.export_worker import SIZE
 
-        command, descriptors = installation.command("rusd.backup.export_worker", str(checkpoint))
+        command = worker_command("rusd.backup.export_worker", str(checkpoint))
         # Starting a process from a thread is safe: no Python code runs between fork and exec.
         self._process = subprocess.Popen(
             command,
             stdin=subprocess.DEVNULL,
             stdout=subprocess.PIPE,
             stderr=subprocess.PIPE,
-            pass_fds=descriptors,
         )
         if self._stopped:
             self._process.kill()

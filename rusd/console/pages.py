@@ -1,11 +1,11 @@
-"""Serves the files of the console, which are read when the first request comes."""
+"""Serves the files of the console, which are compressed when the first request comes."""
 
 import gzip
 import hashlib
 from dataclasses import dataclass
+from pathlib import Path
 from typing import Final
 
-from rusd.runtime import installation
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 
 _TYPES: Final = {
@@ -14,6 +14,12 @@ _TYPES: Final = {
     "js": "text/javascript; charset=utf-8",
     "svg": "image/svg+xml",
 }
+_STATIC_FILES: Final = {
+    path.name: path.read_bytes()
+    for path in Path(__file__).with_name("static").iterdir()
+    if path.suffix[1:] in _TYPES
+}
+"""Read at import, because an upgrade may replace the files."""
 _SECURITY: Final[HeaderFields] = (
     (
         "Content-Security-Policy",
@@ -37,10 +43,7 @@ class _File:
 
 class Console:
     def __init__(self) -> None:
-        self._files = {
-            name: _file(name, content)
-            for name, content in installation.data("rusd.console.static").items()
-        }
+        self._files = {name: _file(name, content) for name, content in _STATIC_FILES.items()}
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Answers one request. A browser that has the file already gets no content."""

@@ -23,7 +23,6 @@ from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
 from rusd.node.error_reporter import advice
 from rusd.node.errors import BootstrapError, DamagedDataError, DivergedError
-from rusd.runtime import installation
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.sd_notify import READY, STOPPING, tell
@@ -31,6 +30,7 @@ from rusd.runtime.signals import stop_on_signals
 from rusd.runtime.syscalls import private_files
 from rusd.server.listeners import Ports, StartupPorts, listen_to_members, tracing_for
 from rusd.server.member import Ends, Member
+from rusd.server.preload import preload, preload_for_flags
 from rusd.storage.errors import DamagedLogError
 from rusd.storage.format_version import is_etcds
 from rusd.tls.errors import TlsError
@@ -51,6 +51,8 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
     log_warnings(log)
     try:
         _log_start(config, log)
+        preload()
+        preload_for_flags(config)
         with private_files():  # but for the log, which monitoring may read as another user
             data = Path(config.data_dir)
             if is_etcds(data):
@@ -157,7 +159,6 @@ async def _serve(
         try:
             member.start()
             await ports.listen_to_others()
-            _hold_files(log)
             _tune_process()
             await _serve_clients(member, ports, early, stopped, greet, log)
             reason = await stopped
@@ -214,14 +215,6 @@ def _tune_process() -> None:
     _calm_garbage_collector()
     _share_the_interpreter()
     _keep_freed_memory()
-
-
-def _hold_files(log: Logger) -> None:
-    """Makes the member independent of the installed files, which an upgrade replaces."""
-    try:
-        installation.hold()
-    except OSError as error:
-        log.warn("the installed files could not be held; do not replace them", error=error)
 
 
 def _tell(state: str, log: Logger) -> None:

@@ -37,10 +37,11 @@ def main(client: int) -> None:
     if os.getppid() != client:
         return
     # These imports take long; forked members do not repeat them.
-    import rusd.api.http.gateway
-    import rusd.cli
+    import rusd.cli.server
     import rusd.server.run  # noqa: F401
+    from rusd.server.preload import preload
 
+    preload()
     gc.collect()
     gc.freeze()
     folders: list[str] = []

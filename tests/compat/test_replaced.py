@@ -1,4 +1,8 @@
-"""An upgrade replaces the installed files of a running member. It does all that it did before."""
+"""An upgrade replaces the installed files of a running member.
+
+The member runs no code of the new version. It keeps serving, except for requests that need a new
+worker process: those fail with an error that says to restart it.
+"""
 
 import secrets
 import shutil
@@ -8,6 +12,9 @@ from contextlib import ExitStack, closing
 from http.client import HTTPSConnection
 from pathlib import Path
 from typing import Final
+
+import grpc
+import pytest
 
 import rusd
 from rusd.pb import rpc_pb2 as rpc
@@ -49,7 +56,7 @@ class Installation:
         self.environment = {"PYTHONPATH": str(folder)}
 
     def replace(self) -> None:
-        """Installs a release of which no module can be imported."""
+        """Installs version 99.0.0, in which only the version guard can be imported."""
         before = self._folder.rename(self._folder.with_suffix(".before"))
         self._folder.mkdir()
         for path in before.iterdir():
@@ -58,9 +65,12 @@ class Installation:
                 new = self._folder / module.relative_to(before)
                 new.parent.mkdir(parents=True, exist_ok=True)
                 new.write_text("raise RuntimeError(f'{__name__} of another release')\n")
+        (self._folder / "rusd/__init__.py").write_text('__version__ = "99.0.0"\n')
+        for name in ("rusd/runtime/__init__.py", "rusd/runtime/version_guard.py"):
+            shutil.copy(before / name, self._folder / name)
 
 
-def test_a_member_needs_none_of_its_installed_files(tmp_path: Path) -> None:
+def test_member_runs_no_code_of_a_version_installed_over_it(tmp_path: Path) -> None:
     installation = Installation(tmp_path / "installed")
     certificates = Certificates.made(tmp_path / "certificates")
     new = Certificates(shutil.copytree(certificates.folder, tmp_path / "copy"))
@@ -76,6 +86,9 @@ def test_a_member_needs_none_of_its_installed_files(tmp_path: Path) -> None:
     )
     with ExitStack() as stack:
         stack.enter_context(closing(first.start()))
+        client = Client(first.channel())
+        stack.callback(client.close)
+        client.add_user("root")  # starts the bcrypt worker, which keeps running
         installation.replace()
 
         for path, begin in PAGES.items():
@@ -88,15 +101,10 @@ def test_a_member_needs_none_of_its_installed_files(tmp_path: Path) -> None:
         assert texts == [LEASE.with_suffix(".yaml").read_text()]
 
         snapshot = METHODS["/etcdserverpb.Maintenance/Snapshot"].on(channel)
-        client = Client(first.channel())
-        stack.callback(client.close)
-        for size in (1, 1_000_000):  # the second is made by a process
-            put = rpc.PutRequest(key=b"a", value=secrets.token_bytes(size))
-            assert client.call("Put", put).code == "OK"
-            backup = b"".join(
-                each.blob for each in snapshot(rpc.SnapshotRequest(), timeout=SECONDS)
-            )
-            assert put.value in backup
+        put = rpc.PutRequest(key=b"a", value=secrets.token_bytes(16))
+        assert client.call("Put", put).code == "OK"
+        chunks = snapshot(rpc.SnapshotRequest(), timeout=SECONDS)
+        assert put.value in b"".join(chunk.blob for chunk in chunks)
 
         for suffix in ("crt", "key"):  # read for each connection
             shutil.copy(new[f"peer.{suffix}"], certificates[f"server.{suffix}"])
@@ -111,14 +119,22 @@ def test_a_member_needs_none_of_its_installed_files(tmp_path: Path) -> None:
         assert client.call("MemberAdd", joining).code == "OK"
         stack.enter_context(closing(second.start()))
 
-        client.add_user("root")
         assert client.call("AuthEnable", rpc.AuthEnableRequest()).code == "OK"
         answer, token = client.login("root", "root")
         assert answer.code == "OK", answer
         answer = client.call("Put", rpc.PutRequest(key=b"b"), (("token", token),))
         assert answer.code == "OK", answer
-        first.stop()
         assert '"level":"error"' not in first.log
+
+        # A large snapshot needs a new worker process.
+        put = rpc.PutRequest(key=b"a", value=secrets.token_bytes(1_000_000))
+        metadata = (("token", token),)
+        assert client.call("Put", put, metadata).code == "OK"
+        with pytest.raises(grpc.RpcError, match=r"but 99\.0\.0 has been installed over its files"):
+            list(snapshot(rpc.SnapshotRequest(), timeout=SECONDS, metadata=metadata))
+        assert client.call("Put", rpc.PutRequest(key=b"c"), metadata).code == "OK"
+        first.stop()
+        assert "of another release" not in first.log
 
 
 def fetch(member: Member, path: str, body: bytes | None = None) -> bytes:

@@ -10,7 +10,6 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from functools import partial
-from importlib import import_module
 from math import inf
 from typing import TYPE_CHECKING, Final
 
@@ -31,6 +30,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
 from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
+from rusd.runtime.version_guard import VersionMismatchError, import_same_version
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
 from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
 from rusd.storage.objectstore.interface import StoreError
@@ -39,6 +39,8 @@ if TYPE_CHECKING:
     from rusd.backup.archive.codec import Keyring
     from rusd.backup.archive.leader import Session
 
+LEADER_MODULES: Final = ("rusd.backup.archive.leader", "rusd.backup.archive.takeover")
+"""The modules that write the archive. They need optional packages, so they are imported late."""
 _TICK_S: Final = 1.0
 _CALL_TIMEOUT_S: Final = 2.0
 _MAX_BACKOFF_S: Final = 8.0
@@ -58,6 +60,11 @@ _FLUSH_TIMEOUT_S: Final = 5.0
 _CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
 _WRITE_ERRORS: Final = (ArchiveError, DamagedTableError, OSError, StoreError, *UNCONFIRMED)
 _MISSING_PACKAGES: Final = f"the archive needs optional packages: {INSTALL_HINT}"
+
+
+def _import_leader_modules() -> None:
+    for module in LEADER_MODULES:
+        import_same_version(module)
 
 
 def load_keyring(config: Config) -> "Keyring | None":
@@ -309,7 +316,9 @@ class Archiver:
     async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
         """Raises ArchiveError if this member lacks a package or the cluster's key."""
         try:
-            await self._context.run(partial(import_module, "rusd.backup.archive.leader"))
+            await self._context.run(_import_leader_modules)
+        except VersionMismatchError as error:
+            raise ArchiveError(str(error)) from None
         except ImportError:
             raise ArchiveError(_MISSING_PACKAGES) from None
         from rusd.backup.archive.codec import Keyring

@@ -36,7 +36,7 @@ from rusd.backup.archive.writer import SegmentWriter
 from rusd.backup.producer import BackupError
 from rusd.maintenance.diagnostics import Check, Finding, Severity
 from rusd.pb import archive_pb2 as pb
-from rusd.runtime import installation
+from rusd.runtime.version_guard import worker_command
 from rusd.storage.objectstore.interface import ObjectInfo, Store, StoreError
 
 _CUT_INTERVAL_S: Final = 1.0
@@ -336,8 +336,8 @@ class Session:
         context = self._context
         key_file = context.key_file if self._key.id else ""
         arguments = self._settings.url, key_file, self._timeline.name, str(context.directory)
-        command, files = installation.command("rusd.backup.archive.verify", *arguments)
-        process = await create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT, pass_fds=files)
+        command = worker_command("rusd.backup.archive.verify", *arguments)
+        process = await create_subprocess_exec(*command, stdout=PIPE, stderr=STDOUT)
         try:
             output, _ = await process.communicate()
         finally:

@@ -6,8 +6,13 @@ from contextlib import suppress
 from struct import Struct
 from typing import Final, Protocol
 
+import rusd
 from rusd.pb.archive_pb2 import Settings
-from rusd.runtime import installation
+from rusd.runtime.version_guard import (
+    VERSION_MISMATCH_EXIT_CODE,
+    VersionMismatchError,
+    worker_command,
+)
 
 REQUEST: Final = Struct(">BQI")
 """Precedes a request: its kind, the member's revision, and its size in bytes."""
@@ -78,17 +83,20 @@ class QueryClient:
             self._idle.cancel()
         if self._process is None:
             self._arguments = arguments
-            command, descriptors = installation.command(
-                "rusd.backup.archive.query_worker", *arguments
-            )
-            self._process = await asyncio.create_subprocess_exec(
-                *command, stdin=PIPE, stdout=PIPE, pass_fds=descriptors
-            )
-        source, target = self._process.stdout, self._process.stdin
+            command = worker_command("rusd.backup.archive.query_worker", *arguments)
+            self._process = await asyncio.create_subprocess_exec(*command, stdin=PIPE, stdout=PIPE)
+        process = self._process
+        source, target = process.stdout, process.stdin
         assert source is not None
         assert target is not None
         target.write(REQUEST.pack(kind, revision, len(request)) + request)
-        status, size = RESPONSE.unpack(await source.readexactly(RESPONSE.size))
+        try:
+            status, size = RESPONSE.unpack(await source.readexactly(RESPONSE.size))
+        except asyncio.IncompleteReadError:
+            if await process.wait() != VERSION_MISMATCH_EXIT_CODE:
+                raise
+            self.stop()
+            raise QueryError(str(VersionMismatchError(rusd.__version__))) from None
         response = await source.readexactly(size)
         self._idle = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self.stop)
         if status:

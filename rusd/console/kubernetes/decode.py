@@ -6,18 +6,19 @@ from collections.abc import Callable, Iterable
 from contextlib import suppress
 from datetime import UTC, datetime, timedelta
 from functools import cache
+from pathlib import Path
 from typing import Any, Final
 
 from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-from rusd.runtime import installation
-
 MOST_LINES: Final = 100_000
 """Of an object in YAML; printing them takes one or two seconds."""
 MOST_LEVELS: Final = 100
 
+_FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
+"""Read at import, because an upgrade may replace the file. It is parsed on first use."""
 _MAGIC: Final = b"k8s\0"
 _VARINT, _BYTES, _GROUP = 0, 2, 3  # protobuf's wire types
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
@@ -206,4 +207,4 @@ _FORMS: Final[dict[str, Callable[[Any], Any]]] = {
 
 @cache
 def _table() -> Any:
-    return json.loads(installation.data("rusd.console.kubernetes")["fields.json"])
+    return json.loads(_FIELDS_JSON)

@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Final
 
+from rusd.runtime.version_guard import VersionMismatchError, import_same_version
 from rusd.storage.objectstore.calls import Timeouts
 from rusd.storage.objectstore.interface import Store, StoreError
 from rusd.storage.objectstore.location import parse_url
@@ -18,11 +19,13 @@ def open_store(url: str, retry_s: float, create: bool = False) -> Store:
     settings or a missing package.
     """
     location = parse_url(url)
-    if location.scheme == "file":
-        from rusd.storage.objectstore.directory import DirectoryStore
-
-        return DirectoryStore(Path(location.path), create)
     try:
+        backend = {"file": "directory", "s3": "s3"}.get(location.scheme, "gcs_azure")
+        import_same_version(f"rusd.storage.objectstore.{backend}")
+        if location.scheme == "file":
+            from rusd.storage.objectstore.directory import DirectoryStore
+
+            return DirectoryStore(Path(location.path), create)
         if location.scheme == "s3":
             from rusd.storage.objectstore.s3 import S3Store
 
@@ -30,6 +33,8 @@ def open_store(url: str, retry_s: float, create: bool = False) -> Store:
         from rusd.storage.objectstore.gcs_azure import GcsAzureStore
 
         return GcsAzureStore(location, Timeouts(retry_s))
+    except VersionMismatchError as error:
+        raise StoreError(str(error)) from None
     except ImportError as error:
         raise StoreError(
             f"{location.scheme}:// needs the package {error.name}: {INSTALL_HINT}"

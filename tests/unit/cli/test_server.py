@@ -69,25 +69,16 @@ def test_help_and_version_load_no_server() -> None:
 
 
 NOT_AT_START = {
-    "click",
     "cryptography",
-    "email",
-    "google.protobuf.json_format",
     "grpc",
-    "http.client",
     "importlib.metadata",
     "jwt",
     "opentelemetry",
-    "prometheus_client",
     "rusd.auth.jwt_tokens",
-    "rusd.backup.export_worker",
-    "rusd.backup.bbolt",
     "rusd.cli.ctl",
-    "rusd.api.http.gateway",
     "rusd.testing",
     "rusd.tls.config",
     "rusd.server.tracing",
-    "yaml",
 }
 
 

@@ -1,0 +1,41 @@
+"""Imports at startup the modules that a member would otherwise import on first use.
+
+A member then keeps serving one version while an upgrade replaces its files. The rest is covered by
+`rusd.runtime.version_guard`: worker processes, and the archive's optional packages on a member that
+has no archive flags and learns of the archive from the cluster.
+"""
+
+from contextlib import suppress
+from importlib import import_module
+from typing import Final
+
+from rusd.backup.archive.archiver import LEADER_MODULES
+from rusd.config import Config
+from rusd.node.environment import silence_grpc
+
+_ALWAYS: Final = (
+    "prometheus_client",
+    "rusd.api.http.gateway",
+    "rusd.backup.export_worker",
+    "rusd.console.kubernetes",
+    "rusd.console.pages",
+)
+"""Any client can make a member need these. The last two read their data files when imported."""
+
+
+def preload() -> None:
+    """Imports the modules that every member may need."""
+    for module in _ALWAYS:
+        import_module(module)
+
+
+def preload_for_flags(config: Config) -> None:
+    """Imports the modules that only some flags need, and that startup itself may not load."""
+    if config.join or config.uses_discovery:  # used again if the member loses its data
+        silence_grpc()
+        import_module("rusd.client.api")
+        import_module("rusd.client.connection")
+    if config.archive_url or config.archive_key_file:
+        with suppress(ImportError):  # the archiver reports missing packages
+            for module in LEADER_MODULES:
+                import_module(module)

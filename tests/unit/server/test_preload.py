@@ -1,0 +1,30 @@
+"""Every module that a member imports on first use is preloaded, guarded, or needed at startup."""
+
+import subprocess
+import sys
+from typing import Final
+
+from tests.unit.test_imports import MODULES, imported
+
+LOADED_BY_FLAGS: Final = (
+    "rusd.auth.jwt_tokens",
+    "rusd.backup.etcd_import",
+    "rusd.client",
+    "rusd.server.tracing",
+    "rusd.tls.",
+)
+"""Imported during startup if the flags or the data directory need them."""
+GUARDED: Final = ("rusd.backup.archive.", "rusd.storage.objectstore.")
+"""Imported through `import_same_version`."""
+
+
+def test_member_imports_no_unlisted_module_after_startup() -> None:
+    program = "import sys, rusd.server.run; rusd.server.preload.preload(); print(*sys.modules)"
+    loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
+    late = {
+        name
+        for module in loaded & MODULES.keys()
+        for name in imported(MODULES[module], at_start=False)
+        if name not in loaded and not name.startswith(LOADED_BY_FLAGS + GUARDED)
+    }
+    assert late == set(), "add it to rusd/server/preload.py"
