@@ -2,8 +2,7 @@
 
 What protoc writes is edited. Imports become `rusd.pb` ones, and the descriptors go into a pool of
 rusd's own: the default pool is one for the process, and a second client library in it (a test that
-uses rusd beside etcd3, say) registers the same message names. `rusd/pb/pool.py` also makes the
-classes, and says why.
+uses rusd beside etcd3, say) registers the same message names.
 
 protoc's check that the runtime is at least as new as itself is removed. What remains of its output
 is a serialized proto3 descriptor; tests/client/versions loads it with the oldest and newest one.
@@ -26,15 +25,10 @@ _VERSION_CHECK = re.compile(
     re.DOTALL,
 )
 _EDITS = {
-    "from google.protobuf import descriptor_pool as _descriptor_pool": (
-        "from rusd.pb.pool import POOL, define"
-    ),
+    "from google.protobuf import descriptor_pool as _descriptor_pool": "from rusd.pb.pool import POOL",
     "_descriptor_pool.Default()": "POOL",
     "from google.protobuf import symbol_database as _symbol_database\n": "",
     "_sym_db = _symbol_database.Default()\n": "",
-    "from google.protobuf.internal import builder as _builder\n": "",
-    "_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)\n": "",
-    "_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, ": "define(DESCRIPTOR, ",
 }
 
 

@@ -5,7 +5,8 @@
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
 from google.protobuf import descriptor as _descriptor
-from rusd.pb.pool import POOL, define
+from rusd.pb.pool import POOL
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
 
@@ -15,7 +16,8 @@ from rusd.pb.pool import POOL, define
 DESCRIPTOR = POOL.AddSerializedFile(b'\n\x0e\x65tcd_log.proto\x12\x07\x65tcdlog\"1\n\x06Record\x12\x0c\n\x04type\x18\x01 \x01(\x03\x12\x0b\n\x03\x63rc\x18\x02 \x01(\r\x12\x0c\n\x04\x64\x61ta\x18\x03 \x01(\x0c\"1\n\x08Metadata\x12\x11\n\tmember_id\x18\x01 \x01(\x04\x12\x12\n\ncluster_id\x18\x02 \x01(\x04\"@\n\x05\x45ntry\x12\x0c\n\x04type\x18\x01 \x01(\x05\x12\x0c\n\x04term\x18\x02 \x01(\x04\x12\r\n\x05index\x18\x03 \x01(\x04\x12\x0c\n\x04\x64\x61ta\x18\x04 \x01(\x0c\">\n\nConfChange\x12\x0c\n\x04type\x18\x02 \x01(\x05\x12\x11\n\tmember_id\x18\x03 \x01(\x04\x12\x0f\n\x07\x63ontext\x18\x04 \x01(\x0c\"\'\n\x08Snapshot\x12\r\n\x05index\x18\x01 \x01(\x04\x12\x0c\n\x04term\x18\x02 \x01(\x04\x62\x06proto3')
 
 _globals = globals()
-define(DESCRIPTOR, 'etcd_log_pb2', _globals)
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'etcd_log_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_RECORD']._serialized_start=27

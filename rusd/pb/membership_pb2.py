@@ -5,7 +5,8 @@
 # Protobuf Python Version: 7.35.1
 """Generated protocol buffer code."""
 from google.protobuf import descriptor as _descriptor
-from rusd.pb.pool import POOL, define
+from rusd.pb.pool import POOL
+from google.protobuf.internal import builder as _builder
 # @@protoc_insertion_point(imports)
 
 
@@ -17,7 +18,8 @@ from rusd.pb import rpc_pb2 as rpc__pb2
 DESCRIPTOR = POOL.AddSerializedFile(b'\n\x10membership.proto\x12\x0erusdmembership\x1a\npeer.proto\x1a\trpc.proto\"W\n\x0cProbeRequest\x12$\n\x08position\x18\x01 \x01(\x0b\x32\x12.rusdpeer.Position\x12\x11\n\tpeer_urls\x18\x02 \x03(\t\x12\x0e\n\x06verify\x18\x03 \x01(\x08\"\xd0\x03\n\x0cProcessState\x12$\n\x05phase\x18\x01 \x01(\x0e\x32\x15.rusdmembership.Phase\x12\x10\n\x08relation\x18\x02 \x01(\r\x12$\n\x08position\x18\x03 \x01(\x0b\x32\x12.rusdpeer.Position\x12\x12\n\ncluster_id\x18\x04 \x01(\x06\x12\x11\n\tmember_id\x18\x05 \x01(\x06\x12\x0c\n\x04name\x18\x06 \x01(\t\x12%\n\x07members\x18\x07 \x03(\x0b\x32\x14.etcdserverpb.Member\x12\x12\n\nhas_leader\x18\x08 \x01(\x08\x12\x12\n\nis_stopped\x18\t \x01(\x08\x12\x12\n\nis_corrupt\x18\n \x01(\x08\x12\x13\n\x0bis_verified\x18\x0b \x01(\x08\x12\x10\n\x08revision\x18\x0c \x01(\x03\x12\x11\n\x04keys\x18\r \x01(\x03H\x00\x88\x01\x01\x12\x17\n\x0flast_write_time\x18\x0e \x01(\x03\x12.\n\nsuperseded\x18\x0f \x03(\x0b\x32\x1a.rusdmembership.Superseded\x12\x11\n\tlast_term\x18\x10 \x01(\x04\x12\x12\n\nlast_index\x18\x11 \x01(\x04\x12\x17\n\x0f\x61waits_operator\x18\x12 \x01(\x08\x42\x07\n\x05_keys\"X\n\nSuperseded\x12\x11\n\tpeer_urls\x18\x01 \x03(\t\x12\x11\n\tmember_id\x18\x02 \x01(\x06\x12$\n\x08position\x18\x03 \x01(\x0b\x32\x12.rusdpeer.Position\"F\n\rRejoinRequest\x12\r\n\x05token\x18\x01 \x01(\x0c\x12\x11\n\tpeer_urls\x18\x02 \x03(\t\x12\x13\n\x0bincarnation\x18\x03 \x01(\x0c\"}\n\x0eRejoinResponse\x12(\n\x04\x63ode\x18\x01 \x01(\x0e\x32\x1a.rusdmembership.RejoinCode\x12\x0e\n\x06\x64\x65tail\x18\x02 \x01(\t\x12\x31\n\x07members\x18\x03 \x01(\x0b\x32 .etcdserverpb.MemberListResponse*:\n\x05Phase\x12\t\n\x05\x45MPTY\x10\x00\x12\x0c\n\x08RESTORED\x10\x01\x12\x0b\n\x07RETIRED\x10\x02\x12\x0b\n\x07RUNNING\x10\x03*\x94\x01\n\nRejoinCode\x12\x0f\n\x0bNO_RESPONSE\x10\x00\x12\x0b\n\x07GRANTED\x10\x01\x12\x12\n\x0eNO_SUCH_MEMBER\x10\x02\x12\r\n\tNO_QUORUM\x10\x03\x12\x14\n\x10MEMBER_CONNECTED\x10\x04\x12\x12\n\x0eTOKEN_MISMATCH\x10\x05\x12\r\n\tTRY_AGAIN\x10\x06\x12\x0c\n\x08\x44ISABLED\x10\x07\x62\x06proto3')
 
 _globals = globals()
-define(DESCRIPTOR, 'membership_pb2', _globals)
+_builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
+_builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'membership_pb2', _globals)
 if not _descriptor._USE_C_DESCRIPTORS:
   DESCRIPTOR._loaded_options = None
   _globals['_PHASE']._serialized_start=904

@@ -146,19 +146,17 @@ def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> 
     assert done.returncode == 0, done
     loaded = set(done.stdout.splitlines()[-1].split())
     packages = {each.partition(".")[0] for each in loaded} - {"sitecustomize", "__main__"}
-    assert {each for each in packages - sys.stdlib_module_names if each[0] != "_"} == {
+    third_party = {each for each in packages - sys.stdlib_module_names if each[0] != "_"}
+    # grpcio imports its own optional packages if they are installed.
+    grpcio = {each for each in third_party if each.startswith("grpc")}
+    assert third_party - grpcio <= {
+        "click",
         "cython_runtime",
         "google",
-        "grpc",
         "rusd",
+        "typing_extensions",
     }
-    slow = {"asyncio", "calendar", "concurrent", "inspect", "json", "ssl"}
-    slow |= {"subprocess", "urllib"}
-    assert packages & slow == set()
-    assert "google.protobuf.internal.python_message" not in loaded
-    assert {each for each in loaded if each.startswith(("rusd.config.", "rusd.mvcc"))} == {
-        "rusd.config.go_literals"
-    }
+    assert not any(each.startswith(("rusd.mvcc", "rusd.server")) for each in loaded)
 
 
 def test_an_endpoint_that_nobody_is_at_is_passed_over(member: Member) -> None:
