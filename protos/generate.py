@@ -25,7 +25,9 @@ _VERSION_CHECK = re.compile(
     re.DOTALL,
 )
 _EDITS = {
-    "from google.protobuf import descriptor_pool as _descriptor_pool": "from rusd.pb.pool import POOL",
+    "from google.protobuf import descriptor_pool as _descriptor_pool": (
+        "from rusd.pb.pool import POOL"
+    ),
     "_descriptor_pool.Default()": "POOL",
     "from google.protobuf import symbol_database as _symbol_database\n": "",
     "_sym_db = _symbol_database.Default()\n": "",

@@ -35,6 +35,9 @@ def preload_for_flags(config: Config) -> None:
         silence_grpc()
         import_module("rusd.client.api")
         import_module("rusd.client.connection")
+    if config.auth_token.startswith("jwt"):
+        with suppress(ImportError):  # cryptography imports it for its first ECDSA signature
+            import_module("cryptography.hazmat.backends.openssl.backend")
     if config.archive_url or config.archive_key_file:
         with suppress(ImportError):  # the archiver reports missing packages
             for module in LEADER_MODULES:

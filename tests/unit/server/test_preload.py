@@ -19,7 +19,10 @@ GUARDED: Final = ("rusd.backup.archive.", "rusd.storage.objectstore.")
 
 
 def test_member_imports_no_unlisted_module_after_startup() -> None:
-    program = "import sys, rusd.server.run; rusd.server.preload.preload(); print(*sys.modules)"
+    program = (
+        "import sys, rusd.config.loader, rusd.server.run\n"
+        "rusd.server.preload.preload(); print(*sys.modules)"
+    )
     loaded = set(subprocess.check_output([sys.executable, "-c", program], text=True).split())
     late = {
         name
