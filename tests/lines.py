@@ -1,20 +1,17 @@
-"""Runs lines of `rusd ctl` in the process of a test."""
+"""Runs `rusd ctl` command lines inside the test process."""
 
 from collections.abc import Mapping, Sequence
-from typing import cast
 
 import click
 from click.testing import CliRunner, Result
 
-from rusd.cli.ctl.commands import Runnable
-
 
 def run_line(
-    command: Runnable,
+    command: click.Command,
     words: Sequence[str],
     *,
     input: str | None = None,  # noqa: A002  # as click names it
     env: Mapping[str, str | None] | None = None,
 ) -> Result:
-    """Run a line to its end. click's runner calls `main` alone, which all commands have."""
-    return CliRunner().invoke(cast(click.Command, command), words, input=input, env=env)
+    """Runs a command line, and returns its output and exit code."""
+    return CliRunner().invoke(command, words, input=input, env=env)

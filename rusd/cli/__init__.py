@@ -1,49 +1,34 @@
-"""The `rusd` command: without a subcommand it is the server, with etcd's flags."""
+"""The `rusd` command. Without a subcommand, it runs the server and takes etcd's flags."""
 
 import gc
-import importlib
 import os
 import sys
-from contextlib import suppress
-from functools import partial
-from types import ModuleType
 from typing import Final, NoReturn
 
 COMMANDS: Final = {
-    "demo": "rusd.cli.demo",
-    "healthcheck": "rusd.cli.ctl.healthcheck",
-    "snapshot": "rusd.cli.ctl.snapshot",
-    "archive": "rusd.cli.archive",
-    "ctl": "rusd.cli.ctl",
-    "check": "rusd.cli.ctl",
-    "upgrade": "rusd.cli.ctl.upgrade",
-    "doctor": "rusd.cli.ctl.doctor",
-    "conflict": "rusd.cli.conflict",
+    "demo": "rusd.cli.demo:demo",
+    "healthcheck": "rusd.cli.ctl.healthcheck:healthcheck",
+    "snapshot": "rusd.cli.ctl.snapshot:snapshot",
+    "archive": "rusd.cli.archive:archive",
+    "ctl": "rusd.cli.ctl:ctl",
+    "check": "rusd.cli.ctl:check",
+    "upgrade": "rusd.cli.ctl.upgrade:upgrade",
+    "doctor": "rusd.cli.ctl.doctor:doctor",
+    "conflict": "rusd.cli.conflict:conflict",
 }
-"""The subcommands, and the modules that have them."""
+"""Maps each subcommand to the `module:attribute` that defines it, in the order of `--help`."""
 COMPLETION: Final = "_RUSD_COMPLETE"
-"""The variable by which a shell asks for completion, which click answers."""
+"""The environment variable through which a shell requests completions from click."""
 
 
 def main() -> NoReturn:
-    """Run the `rusd` command; a subcommand without the server's module, which loads slowly."""
-    name = sys.argv[1] if len(sys.argv) > 1 else ""
-    if name in COMMANDS:
-        gc.set_threshold(50_000)  # loading leaves no garbage, and searching for it takes time
-        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # else it logs each failed handshake
-        command = getattr(importlib.import_module(COMMANDS[name]), name)
-        try:
-            command.main(
-                sys.argv[2:], f"rusd {name}", windows_expand_args=False, max_content_width=100
-            )
-        finally:
-            gc.freeze()  # Python's end searches all other objects for cycles: 15% of `ctl put`
-    else:
-        from rusd.cli.start import has_flags_alone, start
+    """Runs the `rusd` command with `sys.argv`, and exits with its exit code."""
+    from rusd.cli.server import serve  # imports this module
 
-        if COMPLETION not in os.environ and has_flags_alone(sys.argv[1:]):
-            start(sys.argv[1:])
-        from rusd.cli.server import serve
-
+    if len(sys.argv) > 1 and sys.argv[1] in COMMANDS:
+        gc.set_threshold(50_000)  # imports leave no garbage, so collections only cost time
+        os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # or grpcio logs each failed handshake
+    try:
         serve.main(prog_name="rusd", windows_expand_args=False)
-    raise SystemExit(0)
+    finally:
+        gc.freeze()  # skips the collection at exit, which took 15% of `ctl put`

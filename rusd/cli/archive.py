@@ -14,8 +14,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from rusd.cli.ctl.archive_status import cluster_status, finite
-from rusd.cli.ctl.clicked import Program, as_click, option
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import Exit, bad_arguments, unsupported
 from rusd.cli.ctl.flags import MOMENT, TEXT, flag
 from rusd.cli.ctl.session import Session
@@ -50,7 +49,7 @@ _KEY: Final = click.option(
 _TIMELINE: Final = click.option("--timeline", default="", help=_TIMELINE_HELP)
 
 
-@click.group(cls=Program)
+@click.group()
 def archive() -> None:
     """Check the archive that --archive-url names, and restore any point in time from it."""
 
@@ -61,7 +60,7 @@ def archive() -> None:
     flag("archive-key-file", TEXT, "", f"{_KEY_HELP} Without it, objects are not authenticated."),
     flag("timeline", TEXT, "", _TIMELINE_HELP),
 )
-def status(session: Session, words: tuple[str, ...], archive_key_file: str, timeline: str) -> None:
+def status(session: Session, args: tuple[str, ...], archive_key_file: str, timeline: str) -> None:
     """Show the age of the archive's newest restorable point. Exit with 1 if archiving is failing.
 
     With a URL, read the object store. Without one, show what the members have found there.
@@ -69,11 +68,11 @@ def status(session: Session, words: tuple[str, ...], archive_key_file: str, time
     form = session.printer.name
     if form not in ("simple", "json"):
         raise unsupported(form)
-    if len(words) > 1 or (not words and (archive_key_file or timeline)):
+    if len(args) > 1 or (not args and (archive_key_file or timeline)):
         raise bad_arguments("--archive-key-file and --timeline need exactly one URL")
-    if words:
+    if args:
         key_file = archive_key_file or os.environ.get(_KEY_VARIABLE, "")
-        lines, document = _store_status(words[0], key_file, timeline)
+        lines, document = _store_status(args[0], key_file, timeline)
     elif (cluster := cluster_status(session)) is not None:
         lines, document = list(cluster.lines()), cluster.document()
     else:
@@ -83,7 +82,7 @@ def status(session: Session, words: tuple[str, ...], archive_key_file: str, time
         raise Exit
 
 
-archive.add_command(as_click(status))
+archive.add_command(status)
 
 
 def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[str, object]]:
@@ -156,7 +155,7 @@ def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, obj
     }
 
 
-@archive.command(params=[*map(option, OF_NEW_MEMBER)])
+@archive.command(params=[*OF_NEW_MEMBER])
 @_URL
 @_KEY
 @click.option("--at", help=f"The point to restore: {MOMENT}.  [default: the newest]")

@@ -7,7 +7,6 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.clicked import Program
 from rusd.cli.table import Table
 from rusd.membership import control
 
@@ -24,7 +23,7 @@ _DATA_DIR: Final = click.option(
 )
 
 
-@click.group(cls=Program)
+@click.group()
 def conflict() -> None:
     """Show conflicting histories, and choose the one that survives."""
 

@@ -7,7 +7,7 @@ import click
 import rusd
 from rusd.cli import COMMANDS
 from rusd.cli.help_text import INTRODUCTION, SECTIONS
-from rusd.cli.lazy import LazyGroup
+from rusd.cli.lazy_group import LazyGroup
 from rusd.cli.start import refuse, start
 from rusd.config import ConfigError
 from rusd.config.flag_types import BOOL
@@ -20,7 +20,7 @@ class ServerCommand(LazyGroup):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         """Answer --help and --version; keep all other arguments for the server."""
-        if ctx.resilient_parsing or (args and args[0] in self.rooms):
+        if ctx.resilient_parsing or (args and args[0] in self.lazy_subcommands):
             return super().parse_args(ctx, args)
         if args and not args[0].startswith("-"):
             refuse(ConfigError(f"'{args[0]}' is not a valid flag{self._meant(args[0])}"))
@@ -53,8 +53,8 @@ class ServerCommand(LazyGroup):
 
         from rusd.cli.ctl import ctl
 
-        lines = {name: f"rusd {name}" for name in self.rooms}
-        lines = {name: f"rusd ctl {name}" for name in ctl.rooms} | lines
+        lines = {name: f"rusd {name}" for name in self.lazy_subcommands}
+        lines = {name: f"rusd ctl {name}" for name in ctl.lazy_subcommands} | lines
         near = get_close_matches(word, lines, 1)
         return f"; did you mean `{lines[near[0]]}`?" if near else "; `rusd --help` lists commands"
 
@@ -66,7 +66,7 @@ class ServerCommand(LazyGroup):
             formatter.write_dl(
                 [
                     (name, each.get_short_help_str(100))
-                    for name in self.rooms
+                    for name in self.lazy_subcommands
                     if (each := self.get_command(ctx, name)) is not None
                 ]
             )
@@ -101,7 +101,7 @@ def _option(flag: Flag) -> click.Option:
 @click.group(
     "rusd",
     cls=ServerCommand,
-    rooms=COMMANDS,
+    lazy_subcommands=COMMANDS,
     help=INTRODUCTION,
     context_settings={"max_content_width": 100},
     add_help_option=False,

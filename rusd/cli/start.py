@@ -1,6 +1,4 @@
-"""Runs a member with the flags of a line. click is left to lines that ask for something else, since
-it would take a twentieth of the start.
-"""
+"""Starts a member from command-line flags."""
 
 import gc
 import os
@@ -9,16 +7,7 @@ from collections.abc import Sequence
 from typing import NoReturn
 
 from rusd.config import Config, ConfigError, load
-from rusd.config.loader import read_arguments
 from rusd.config.validate import check_bootstrap
-
-
-def has_flags_alone(args: Sequence[str]) -> bool:
-    """Whether a line runs a member: it asks for no help or version, and names no command."""
-    try:
-        return read_arguments(args).keys().isdisjoint(("help", "h", "version"))
-    except ConfigError:
-        return False
 
 
 def start(args: Sequence[str]) -> NoReturn:
@@ -27,8 +16,6 @@ def start(args: Sequence[str]) -> NoReturn:
         _run(args)
     except ConfigError as error:
         refuse(error)
-    except KeyboardInterrupt:  # before the member handles signals
-        raise SystemExit("Aborted!") from None
 
 
 def refuse(error: ConfigError) -> NoReturn:

@@ -40,7 +40,7 @@ def only(stage: list[Instruction], name: str) -> str:
 def health_endpoint(command: list[str]) -> str:
     """The endpoint that `rusd healthcheck ...` asks."""
     assert command[:2] == ["rusd", "healthcheck"]
-    endpoint = healthcheck.arguments(command[2:])["endpoint"]
+    endpoint = healthcheck.parse_arguments(command[2:])["endpoint"]
     assert isinstance(endpoint, str)
     return endpoint
 

@@ -1,49 +1,53 @@
 """`rusd ctl`: etcdctl in Python, for machines without etcdctl.
 
 Commands, flags, ETCDCTL_* variables, output and exit codes are those of etcdctl 3.5, with the
-commands and flags that 3.6 and 3.7 have added; `diff`, `du`, `history`, `restore` and `top` are
-rusd's own. A command's modules are imported when it runs,
-because the server does not need them.
+commands and flags that 3.6 and 3.7 have added. `diff`, `du`, `history`, `restore` and `top` are
+rusd's own. Each command's module is imported on first use.
 """
 
-from rusd.cli.ctl.commands import Group
+from rusd.cli.ctl.base import CtlGroup
 
-_ROOMS = {
-    "alarm": "maintenance",
-    "auth": "auth",
-    "compaction": "kv",
-    "completion": "completion",
-    "defrag": "maintenance",
-    "del": "kv:delete",
-    "diff": "insight",
-    "downgrade": "downgrade",
-    "du": "insight:usage",
-    "elect": "concurrency",
-    "endpoint": "endpoint",
-    "get": "kv",
-    "help": "help:show_help",
-    "history": "insight",
-    "lease": "lease",
-    "lock": "concurrency",
-    "make-mirror": "mirror",
-    "member": "member",
-    "move-leader": "maintenance",
-    "options": "help",
-    "put": "kv",
-    "restore": "restore_keys",
-    "role": "roles",
-    "snapshot": "snapshot",
-    "top": "insight",
-    "txn": "txn",
-    "user": "users",
-    "version": "version",
-    "watch": "watch",
-}
-
-check = Group(
+check = CtlGroup(
     "check",
-    "See whether a cluster is fast enough.",
-    {"perf": "benchmark", "datascale": "benchmark"},
+    help="Check the performance of a cluster.",
+    lazy_subcommands={
+        "datascale": "rusd.cli.ctl.benchmark:datascale",
+        "perf": "rusd.cli.ctl.benchmark:perf",
+    },
 )
-ctl = Group("ctl", "Do what etcdctl does, with its flags, variables and outputs.", _ROOMS)
-ctl.commands["check"] = check
+ctl = CtlGroup(
+    "ctl",
+    help="Run etcdctl commands, with the same flags, variables and output.",
+    lazy_subcommands={
+        "alarm": "rusd.cli.ctl.maintenance:alarm",
+        "auth": "rusd.cli.ctl.auth:auth",
+        "check": "rusd.cli.ctl:check",
+        "compaction": "rusd.cli.ctl.kv:compaction",
+        "completion": "rusd.cli.ctl.completion:completion",
+        "defrag": "rusd.cli.ctl.maintenance:defrag",
+        "del": "rusd.cli.ctl.kv:delete",
+        "diff": "rusd.cli.ctl.insight:diff",
+        "downgrade": "rusd.cli.ctl.downgrade:downgrade",
+        "du": "rusd.cli.ctl.insight:usage",
+        "elect": "rusd.cli.ctl.concurrency:elect",
+        "endpoint": "rusd.cli.ctl.endpoint:endpoint",
+        "get": "rusd.cli.ctl.kv:get",
+        "help": "rusd.cli.ctl.help:show_help",
+        "history": "rusd.cli.ctl.insight:history",
+        "lease": "rusd.cli.ctl.lease:lease",
+        "lock": "rusd.cli.ctl.concurrency:lock",
+        "make-mirror": "rusd.cli.ctl.mirror:make_mirror",
+        "member": "rusd.cli.ctl.member:member",
+        "move-leader": "rusd.cli.ctl.maintenance:move_leader",
+        "options": "rusd.cli.ctl.help:options",
+        "put": "rusd.cli.ctl.kv:put",
+        "restore": "rusd.cli.ctl.restore_keys:restore",
+        "role": "rusd.cli.ctl.roles:role",
+        "snapshot": "rusd.cli.ctl.snapshot:snapshot",
+        "top": "rusd.cli.ctl.insight:top",
+        "txn": "rusd.cli.ctl.txn:txn",
+        "user": "rusd.cli.ctl.users:user",
+        "version": "rusd.cli.ctl.version:version",
+        "watch": "rusd.cli.ctl.watch:watch",
+    },
+)

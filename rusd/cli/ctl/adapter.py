@@ -6,10 +6,11 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Final
 
+import click
+
 from rusd.cli.ctl.connectivity import unreachable
 from rusd.cli.ctl.errors import Failure
 from rusd.cli.ctl.global_flags import Settings
-from rusd.cli.ctl.terminal import say
 from rusd.client.errors import NO_LEADER, ClientError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.options import Options
@@ -121,4 +122,4 @@ class Client:
         if all(reasons.values()):
             self._has_warned = True
             text = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in reasons.items())
-            say(f"{text}; trying again", err=True)
+            click.echo(f"{text}; trying again", err=True)

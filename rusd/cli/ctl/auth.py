@@ -2,7 +2,7 @@
 
 import click
 
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import Failure, bad_arguments
 from rusd.cli.ctl.session import Session
 from rusd.client import methods
@@ -12,15 +12,15 @@ from rusd.pb import rpc_pb2 as rpc
 _NO_ROOT_ROLE = "etcdserver: root user does not have root role"
 
 
-def _none(words: tuple[str, ...], subcommand: str) -> None:
-    if words:
+def _none(args: tuple[str, ...], subcommand: str) -> None:
+    if args:
         raise bad_arguments(f"auth {subcommand} command does not accept any arguments")
 
 
 @command("enable", "")
-def enable(session: Session, words: tuple[str, ...]) -> None:
+def enable(session: Session, args: tuple[str, ...]) -> None:
     """Ask every client who it is; there has to be a user root."""
-    _none(words, "enable")
+    _none(args, "enable")
     try:
         session.call(methods.AUTH_ENABLE, rpc.AuthEnableRequest())
     except Failure as error:
@@ -41,17 +41,17 @@ def _make_root(session: Session) -> None:
 
 
 @command("disable", "")
-def disable(session: Session, words: tuple[str, ...]) -> None:
+def disable(session: Session, args: tuple[str, ...]) -> None:
     """Ask nobody any more who it is."""
-    _none(words, "disable")
+    _none(args, "disable")
     session.call(methods.AUTH_DISABLE, rpc.AuthDisableRequest())
     click.echo("Authentication Disabled")
 
 
 @command("status", "")
-def status(session: Session, words: tuple[str, ...]) -> None:
+def status(session: Session, args: tuple[str, ...]) -> None:
     """Show whether clients are asked who they are."""
-    _none(words, "status")
+    _none(args, "status")
     answer = session.call(methods.AUTH_STATUS, rpc.AuthStatusRequest())
     session.printer.show(
         answer,

@@ -15,7 +15,7 @@ import click
 import grpc
 import grpc.aio
 
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.connectivity import Unreachable, page
 from rusd.cli.ctl.endpoint import ask_each
 from rusd.cli.ctl.errors import Code, Exit, Failure
@@ -202,7 +202,7 @@ _LOAD: Final = flag("load", TEXT, "s", "s(mall), m(edium), l(arge) or xl.", valu
 )
 def perf(
     session: Session,
-    words: tuple[str, ...],  # noqa: ARG001
+    args: tuple[str, ...],  # noqa: ARG001
     load: str,
     prefix: str,
     seconds: int,
@@ -267,7 +267,7 @@ def perf(
 )
 def datascale(
     session: Session,
-    words: tuple[str, ...],  # noqa: ARG001
+    args: tuple[str, ...],  # noqa: ARG001
     load: str,
     prefix: str,
     auto_compact: bool,

@@ -6,7 +6,7 @@ import click
 from click.shell_completion import ShellComplete, get_completion_class
 
 from rusd.cli import COMPLETION
-from rusd.cli.ctl.commands import Command, command, group
+from rusd.cli.ctl.base import CtlCommand, command, group
 from rusd.cli.ctl.session import Session
 
 _PROGRAM: Final = "rusd"
@@ -19,9 +19,9 @@ _SHELLS: Final = {
 """How to load the script of each shell. click has powershell since 8.5."""
 
 
-def _script(shell: str, loading: str, made: type[ShellComplete]) -> Command:
+def _script(shell: str, loading: str, made: type[ShellComplete]) -> CtlCommand:
     @command(shell, "")
-    def write(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
+    def write(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
         click.echo(made(click.Group(), {}, _PROGRAM, COMPLETION).source())
 
     write.help = f"Print the script for {shell}.\n\nTo complete in each new shell, {loading}."

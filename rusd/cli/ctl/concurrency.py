@@ -11,7 +11,7 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, flag, switch
 from rusd.cli.ctl.printers import Printer
@@ -88,15 +88,15 @@ def _holding(
     "<lockname> [exec-command arg1 arg2 ...]",
     flag("ttl", INT, 10, "Seconds that the lock outlives a lost holder."),
 )
-def lock(session: Session, words: tuple[str, ...], ttl: int) -> None:
+def lock(session: Session, args: tuple[str, ...], ttl: int) -> None:
     """Wait for a lock, print its key, and hold it until this command is interrupted.
 
     Or hold it while another command runs, which finds ETCD_LOCK_KEY and ETCD_LOCK_REV in its
     environment.
     """
-    if not words:
+    if not args:
         raise bad_arguments("lock takes a lock name argument and an optional command to execute")
-    name, *execute = words
+    name, *execute = args
     with suppress(Interrupted), _connected(session) as db:
         claim = db.lock(os.fsencode(name), ttl if ttl > 0 else _DEFAULT_TTL)
         with _holding(db, claim) as (held, wait):
@@ -107,16 +107,16 @@ def lock(session: Session, words: tuple[str, ...], ttl: int) -> None:
                 wait()
 
 
-def _execute(words: list[str], held: rpc.RangeResponse) -> None:
+def _execute(args: list[str], held: rpc.RangeResponse) -> None:
     variables = {
         "ETCD_LOCK_KEY": os.fsdecode(held.kvs[0].key),
         "ETCD_LOCK_REV": str(held.header.revision),
     }
     sys.stdout.flush()
     try:
-        code = subprocess.run(words, env={**os.environ, **variables}, check=False).returncode
+        code = subprocess.run(args, env={**os.environ, **variables}, check=False).returncode
     except OSError as error:
-        raise Exit(f'exec: "{words[0]}": {(error.strerror or "").lower()}') from None
+        raise Exit(f'exec: "{args[0]}": {(error.strerror or "").lower()}') from None
     if code:
         raise Exit(f"exit status {code}", code if code > 0 else 1)
 
@@ -126,25 +126,25 @@ def _execute(words: list[str], held: rpc.RangeResponse) -> None:
     "<election-name> [proposal]",
     switch("listen", "See who leads, and do not stand.", short="l"),
 )
-def elect(session: Session, words: tuple[str, ...], listen: bool) -> None:
+def elect(session: Session, args: tuple[str, ...], listen: bool) -> None:
     """Take part in an election with a proposal, or show the leader."""
-    if not 1 <= len(words) <= 2:
+    if not 1 <= len(args) <= 2:
         raise bad_arguments(
             "elect takes one election name argument and an optional proposal argument"
         )
-    if listen and len(words) > 1:
+    if listen and len(args) > 1:
         raise bad_arguments("proposal given but -l is set")
-    if not listen and len(words) == 1:
+    if not listen and len(args) == 1:
         raise bad_arguments("no proposal argument but -l not set")
     with suppress(Interrupted), _connected(session) as db:
-        election = db.election(os.fsencode(words[0]), _DEFAULT_TTL)
+        election = db.election(os.fsencode(args[0]), _DEFAULT_TTL)
         if listen:
             for leader in filter(None, election.observe()):
                 request = rpc.RangeRequest(key=leader.key, serializable=True, count_only=True)
                 header = db.call(RANGE, request, timeout=_FOREVER_SECONDS).header
                 _show_leader(session.printer, header, KeyValue(**leader._asdict()))
             return
-        with _holding(db, election.campaign(os.fsencode(words[1]))) as (won, wait):
+        with _holding(db, election.campaign(os.fsencode(args[1]))) as (won, wait):
             _show_leader(session.printer, won.header, won.kvs[0])
             wait()
 

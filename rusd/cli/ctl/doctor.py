@@ -7,13 +7,14 @@ from contextlib import ExitStack, closing, suppress
 from dataclasses import asdict, replace
 from typing import Final, TypeVar
 
+import click
+
 from rusd import COMPILE_REMEDY
 from rusd.cli.ctl.adapter import TIMED_OUT, Client
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import Exit, Failure, unsupported
 from rusd.cli.ctl.printers import encoded
 from rusd.cli.ctl.session import Session, connected, credentials
-from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.client.methods import HASH_KV, STATUS
 from rusd.maintenance.archive_status import (
@@ -34,7 +35,7 @@ _CATCH_UP_POLL_S: Final = 0.05
 
 
 @command("doctor", "")
-def doctor(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
+def doctor(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Diagnose a running cluster and list problems by severity. Queries all --endpoints, and shows
     which checks passed, failed or could not run. The exit status is 1 if there is any finding.
     """
@@ -56,9 +57,9 @@ def doctor(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
     diagnosis = diagnose(responses, hashes)
     notes = list(_notes(best_view(list(views.values())))) if views else []
     if session.printer.name == "json":
-        write(_json(diagnosis, notes))
+        click.echo(_json(diagnosis, notes), nl=False)
     else:
-        write("".join(f"{line}\n" for line in _lines(diagnosis, notes)))
+        click.echo("".join(f"{line}\n" for line in _lines(diagnosis, notes)), nl=False)
     if diagnosis.findings:
         raise Exit
 

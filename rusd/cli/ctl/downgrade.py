@@ -1,6 +1,6 @@
 """`downgrade`: lowers the cluster's version, or cancels that. etcdctl has it since 3.6."""
 
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import bad_arguments
 from rusd.cli.ctl.session import Session
 from rusd.client.methods import DOWNGRADE
@@ -14,32 +14,32 @@ def _done(session: Session, request: rpc.DowngradeRequest) -> None:
     session.printer.show(answer, lambda: text)
 
 
-def _target(words: tuple[str, ...]) -> str:
-    if not words:
+def _target(args: tuple[str, ...]) -> str:
+    if not args:
         raise bad_arguments("TARGET_VERSION not provided")
-    if len(words) > 1:
+    if len(args) > 1:
         raise bad_arguments("too many arguments")
-    if not words[0]:
+    if not args[0]:
         raise bad_arguments("target version not provided")
-    return words[0]
+    return args[0]
 
 
 @command("validate", "<TARGET_VERSION>")
-def validate(session: Session, words: tuple[str, ...]) -> None:
+def validate(session: Session, args: tuple[str, ...]) -> None:
     """See whether the cluster can go to a version."""
-    request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.VALIDATE, version=_target(words))
+    request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.VALIDATE, version=_target(args))
     _done(session, request)
 
 
 @command("enable", "<TARGET_VERSION>")
-def enable(session: Session, words: tuple[str, ...]) -> None:
+def enable(session: Session, args: tuple[str, ...]) -> None:
     """Lower the cluster's version."""
-    request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.ENABLE, version=_target(words))
+    request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.ENABLE, version=_target(args))
     _done(session, request)
 
 
 @command("cancel", "")
-def cancel(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
+def cancel(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Raise it again."""
     _done(session, rpc.DowngradeRequest(action=rpc.DowngradeRequest.CANCEL))
 

@@ -5,14 +5,15 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any, TypeVar
 
+import click
+
 from rusd.cli.ctl import fields
 from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import Exit, Failure
 from rusd.cli.ctl.flags import INT, Flag, flag, switch
 from rusd.cli.ctl.printers import plain
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.terminal import say, write
 from rusd.cli.table import Table, human
 from rusd.client.methods import ALARM, HASH_KV, MEMBER_LIST, RANGE, STATUS
 from rusd.config.go_literals import format_bool, format_duration, quote
@@ -65,7 +66,7 @@ def ask_each(
 
 
 @command("health", "", cluster_flag())
-def health(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
+def health(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
     """See whether each member can commit."""
     endpoints = named_endpoints(session, cluster)
     table = Table(("Endpoint", "Health", "Took", "Error"))
@@ -88,10 +89,10 @@ def health(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # 
         for endpoint, _, shown, error in table.rows:
             if error:
                 text = f"{endpoint} is unhealthy: failed to commit proposal: {error}"
-                say(text, err=True, colour="red")
+                click.secho(text, err=True, fg="red")
             else:
                 text = f"{endpoint} is healthy: successfully committed proposal: took = {shown}"
-                say(text, colour="green")
+                click.secho(text, fg="green")
     else:
         session.printer.endpoints(table, rows)
     if session.printer.name == "table":
@@ -99,7 +100,7 @@ def health(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # 
 
         with suppress(Failure):  # etcd has none
             if (archive := cluster_status(session)) is not None:
-                write(f"archive {archive.summary()}\n")
+                click.echo(f"archive {archive.summary()}\n", nl=False)
     if any("error" in row for row in rows):
         raise Exit("unhealthy cluster")
 
@@ -122,7 +123,7 @@ def _examined(client: Client) -> tuple[float, str]:
 
 
 @command("status", "", cluster_flag())
-def status(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
+def status(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
     """Show version, size, leader and Raft's indexes of each member."""
     endpoints = named_endpoints(session, cluster)
     table = Table(
@@ -138,7 +139,7 @@ def status(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # 
         if isinstance(answer, Failure):
             failed = True
             text = f"Failed to get the status of endpoint {endpoint} ({answer.text})"
-            say(text, err=True)
+            click.echo(text, err=True)
             continue
         rows.append({"Endpoint": endpoint, "Status": plain(answer)})
         table.rows.append(
@@ -179,7 +180,7 @@ def status(session: Session, words: tuple[str, ...], cluster: bool) -> None:  # 
     flag("rev", INT, 0, "The last revision to hash; all of them by default."),
     cluster_flag(),
 )
-def hashkv(session: Session, words: tuple[str, ...], rev: int, cluster: bool) -> None:  # noqa: ARG001
+def hashkv(session: Session, args: tuple[str, ...], rev: int, cluster: bool) -> None:  # noqa: ARG001
     """Hash the history of keys at each member."""
     endpoints = named_endpoints(session, cluster)
     table = Table(("Endpoint", "Hash"))
@@ -190,7 +191,7 @@ def hashkv(session: Session, words: tuple[str, ...], rev: int, cluster: bool) ->
     for endpoint, answer in zip(endpoints, answers, strict=True):
         if isinstance(answer, Failure):
             last = answer
-            say(f"Failed to get the hash of endpoint {endpoint} ({answer.text})", err=True)
+            click.echo(f"Failed to get the hash of endpoint {endpoint} ({answer.text})", err=True)
             continue
         rows.append({"Endpoint": endpoint, "HashKV": plain(answer)})
         table.rows.append((endpoint, str(answer.hash)))

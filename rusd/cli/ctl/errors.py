@@ -1,8 +1,9 @@
 """Errors that end a command of `rusd ctl`, with etcdctl's texts and exit codes."""
 
 from enum import IntEnum
+from typing import IO, Any
 
-from rusd.cli.ctl.terminal import say, tinted
+import click
 
 
 class Code(IntEnum):
@@ -17,17 +18,17 @@ class Code(IntEnum):
     BAD_ARGUMENTS = 128
 
 
-class Exit(Exception):  # noqa: N818
+class Exit(click.ClickException):
     """The command ends with a code and, if there is a text, `Error: text`."""
 
     def __init__(self, message: str = "", code: int = Code.ERROR) -> None:
         """Without a `message`, nothing is printed."""
         super().__init__(message)
-        self.message, self.exit_code = message, int(code)
+        self.exit_code = int(code)  # type: ignore[misc]  # click reads it from the instance
 
-    def show(self) -> None:
+    def show(self, file: IO[Any] | None = None) -> None:
         if self.message:
-            say(f"{tinted('Error:', 'red', err=True)} {self.message}", err=True)
+            click.echo(f"{click.style('Error:', 'red')} {self.message}", file, err=True)
 
 
 class Failure(Exception):  # noqa: N818

@@ -6,6 +6,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Any, Final, NamedTuple
 
+import click
+
 from rusd.cli.ctl.errors import Exit
 from rusd.config.go_literals import parse_bool, parse_duration, parse_int, quote
 
@@ -32,33 +34,47 @@ MOMENT: Final = (
 loaded with `get`, but needs no moments."""
 
 
-class Flag(NamedTuple):
-    """A flag of a command."""
+class Flag(click.Option):
+    """A click option whose value has Go's syntax and, if it is invalid, Go's error text."""
 
-    names: tuple[str, ...]
-    """With their dashes."""
-    kind: Kind
-    default: Any
-    text: str
-    """For the help."""
-    values: Sequence[str] = ()
-    """For the completion."""
-    is_switch: bool = False
-    """It is on when it is given, unless it says `=false`."""
+    name: str
 
-    @property
-    def name(self) -> str:
-        """The name of its argument, in Python."""
-        long = next(each for each in self.names if each.startswith("--"))
-        return long[2:].replace("-", "_")
+    def __init__(
+        self,
+        names: Sequence[str],
+        kind: Kind,
+        default: Any,
+        text: str,
+        values: Sequence[str] = (),
+        is_switch: bool = False,
+    ) -> None:
+        """`names` include their dashes, `text` is the help, and `values` are shell completions.
+
+        A switch is true when it is given without a value.
+        """
+        super().__init__(
+            names,
+            default=default,
+            help=text,
+            show_default=not is_switch and default not in ("", 0),
+            type=click.UNPROCESSED,
+            shell_complete=lambda _ctx, _param, typed: [v for v in values if v.startswith(typed)],
+        )
+        self.kind, self.is_switch = kind, is_switch
+
+    def make_metavar(self, *_args: object, **_kwargs: object) -> str:
+        return "" if self.is_switch else self.kind.name
+
+    def type_cast_value(self, ctx: click.Context, value: Any) -> Any:  # noqa: ARG002
+        return self.value(value) if isinstance(value, str) else value
 
     def value(self, text: str) -> Any:
-        """The value that the line gives; raises Exit with Go's text."""
+        """Parses a value from the command line or the environment. Raises `CommandError`."""
         try:
             return self.kind.parse(text)
         except ValueError as error:
-            shown = ", ".join(self.names)
-            raise Exit(f'invalid argument {quote(text)} for "{shown}" flag: {error}') from None
+            names = ", ".join(self.opts)
+            raise Exit(f'invalid argument {quote(text)} for "{names}" flag: {error}') from None
 
 
 def _names(name: str, short: str) -> tuple[str, ...]:
@@ -89,7 +105,7 @@ def read(
     """Split `args` into flags and words; raise Exit with Go's errors.
     Flags end at `--`, which stays, and at the first word if they are not `interspersed`.
     """
-    known = {name: flag for flag in flags for name in flag.names}
+    known = {name: flag for flag in flags for name in flag.opts}
     given: Given = []
     words: list[str] = []
     waiting = iter(args)

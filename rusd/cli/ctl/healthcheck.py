@@ -4,7 +4,7 @@ import json
 
 import click
 
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.connectivity import Unreachable, page
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.flags import TEXT, Kind, flag, switch
@@ -20,7 +20,7 @@ from rusd.cli.ctl.session import Session
 )
 def healthcheck(
     session: Session,
-    words: tuple[str, ...],  # noqa: ARG001
+    args: tuple[str, ...],  # noqa: ARG001
     endpoint: str,
     timeout: float,
     allow_learner: bool,

@@ -7,14 +7,13 @@ from typing import Final
 import click
 
 from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.commands import as_bytes, command
+from rusd.cli.ctl.base import as_bytes, command
 from rusd.cli.ctl.diff_format import change, difference, name
 from rusd.cli.ctl.endpoint import ask_each, cluster_flag, named_endpoints
 from rusd.cli.ctl.errors import Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import MOMENT, SECONDS, TEXT, UINT, flag, switch
 from rusd.cli.ctl.historical_get import archived_changes, from_archive, is_gone
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.terminal import write
 from rusd.cli.ctl.time_spec import moment, shown
 from rusd.cli.table import human
 from rusd.client.methods import Method, Request, Response
@@ -47,11 +46,11 @@ def ask(
         raise
 
 
-def only_prefix(words: tuple[str, ...]) -> bytes:
+def only_prefix(args: tuple[str, ...]) -> bytes:
     """Return the prefix that the line names, if any; raise Exit if there are more words."""
-    if len(words) > 1:
+    if len(args) > 1:
         raise bad_arguments("only one prefix can be given")
-    return as_bytes(words)[0] if words else b""
+    return as_bytes(args)[0] if args else b""
 
 
 def columns(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
@@ -79,14 +78,14 @@ _GROUPING: Final = (
     *_GROUPING,
     flag("limit", UINT, 30, "How many prefixes at most."),
 )
-def usage(session: Session, words: tuple[str, ...], depth: int, delimiter: str, limit: int) -> None:
+def usage(session: Session, args: tuple[str, ...], depth: int, delimiter: str, limit: int) -> None:
     """Show which prefixes take the space.
 
     Old revisions are what keys were before: compaction frees their space. Sizes are estimated when
     there are many keys.
     """
     (separator,) = as_bytes((delimiter,))
-    grouping = pb.Grouping(prefix=only_prefix(words), depth=depth, delimiter=separator, limit=limit)
+    grouping = pb.Grouping(prefix=only_prefix(args), depth=depth, delimiter=separator, limit=limit)
     answer = ask(session.client, USAGE, pb.UsageRequest(grouping=grouping))
 
     def simple() -> str:
@@ -115,7 +114,7 @@ def _numbers(each: pb.Usage) -> tuple[str, str, str, str]:
 )
 def top(
     session: Session,
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     depth: int,
     delimiter: str,
     interval: float,
@@ -130,7 +129,7 @@ def top(
     """
     (separator,) = as_bytes((delimiter,))
     request = pb.TopRequest(
-        grouping=pb.Grouping(prefix=only_prefix(words), depth=depth, delimiter=separator),
+        grouping=pb.Grouping(prefix=only_prefix(args), depth=depth, delimiter=separator),
         milliseconds=max(1, round(interval * 1000)),
         by_connection=by_connection,
     )
@@ -209,15 +208,15 @@ def _picture(answer: pb.TopResponse, limit: int) -> str:
     flag("limit", UINT, 20, "How many revisions at most; 0 for all."),
     flag("since", TEXT, "", f"Look in the archive, too, back to this moment: {MOMENT}."),
 )
-def history(session: Session, words: tuple[str, ...], limit: int, since: str) -> None:
+def history(session: Session, args: tuple[str, ...], limit: int, since: str) -> None:
     """Show what has happened to a key.
 
     The newest revision comes first, and the last is the oldest that compaction has left. With
     --since, the archive has all revisions.
     """
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("history command needs one argument as key")
-    (key,) = as_bytes(words)
+    (key,) = as_bytes(args)
     if session.printer.name != "simple":
         request = pb.HistoryRequest(key=key, limit=limit or _MOST_REVISIONS)
         answer = ask(session.client, HISTORY, request)
@@ -232,10 +231,13 @@ def history(session: Session, words: tuple[str, ...], limit: int, since: str) ->
         if number == limit != 0:
             click.echo("... and older ones: see --limit")
             return
-        write(_revision(each, before))
+        click.echo(_revision(each, before), nl=False)
         if not number and each.event.type == kv.Event.DELETE:
             revision = each.event.kv.mod_revision - 1
-            write(f"  (`rusd ctl restore --at {revision} --deleted {name(key)}` brings it back)\n")
+            click.echo(
+                f"  (`rusd ctl restore --at {revision} --deleted {name(key)}` brings it back)\n",
+                nl=False,
+            )
         shown_until = each.event.kv.mod_revision
     if not shown_until:
         hint = f"`rusd ctl diff --from 1h {name(key)}` lists what has changed below it"
@@ -327,7 +329,7 @@ def sides(each: pb.Change) -> tuple[kv.KeyValue | None, kv.KeyValue | None]:
     flag("to", TEXT, "", "The second moment, likewise; now by default."),
     switch("keys-only", "The keys without their values."),
 )
-def diff(session: Session, words: tuple[str, ...], to: str, keys_only: bool, **given: str) -> None:
+def diff(session: Session, args: tuple[str, ...], to: str, keys_only: bool, **given: str) -> None:
     """Show which keys differ between two moments, and how."""
     if not given["from"]:
         raise bad_arguments(f"diff command needs --from: {MOMENT}")
@@ -342,5 +344,5 @@ def diff(session: Session, words: tuple[str, ...], to: str, keys_only: bool, **g
                 text += "".join(f"{line}\n" for line in difference(before, after))
         return text
 
-    for answer in changes(session.client, only_prefix(words), first, second):
+    for answer in changes(session.client, only_prefix(args), first, second):
         session.printer.show(answer, partial(simple, answer))

@@ -3,12 +3,13 @@
 import sys
 from typing import Any, Final
 
-from rusd.cli.ctl.commands import as_bytes, command
+import click
+
+from rusd.cli.ctl.base import as_bytes, command
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, MOMENT, TEXT, flag, switch
 from rusd.cli.ctl.printers import Printer
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.terminal import say
 from rusd.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, RANGE_STREAM
 from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
@@ -32,24 +33,24 @@ _TARGETS: Final = {
 }
 
 
-def key_range(words: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+def key_range(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Return key and end of the range that words and flags name; raise Exit if they conflict."""
     if prefix and from_key:
         raise bad_arguments(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one"
         )
     if not (prefix or from_key):
-        return words[0], words[1] if len(words) > 1 else b""
-    if len(words) > 1:
+        return args[0], args[1] if len(args) > 1 else b""
+    if len(args) > 1:
         raise bad_arguments(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
         )
-    key = words[0]
+    key = args[0]
     return key or b"\0", prefix_end(key) if prefix else _FROM_HERE
 
 
 def get_request(
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     *,
     consistency: str,
     count_only: bool,
@@ -66,7 +67,7 @@ def get_request(
     sort_by: str,
     **_: Any,
 ) -> rpc.RangeRequest:
-    if not words:
+    if not args:
         raise bad_arguments(
             "get command needs one argument as key and an optional argument as range_end"
         )
@@ -78,7 +79,7 @@ def get_request(
         )
     if consistency not in ("l", "s"):
         raise Exit(f'unknown consistency flag "{consistency}"', Code.BAD_FEATURE)
-    key, end = key_range(as_bytes(words), prefix, from_key)
+    key, end = key_range(as_bytes(args), prefix, from_key)
     if order.upper() not in _ORDERS:
         raise Exit(f"bad sort order {order}", Code.BAD_FEATURE)
     if sort_by.upper() not in _TARGETS:
@@ -130,14 +131,14 @@ def got(printer: Printer, answer: rpc.RangeResponse, value_only: bool = False) -
 )
 def get(
     session: Session,
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     at: str,
     print_value_only: bool,
     stream: bool,
     **given: Any,
 ) -> None:
     """Get a key, or the keys of a range."""
-    request = get_request(words, **given)
+    request = get_request(args, **given)
     form = session.settings.write_out
     if given["count_only"] and form != "fields":
         raise bad_arguments("--count-only is only for `--write-out=fields`")
@@ -172,7 +173,7 @@ def _streamed(session: Session, request: rpc.RangeRequest) -> rpc.RangeResponse:
 
 
 def put_request(
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     *,
     ignore_lease: bool,
     ignore_value: bool,
@@ -180,12 +181,12 @@ def put_request(
     prev_kv: bool,
 ) -> rpc.PutRequest:
     """Return the request for the words and flags of `put`; the value may come from stdin."""
-    key, *values = as_bytes(words) or [b""]
-    if ignore_value and len(words) > 1:
+    key, *values = as_bytes(args) or [b""]
+    if ignore_value and len(args) > 1:
         raise bad_arguments("put command needs only 1 argument when 'ignore-value' is set")
-    if words and not values and not ignore_value:
+    if args and not values and not ignore_value:
         values = [sys.stdin.buffer.read()]
-    if not words or not (values or ignore_value) or (len(words) == 1 and values == [b""]):
+    if not args or not (values or ignore_value) or (len(args) == 1 and values == [b""]):
         raise bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
     try:
         number = parse_int(lease, 16)
@@ -214,23 +215,23 @@ def was_put(printer: Printer, answer: rpc.PutResponse) -> bytes:
     flag("lease", TEXT, "0", "The lease to attach the key to, in hexadecimal."),
     switch("prev-kv", "Print the key as it was."),
 )
-def put(session: Session, words: tuple[str, ...], **given: Any) -> None:
+def put(session: Session, args: tuple[str, ...], **given: Any) -> None:
     """Put a key. A value that is not in the line is read from standard input.
 
     A value that begins with '-' stands after '--'.
     """
-    answer = session.call(PUT, put_request(words, **given))
+    answer = session.call(PUT, put_request(args, **given))
     session.printer.show(answer, lambda: was_put(session.printer, answer))
 
 
 def delete_request(
-    words: tuple[str, ...], *, from_key: bool, prefix: bool, prev_kv: bool, **_: Any
+    args: tuple[str, ...], *, from_key: bool, prefix: bool, prev_kv: bool, **_: Any
 ) -> rpc.DeleteRangeRequest:
-    if not 1 <= len(words) <= 2:
+    if not 1 <= len(args) <= 2:
         raise bad_arguments(
             "del command needs one argument as key and an optional argument as range_end"
         )
-    key, end = key_range(as_bytes(words), prefix, from_key)
+    key, end = key_range(as_bytes(args), prefix, from_key)
     return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv)
 
 
@@ -247,9 +248,9 @@ def deleted(printer: Printer, answer: rpc.DeleteRangeResponse) -> bytes:
     switch("prev-kv", "Print what was deleted."),
     switch("range", "The line names a range, and means it."),
 )
-def delete(session: Session, words: tuple[str, ...], **given: Any) -> None:
+def delete(session: Session, args: tuple[str, ...], **given: Any) -> None:
     """Delete a key, or the keys of a range."""
-    answer = session.call(DELETE_RANGE, delete_request(words, **given))
+    answer = session.call(DELETE_RANGE, delete_request(args, **given))
     session.printer.show(answer, lambda: deleted(session.printer, answer))
 
 
@@ -258,13 +259,13 @@ def delete(session: Session, words: tuple[str, ...], **given: Any) -> None:
     "[options] <revision>",
     switch("physical", "Wait until the space is free."),
 )
-def compaction(session: Session, words: tuple[str, ...], physical: bool) -> None:
+def compaction(session: Session, args: tuple[str, ...], physical: bool) -> None:
     """Forget the history before a revision."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("compaction command needs 1 argument")
     try:
-        revision = parse_int(words[0], 10)
+        revision = parse_int(args[0], 10)
     except ValueError as error:
         raise Exit(str(error)) from None
     session.call(COMPACT, rpc.CompactionRequest(revision=revision, physical=physical))
-    say(f"compacted revision {revision}")
+    click.echo(f"compacted revision {revision}")

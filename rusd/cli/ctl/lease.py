@@ -7,7 +7,7 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.session import Session
@@ -32,12 +32,12 @@ def shown(number: int) -> str:
 
 
 @command("grant", "<ttl>")
-def grant(session: Session, words: tuple[str, ...]) -> None:
+def grant(session: Session, args: tuple[str, ...]) -> None:
     """Create a lease of some seconds."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("lease grant command needs TTL argument")
     try:
-        ttl = parse_int(words[0], 10)
+        ttl = parse_int(args[0], 10)
     except ValueError as error:
         raise bad_arguments(f"bad TTL ({error})") from None
     try:
@@ -50,11 +50,11 @@ def grant(session: Session, words: tuple[str, ...]) -> None:
 
 
 @command("revoke", "<leaseID>")
-def revoke(session: Session, words: tuple[str, ...]) -> None:
+def revoke(session: Session, args: tuple[str, ...]) -> None:
     """End a lease, and delete its keys."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("lease revoke command needs 1 argument")
-    number = lease_id(words[0])
+    number = lease_id(args[0])
     try:
         answer = session.call(REVOKE, rpc.LeaseRevokeRequest(ID=number))
     except Failure as error:
@@ -63,11 +63,11 @@ def revoke(session: Session, words: tuple[str, ...]) -> None:
 
 
 @command("timetolive", "<leaseID> [options]", switch("keys", "Also the keys of the lease."))
-def timetolive(session: Session, words: tuple[str, ...], keys: bool) -> None:
+def timetolive(session: Session, args: tuple[str, ...], keys: bool) -> None:
     """Show how long a lease still lives."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("lease timetolive command needs lease ID as argument")
-    number = lease_id(words[0])
+    number = lease_id(args[0])
     answer = session.call(TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=number, keys=keys))
 
     def simple() -> bytes:
@@ -83,7 +83,7 @@ def timetolive(session: Session, words: tuple[str, ...], keys: bool) -> None:
 
 
 @command("list", "")
-def list_leases(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
+def list_leases(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """List the leases that live."""
     answer = session.call(LEASES, rpc.LeaseLeasesRequest())
     session.printer.show(
@@ -102,11 +102,11 @@ def list_leases(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG0
     "[options] <leaseID>",
     switch("once", "Once, and print what its time is now."),
 )
-def keep_alive(session: Session, words: tuple[str, ...], once: bool) -> None:
+def keep_alive(session: Session, args: tuple[str, ...], once: bool) -> None:
     """Renew a lease again and again, until it or this command ends."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("lease keep-alive command needs lease ID as argument")
-    number = lease_id(words[0])
+    number = lease_id(args[0])
     for answer in _renewals(session, number):
         if answer.TTL <= 0:
             if once:

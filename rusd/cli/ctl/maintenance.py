@@ -4,7 +4,7 @@ from pathlib import Path
 
 import click
 
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.endpoint import ask_each, cluster_flag, named_endpoints
 from rusd.cli.ctl.errors import Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import TEXT, flag
@@ -24,18 +24,18 @@ def _alarms(answer: rpc.AlarmResponse) -> str:
 
 
 @command("list", "")
-def list_alarms(session: Session, words: tuple[str, ...]) -> None:
+def list_alarms(session: Session, args: tuple[str, ...]) -> None:
     """List the alarms that hold."""
-    if words:
+    if args:
         raise bad_arguments("alarm list command accepts no arguments")
     answer = session.call(ALARM, rpc.AlarmRequest())
     session.printer.show(answer, lambda: _alarms(answer))
 
 
 @command("disarm", "")
-def disarm(session: Session, words: tuple[str, ...]) -> None:
+def disarm(session: Session, args: tuple[str, ...]) -> None:
     """End the alarms that hold."""
-    if words:
+    if args:
         raise bad_arguments("alarm disarm command accepts no arguments")
     found = session.call(ALARM, rpc.AlarmRequest())
     answer = rpc.AlarmResponse()
@@ -59,7 +59,7 @@ alarm = group("alarm", "List or clear alarms.", list_alarms, disarm)
     cluster_flag(),
     flag("data-dir", TEXT, "", "The data directory of a member that does not run, instead."),
 )
-def defrag(session: Session, words: tuple[str, ...], cluster: bool, data_dir: str) -> None:  # noqa: ARG001
+def defrag(session: Session, args: tuple[str, ...], cluster: bool, data_dir: str) -> None:  # noqa: ARG001
     """Free unused disk space, of one member after another."""
     if data_dir:
         _defragment_directory(Path(data_dir))
@@ -103,12 +103,12 @@ def _defragment_directory(data: Path) -> None:
 
 
 @command("move-leader", "<transferee-member-id>")
-def move_leader(session: Session, words: tuple[str, ...]) -> None:
+def move_leader(session: Session, args: tuple[str, ...]) -> None:
     """Make another member the leader; one endpoint must be the present leader's."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("move-leader command needs 1 argument")
     try:
-        target = parse_int(words[0], 16, signed=False)
+        target = parse_int(args[0], 16, signed=False)
     except ValueError as error:
         raise bad_arguments(str(error)) from None
     endpoints = list(session.settings.endpoints)

@@ -3,11 +3,12 @@
 import sys
 from shlex import quote
 
-from rusd.cli.ctl.commands import command, group
+import click
+
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import TEXT, flag, switch
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table
 from rusd.client import methods
 from rusd.config.go_literals import format_bool, parse_int
@@ -16,11 +17,11 @@ from rusd.pb import rpc_pb2 as rpc
 _TITLES = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
 
 
-def member_id(words: tuple[str, ...]) -> int:
-    if len(words) != 1:
+def member_id(args: tuple[str, ...]) -> int:
+    if len(args) != 1:
         raise bad_arguments("member ID is not provided")
     try:
-        return parse_int(words[0], 16, signed=False)
+        return parse_int(args[0], 16, signed=False)
     except ValueError as error:
         raise bad_arguments(f"bad member ID arg ({error}), expecting ID in Hex") from None
 
@@ -30,7 +31,7 @@ def member_id(words: tuple[str, ...]) -> int:
     "",
     flag("consistency", TEXT, "l", "Linearizable (l) or serializable (s).", values=("l", "s")),
 )
-def list_members(session: Session, words: tuple[str, ...], consistency: str) -> None:  # noqa: ARG001
+def list_members(session: Session, args: tuple[str, ...], consistency: str) -> None:  # noqa: ARG001
     """List the members of the cluster."""
     if consistency not in ("l", "s"):
         raise Exit(f'unknown consistency flag "{consistency}"', Code.BAD_FEATURE)
@@ -51,7 +52,7 @@ def list_members(session: Session, words: tuple[str, ...], consistency: str) -> 
         ],
     )
     if session.printer.name == "table":
-        write(table.drawn())
+        click.echo(table.drawn(), nl=False)
     else:
         session.printer.show(answer, table.lines)
 
@@ -62,13 +63,13 @@ def list_members(session: Session, words: tuple[str, ...], consistency: str) -> 
     switch("learner", "A member that does not vote yet."),
     flag("peer-urls", TEXT, "", "Its peer URLs, with commas between them."),
 )
-def add(session: Session, words: tuple[str, ...], learner: bool, peer_urls: str) -> None:
+def add(session: Session, args: tuple[str, ...], learner: bool, peer_urls: str) -> None:
     """Add a member; prints what it is to be started with."""
-    if not words:
+    if not args:
         raise bad_arguments("member name not provided")
-    if len(words) > 1:
+    if len(args) > 1:
         raise bad_arguments("too many arguments")
-    name, urls = words[0], _urls(peer_urls)
+    name, urls = args[0], _urls(peer_urls)
     answer = session.call(
         methods.MEMBER_ADD, rpc.MemberAddRequest(peerURLs=urls, isLearner=learner)
     )
@@ -92,16 +93,17 @@ def add(session: Session, words: tuple[str, ...], learner: bool, peer_urls: str)
     if clients and session.printer.name == "simple" and sys.stdout.isatty():
         # Programs read what etcdctl prints too, and no more.
         advertised = ",".join(answer.member.peerURLs)
-        write(
+        click.echo(
             f"\nOn the new machine:\n\nrusd --name {quote(name)} --join {clients[0]} "
-            f"--initial-advertise-peer-urls {advertised}\n"
+            f"--initial-advertise-peer-urls {advertised}\n",
+            nl=False,
         )
 
 
 @command("remove", "<memberID>")
-def remove(session: Session, words: tuple[str, ...]) -> None:
+def remove(session: Session, args: tuple[str, ...]) -> None:
     """Remove a member."""
-    number = member_id(words)
+    number = member_id(args)
     answer = session.call(methods.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=number))
     session.printer.show(answer, lambda: _done(number, "removed from", answer.header))
 
@@ -111,18 +113,18 @@ def remove(session: Session, words: tuple[str, ...]) -> None:
     "<memberID> [options]",
     flag("peer-urls", TEXT, "", "Its peer URLs from now on, with commas between them."),
 )
-def update(session: Session, words: tuple[str, ...], peer_urls: str) -> None:
+def update(session: Session, args: tuple[str, ...], peer_urls: str) -> None:
     """Change the peer URLs of a member."""
-    number = member_id(words)
+    number = member_id(args)
     request = rpc.MemberUpdateRequest(ID=number, peerURLs=_urls(peer_urls))
     answer = session.call(methods.MEMBER_UPDATE, request)
     session.printer.show(answer, lambda: _done(number, "updated in", answer.header))
 
 
 @command("promote", "<memberID>")
-def promote(session: Session, words: tuple[str, ...]) -> None:
+def promote(session: Session, args: tuple[str, ...]) -> None:
     """Let a learner vote."""
-    number = member_id(words)
+    number = member_id(args)
     answer = session.call(methods.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=number))
     session.printer.show(answer, lambda: _done(number, "promoted in", answer.header))
 

@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.flags import INT, TEXT, UINT, flag, switch
 from rusd.cli.ctl.session import Session, connected
@@ -42,7 +42,7 @@ _TELL_SECONDS: Final = 30.0
 )
 def make_mirror(
     session: Session,
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     dest_cacert: str,
     dest_cert: str,
     dest_key: str,
@@ -56,13 +56,13 @@ def make_mirror(
     prefix: str,
 ) -> None:
     """Copy keys to another cluster, and follow every change. Leases are not copied."""
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("make-mirror takes one destination argument")
     if dest_prefix and no_dest_prefix:
         raise bad_arguments("`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time")
     destination = connected(
         session.settings._replace(
-            endpoints=(words[0],),
+            endpoints=(args[0],),
             cacert=dest_cacert,
             cert=dest_cert,
             key=dest_key,

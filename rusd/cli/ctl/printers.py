@@ -4,13 +4,13 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+import click
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from rusd.cli.ctl import fields
 from rusd.cli.ctl.errors import Code, Exit, unsupported
 from rusd.cli.ctl.global_flags import FORMATS
-from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table
 from rusd.config.go_literals import quote
 from rusd.pb import kv_pb2 as kv
@@ -33,21 +33,21 @@ class Printer:
     def show(self, answer: Message, simple: Simple) -> None:
         """Print an answer; raises Exit if this format cannot express it."""
         del answer
-        write(simple())
+        click.echo(simple(), nl=False)
 
     def watched(self, answer: rpc.WatchResponse) -> None:
         if not answer.events and not answer.canceled:
-            write(f"progress notify: {answer.header.revision}\n")
+            click.echo(f"progress notify: {answer.header.revision}\n", nl=False)
         for event in answer.events:
-            write(f"{kv.Event.EventType.Name(event.type)}\n")
+            click.echo(f"{kv.Event.EventType.Name(event.type)}\n", nl=False)
             if event.HasField("prev_kv"):
-                write(self.pair(event.prev_kv))
-            write(self.pair(event.kv))
+                click.echo(self.pair(event.prev_kv), nl=False)
+            click.echo(self.pair(event.kv), nl=False)
 
     def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
         """Print a row for each member; `rows` has the same data for JSON."""
         del rows
-        write(table.lines())
+        click.echo(table.lines(), nl=False)
 
     def text(self, data: bytes) -> bytes:
         if not self.hexadecimal:
@@ -66,7 +66,7 @@ class JsonPrinter(Printer):
 
     def show(self, answer: Message, simple: Simple) -> None:
         del simple
-        write(encoded(_structure(answer)))
+        click.echo(encoded(_structure(answer)), nl=False)
 
     def watched(self, answer: rpc.WatchResponse) -> None:
         view = {
@@ -76,11 +76,11 @@ class JsonPrinter(Printer):
             "Canceled": answer.canceled,
             "Created": answer.created,
         }
-        write(encoded(view))
+        click.echo(encoded(view), nl=False)
 
     def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
         del table
-        write(encoded(list(rows)))
+        click.echo(encoded(list(rows)), nl=False)
 
 
 class FieldsPrinter(Printer):
@@ -90,14 +90,14 @@ class FieldsPrinter(Printer):
 
     def show(self, answer: Message, simple: Simple) -> None:
         del simple
-        write(fields.lines(answer))
+        click.echo(fields.lines(answer), nl=False)
 
     def watched(self, answer: rpc.WatchResponse) -> None:
-        write(fields.lines(answer))
+        click.echo(fields.lines(answer), nl=False)
 
     def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
         del rows
-        write("".join(f"{each}\n" for each in table.fields))
+        click.echo("".join(f"{each}\n" for each in table.fields), nl=False)
 
 
 class ProtobufPrinter(Printer):
@@ -108,10 +108,10 @@ class ProtobufPrinter(Printer):
         del simple
         if type(answer) in _LEASES:
             answer = answer.header  # type: ignore[attr-defined]
-        write(answer.SerializeToString(deterministic=True))
+        click.echo(answer.SerializeToString(deterministic=True), nl=False)
 
     def watched(self, answer: rpc.WatchResponse) -> None:
-        write(answer.SerializeToString(deterministic=True))
+        click.echo(answer.SerializeToString(deterministic=True), nl=False)
 
     def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
         del table, rows
@@ -133,7 +133,7 @@ class TablePrinter(Printer):
 
     def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
         del rows
-        write(table.drawn())
+        click.echo(table.drawn(), nl=False)
 
 
 class YamlPrinter(Printer):
@@ -172,20 +172,20 @@ class YamlPrinter(Printer):
         if not (isinstance(found, dict) and {"apiVersion", "kind"} <= found.keys()):
             self._document(each, "")
         elif (made := manifest(found)) is not None:
-            write(f"---\n{as_yaml(made)}")
+            click.echo(f"---\n{as_yaml(made)}", nl=False)
 
     def _document(self, each: kv.KeyValue, event: str) -> None:
         """Print a value; its key stands in a comment, so that programs can read all as objects."""
         key = self.text(each.key).decode(errors="replace")
         if not key.isprintable() or "\ufffd" in key:
             key = quote(each.key)
-        write(f"---\n# {event}{key}\n")
+        click.echo(f"---\n# {event}{key}\n", nl=False)
         self._print(each.value)
 
     def _print(self, data: Any) -> None:
         from rusd.console.kubernetes import as_yaml
 
-        write(as_yaml(self._readable(data)))
+        click.echo(as_yaml(self._readable(data)), nl=False)
 
     def _readable(self, data: Any) -> Any:
         """Return data with the bytes in it as what they mean; YAML has a type for other bytes."""

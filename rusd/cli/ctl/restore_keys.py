@@ -5,7 +5,7 @@ from typing import Final, NamedTuple
 
 import click
 
-from rusd.cli.ctl.commands import command
+from rusd.cli.ctl.base import command
 from rusd.cli.ctl.diff_format import change, name
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.flags import MOMENT, TEXT, UINT, flag, switch
@@ -42,7 +42,7 @@ class Step(NamedTuple):
 )
 def restore(
     session: Session,
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     at: str,
     deleted: bool,
     max_txn_ops: int,
@@ -55,7 +55,7 @@ def restore(
     """
     if not at:
         raise bad_arguments(f"restore command needs --at: {MOMENT}")
-    client, prefix, found = session.client, only_prefix(words), list[pb.Change]()
+    client, prefix, found = session.client, only_prefix(args), list[pb.Change]()
     revision = 0
     for answer in changes(client, prefix, pb.Moment(), moment(at)):
         revision = answer.after_revision

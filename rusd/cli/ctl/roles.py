@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from rusd.cli.ctl.commands import as_bytes, command, group
+from rusd.cli.ctl.base import as_bytes, command, group
 from rusd.cli.ctl.errors import bad_arguments
 from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.session import Session
@@ -18,10 +18,10 @@ _RANGE_FLAGS: Final = (
 )
 
 
-def _named(words: tuple[str, ...], subcommand: str) -> str:
-    if len(words) != 1:
+def _named(args: tuple[str, ...], subcommand: str) -> str:
+    if len(args) != 1:
         raise bad_arguments(f"role {subcommand} command requires role name as its argument")
-    return words[0]
+    return args[0]
 
 
 def described(name: str, role: rpc.AuthRoleGetResponse) -> bytes:
@@ -54,64 +54,62 @@ def _permission(each: auth.Permission) -> bytes:
 
 
 @command("add", "<role name>")
-def add(session: Session, words: tuple[str, ...]) -> None:
+def add(session: Session, args: tuple[str, ...]) -> None:
     """Add a role."""
-    name = _named(words, "add")
+    name = _named(args, "add")
     session.tell(methods.ROLE_ADD, rpc.AuthRoleAddRequest(name=name), f"Role {name} created\n")
 
 
 @command("delete", "<role name>")
-def delete(session: Session, words: tuple[str, ...]) -> None:
+def delete(session: Session, args: tuple[str, ...]) -> None:
     """Delete a role."""
-    name = _named(words, "delete")
+    name = _named(args, "delete")
     request = rpc.AuthRoleDeleteRequest(role=name)
     session.tell(methods.ROLE_DELETE, request, f"Role {name} deleted\n")
 
 
 @command("get", "<role name>")
-def get(session: Session, words: tuple[str, ...]) -> None:
+def get(session: Session, args: tuple[str, ...]) -> None:
     """Show what a role permits."""
-    name = _named(words, "get")
+    name = _named(args, "get")
     answer = session.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=name))
     session.printer.show(answer, lambda: described(name, answer))
 
 
 @command("list", "")
-def list_roles(session: Session, words: tuple[str, ...]) -> None:
+def list_roles(session: Session, args: tuple[str, ...]) -> None:
     """List the roles."""
-    if words:
+    if args:
         raise bad_arguments("role list command requires no arguments")
     answer = session.call(methods.ROLE_LIST, rpc.AuthRoleListRequest())
     session.printer.show(answer, lambda: "".join(f"{each}\n" for each in answer.roles))
 
 
-def _key_range(words: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+def _key_range(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Return key and end of the range that words and flags name; raise Exit if they conflict."""
     if prefix and from_key:
         raise bad_arguments("--from-key and --prefix flags are mutually exclusive")
-    key = words[0]
+    key = args[0]
     if prefix or from_key:
-        if len(words) > 1:
+        if len(args) > 1:
             shown = "--prefix" if prefix else "--from-key"
             raise bad_arguments(f"unexpected endkey argument with {shown} flag")
         return key or b"\0", prefix_end(key) if prefix else _OPEN
-    return key, words[1] if len(words) > 1 else b""
+    return key, args[1] if len(args) > 1 else b""
 
 
 @command("grant-permission", "[options] <role> <permission> <key> [endkey]", *_RANGE_FLAGS)
-def grant_permission(
-    session: Session, words: tuple[str, ...], from_key: bool, prefix: bool
-) -> None:
+def grant_permission(session: Session, args: tuple[str, ...], from_key: bool, prefix: bool) -> None:
     """Permit a role to read, write or readwrite a key, or the keys of a range."""
-    if len(words) < 3:
+    if len(args) < 3:
         raise bad_arguments(
             "role grant command requires role name, permission type, and key [endkey]"
             " as its argument"
         )
-    name, kind = words[:2]
+    name, kind = args[:2]
     if kind.upper() not in auth.Permission.Type.keys():  # noqa: SIM118
         raise bad_arguments(f"invalid permission type: {kind}")
-    key, end = _key_range(as_bytes(words[2:]), prefix, from_key)
+    key, end = _key_range(as_bytes(args[2:]), prefix, from_key)
     permission = auth.Permission(permType=kind.upper(), key=key, range_end=end)
     request = rpc.AuthRoleGrantPermissionRequest(name=name, perm=permission)
     session.tell(methods.ROLE_GRANT, request, f"Role {name} updated\n")
@@ -119,14 +117,14 @@ def grant_permission(
 
 @command("revoke-permission", "[options] <role> <key> [endkey]", *_RANGE_FLAGS)
 def revoke_permission(
-    session: Session, words: tuple[str, ...], from_key: bool, prefix: bool
+    session: Session, args: tuple[str, ...], from_key: bool, prefix: bool
 ) -> None:
     """Take a permission from a role."""
-    if len(words) < 2:
+    if len(args) < 2:
         raise bad_arguments(
             "role revoke-permission command requires role name and key [endkey] as its argument"
         )
-    name, keys = words[0], as_bytes(words[1:])
+    name, keys = args[0], as_bytes(args[1:])
     key, end = _key_range(keys, prefix, from_key)
     answer = session.call(
         methods.ROLE_REVOKE, rpc.AuthRoleRevokePermissionRequest(role=name, key=key, range_end=end)

@@ -4,25 +4,23 @@ import sys
 from functools import cached_property
 from typing import TYPE_CHECKING, Self, TypeVar
 
+import click
+
 from rusd.cli.ctl.errors import Code, Exit, Failure
 from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings, variable_of
 from rusd.cli.ctl.printers import Printer, printer
-from rusd.cli.ctl.terminal import say
 from rusd.client.methods import Method, Request, Response
 from rusd.config.go_literals import format_bool, format_duration
 
 if TYPE_CHECKING:
     from rusd.cli.ctl.adapter import Client
-    from rusd.cli.ctl.commands import Place
 
 T = TypeVar("T")
 
 
 class Session:
-    def __init__(self, settings: Settings, place: "Place" = ()) -> None:
+    def __init__(self, settings: Settings) -> None:
         self._given = settings
-        self.place = place
-        """The command's place among the others."""
         self._client: Client | None = None
 
     def __enter__(self) -> Self:
@@ -99,13 +97,11 @@ def connected(settings: Settings) -> "Client":
 def ask_password(prompt: str) -> str:
     """Read a password from stdin; a terminal does not show it."""
     if sys.stdin.isatty():
-        import click
-
         answer: str = click.prompt(
             prompt, prompt_suffix="", hide_input=True, default="", show_default=False
         )
         return answer
-    say(prompt)
+    click.echo(prompt)
     return sys.stdin.readline().rstrip("\r\n")
 
 
@@ -127,4 +123,4 @@ def _show(settings: Settings) -> None:
             value = format_duration(value)
         elif isinstance(value, tuple):
             value = f"[{','.join(value)}]"
-        say(f"{variable_of(name)}={value}", err=True)
+        click.echo(f"{variable_of(name)}={value}", err=True)

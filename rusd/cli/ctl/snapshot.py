@@ -10,12 +10,11 @@ from typing import TYPE_CHECKING, Final
 import click
 from click.termui import progressbar
 
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import Exit, bad_arguments, unsupported
 from rusd.cli.ctl.flags import TEXT, UINT, Flag, flag, switch
 from rusd.cli.ctl.printers import encoded
 from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.terminal import write
 from rusd.cli.table import Table, human
 from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest
@@ -46,12 +45,12 @@ _SKIP: Final = switch("skip-hash-check", "For a copy of a data directory's file.
 
 
 @command("save", "<filename>")
-def save(session: Session, words: tuple[str, ...]) -> None:
+def save(session: Session, args: tuple[str, ...]) -> None:
     """Save a backup of a running member, which takes as long as it takes; - is stdout."""
     from rusd.backup.download import download, is_stream
     from rusd.backup.reader import DigestError
 
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments("snapshot save expects one argument")
     settings = session.settings
     if len(settings.endpoints) != 1:
@@ -59,7 +58,7 @@ def save(session: Session, words: tuple[str, ...]) -> None:
             "snapshot must be requested to one selected node,"
             f" not multiple [{' '.join(settings.endpoints)}]"
         )
-    path = Path(words[0])
+    path = Path(args[0])
     limit = settings.command_timeout if settings.command_timeout_given else None
     answers = session.client.listen(SNAPSHOT, SnapshotRequest(), limit)
     with ExitStack() as stack:
@@ -71,21 +70,21 @@ def save(session: Session, words: tuple[str, ...]) -> None:
 
 
 @command("status", "<filename>")
-def status(session: Session, words: tuple[str, ...]) -> None:
+def status(session: Session, args: tuple[str, ...]) -> None:
     """Show hash, revision, number of keys and size of a backup."""
-    with _opened(words, "status") as backup:
+    with _opened(args, "status") as backup:
         _show(session, backup)
 
 
 @command("verify", "<filename>", _SKIP)
-def verify(session: Session, words: tuple[str, ...], skip_hash_check: bool) -> None:
+def verify(session: Session, args: tuple[str, ...], skip_hash_check: bool) -> None:
     """Check every page, checksum and record of a backup."""
-    with _opened(words, "verify") as backup:
+    with _opened(args, "verify") as backup:
         if not skip_hash_check:
             _with_progress("Checking the checksum", backup, backup.check_digest)
         _with_progress("Checking pages and records", backup, backup.verify)
         _show(session, backup)
-    click.echo(f"{words[0]} is whole", err=True)
+    click.echo(f"{args[0]} is whole", err=True)
 
 
 @command(
@@ -103,7 +102,7 @@ def verify(session: Session, words: tuple[str, ...], skip_hash_check: bool) -> N
 )
 def restore(
     session: Session,  # noqa: ARG001
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     wal_dir: str,
     skip_hash_check: bool,
     bump_revision: int,
@@ -123,7 +122,7 @@ def restore(
         )
     data, identity = founding(**of_member)
     bump = Bump(bump_revision, mark_compacted)
-    with _opened(words, "restore") as backup:
+    with _opened(args, "restore") as backup:
         if not skip_hash_check:
             _with_progress("Checking the checksum", backup, backup.check_digest)
         with progress("Restoring", backup.size) as advance:
@@ -132,8 +131,8 @@ def restore(
             except RestoreError as error:
                 raise Exit(str(error)) from None
         if backup.database.damaged_meta is not None:
-            click.echo(f"Warning: {words[0]}: {backup.database.damaged_meta}", err=True)
-    click.echo(f"Restored revision {marks.revision} of {words[0]} to {data}")
+            click.echo(f"Warning: {args[0]}: {backup.database.damaged_meta}", err=True)
+    click.echo(f"Restored revision {marks.revision} of {args[0]} to {data}")
 
 
 @command(
@@ -145,7 +144,7 @@ def restore(
 )
 def salvage(
     session: Session,  # noqa: ARG001
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     data_dir: str,
     wal_dir: str,
     include_uncommitted: bool,
@@ -158,9 +157,9 @@ def salvage(
     from rusd.backup.salvage import salvage as write_snapshot
     from rusd.mvcc.backend import DamagedTableError
 
-    if len(words) != 1 or not data_dir:
+    if len(args) != 1 or not data_dir:
         raise bad_arguments("snapshot salvage requires --data-dir and exactly one argument")
-    data, target = Path(data_dir), Path(words[0])
+    data, target = Path(data_dir), Path(args[0])
     try:
         report = write_snapshot(
             data, wal_dir, target, progress, include_uncommitted=include_uncommitted
@@ -193,15 +192,15 @@ def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]
 
 
 @contextmanager
-def _opened(words: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
+def _opened(args: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
     """Open the backup that the line names; an error in it ends the command."""
     from rusd.backup.bbolt import BboltError
     from rusd.backup.reader import Backup, DigestError
     from rusd.backup.schema import SchemaError
 
-    if len(words) != 1:
+    if len(args) != 1:
         raise bad_arguments(f"snapshot {subcommand} requires exactly one argument")
-    path = Path(words[0])
+    path = Path(args[0])
     try:
         with Backup(path) as backup:
             yield backup
@@ -221,8 +220,10 @@ def _opened(words: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
 @contextmanager
 def progress(label: str, size: int) -> "Iterator[Advance]":
     """A progress bar on stderr, if stderr is a terminal."""
-    hidden = not sys.stderr.isatty()
-    with progressbar(length=size, label=label, file=sys.stderr, hidden=hidden) as bar:
+    if not sys.stderr.isatty():
+        yield lambda _: None
+        return
+    with progressbar(length=size, label=label, file=sys.stderr) as bar:
         yield bar.update
         bar.update(size - bar.pos)  # sizes are estimates: what is done ends at 100 %
 
@@ -239,7 +240,7 @@ def _show(session: Session, backup: "Backup") -> None:
         raise unsupported(form)
     with progress("Reading", backup.size) as advance:
         found = backup.status(advance)
-    write(_shown(found, form))
+    click.echo(_shown(found, form), nl=False)
 
 
 def _shown(status: "Status", form: str) -> str:

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from rusd.cli.ctl import kv
-from rusd.cli.ctl.commands import Command, command
+from rusd.cli.ctl.base import CtlCommand, command
 from rusd.cli.ctl.errors import Code, Exit, bad_arguments
 from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.printers import Printer
@@ -40,7 +40,7 @@ _VALUES: Final = ("val", "value")
 _PROMPT: Final = "{} requests (get, put, del):"
 
 
-_REQUESTS: Final[dict[str, tuple[str, Command, Callable[..., Any]]]] = {
+_REQUESTS: Final[dict[str, tuple[str, CtlCommand, Callable[..., Any]]]] = {
     "get": ("request_range", kv.get, kv.get_request),
     "put": ("request_put", kv.put, kv.put_request),
     "del": ("request_delete_range", kv.delete, kv.delete_request),
@@ -53,7 +53,7 @@ def _invalid(text: str) -> Exit:
 
 def split(line: str) -> list[str]:
     """Split a line into words. Quoted words may have spaces; double quotes allow escapes."""
-    words = []
+    args = []
     for each in _WORD.findall(line):
         word = each
         if each[0] == "'":
@@ -61,8 +61,8 @@ def split(line: str) -> list[str]:
         elif each[0] == '"':
             with suppress(ValueError):
                 word = os.fsdecode(unquote(each[1:-1]))
-        words.append(word)
-    return words
+        args.append(word)
+    return args
 
 
 def compare(line: str) -> rpc.Compare:
@@ -99,15 +99,15 @@ def compare(line: str) -> rpc.Compare:
 
 def request(line: str) -> rpc.RequestOp:
     """Parse a get, put or del line; raise Exit if it is invalid."""
-    words = split(line)
-    if len(words) < 2:
+    args = split(line)
+    if len(args) < 2:
         raise _invalid(f"invalid txn compare request: {line}")
-    name, *rest = words
+    name, *rest = args
     if name not in _REQUESTS:
         raise _invalid(f"invalid txn request: {line}")
     field, line_of, meant = _REQUESTS[name]
     try:
-        own = line_of.arguments(rest)
+        own = line_of.parse_arguments(rest)
     except Exit:
         raise _invalid(f"invalid txn request: {line}") from None
     return rpc.RequestOp(**{field: meant(**own)})
@@ -140,13 +140,13 @@ def done(printer: Printer, answer: rpc.TxnResponse) -> bytes:
 
 
 @command("txn", "[options]", switch("interactive", "Say what is to be typed.", short="i"))
-def txn(session: Session, words: tuple[str, ...], interactive: bool) -> None:
+def txn(session: Session, args: tuple[str, ...], interactive: bool) -> None:
     """Compare keys, and run one of two lists of requests in one revision.
 
     Reads comparisons, as `mod("key") > "0"`, then get, put and del lines for when all of them hold,
     then those for when they do not; an empty line after each part.
     """
-    if words:
+    if args:
         raise bad_arguments("txn command does not accept argument")
     asked = rpc.TxnRequest()
     asked.compare.extend(map(compare, _lines(interactive, "compares:")))

@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 import rusd
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import Exit, bad_arguments
 from rusd.cli.ctl.session import Session
 from rusd.cli.table import Table
@@ -32,7 +32,7 @@ def _show(answer: pb.MembersResponse, release: str) -> str:
 
 
 @command("status", "")
-def status(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
+def status(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """See whether the members run one release, and what is left until the upgrade is finalized."""
     answer = session.call(MEMBERS, pb.MembersRequest())
     versions = [each.rusd_version for each in answer.members if each.rusd_version]
@@ -41,14 +41,14 @@ def status(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
 
 
 @command("plan", "[VERSION]")
-def plan(session: Session, words: tuple[str, ...]) -> None:
+def plan(session: Session, args: tuple[str, ...]) -> None:
     """See the steps of an upgrade to a release: without a VERSION, to that of this program.
 
     Refuses a version that skips a release, and a rollback after finalization.
     """
-    release = words[0].removeprefix("v") if words else rusd.__version__
-    if words and not re.fullmatch(r"(0|[1-9][0-9]{0,8})(\.(0|[1-9][0-9]{0,8})){2}", release):
-        raise bad_arguments(f'"{words[0]}" is not a version: give one such as {rusd.__version__}')
+    release = args[0].removeprefix("v") if args else rusd.__version__
+    if args and not re.fullmatch(r"(0|[1-9][0-9]{0,8})(\.(0|[1-9][0-9]{0,8})){2}", release):
+        raise bad_arguments(f'"{args[0]}" is not a version: give one such as {rusd.__version__}')
     answer = session.call(MEMBERS, pb.MembersRequest())
     try:
         check_target(answer.members, answer.level or 1, release)
@@ -58,7 +58,7 @@ def plan(session: Session, words: tuple[str, ...]) -> None:
 
 
 @command("finalize", "")
-def finalize(session: Session, words: tuple[str, ...]) -> None:  # noqa: ARG001
+def finalize(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Finalize the upgrade now. After that, the release before cannot be started any more on the
     members' data.
     """

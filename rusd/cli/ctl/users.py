@@ -5,7 +5,7 @@ from functools import partial
 
 import click
 
-from rusd.cli.ctl.commands import command, group
+from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import bad_arguments
 from rusd.cli.ctl.flags import TEXT, flag, switch
 from rusd.cli.ctl.roles import described
@@ -17,10 +17,10 @@ from rusd.pb import rpc_pb2 as rpc
 _INTERACTIVE = switch("interactive", "Ask twice; =false takes a line of standard input.", True)
 
 
-def _named(words: tuple[str, ...], subcommand: str) -> str:
-    if len(words) != 1:
+def _named(args: tuple[str, ...], subcommand: str) -> str:
+    if len(args) != 1:
         raise bad_arguments(f"user {subcommand} command requires user name as its argument")
-    return words[0]
+    return args[0]
 
 
 def _new_password(user: str, interactive: bool) -> str:
@@ -43,13 +43,13 @@ def _new_password(user: str, interactive: bool) -> str:
 )
 def add(
     session: Session,
-    words: tuple[str, ...],
+    args: tuple[str, ...],
     interactive: bool,
     new_user_password: str,
     no_password: bool,
 ) -> None:
     """Add a user."""
-    name, password = _named(words, "add"), ""
+    name, password = _named(args, "add"), ""
     if not no_password:
         if new_user_password:
             password = new_user_password
@@ -66,17 +66,17 @@ def add(
 
 
 @command("delete", "<user name>")
-def delete(session: Session, words: tuple[str, ...]) -> None:
+def delete(session: Session, args: tuple[str, ...]) -> None:
     """Delete a user."""
-    name = _named(words, "delete")
+    name = _named(args, "delete")
     request = rpc.AuthUserDeleteRequest(name=name)
     session.tell(methods.USER_DELETE, request, f"User {name} deleted\n")
 
 
 @command("get", "<user name> [options]", switch("detail", "Also what each role permits."))
-def get(session: Session, words: tuple[str, ...], detail: bool) -> None:
+def get(session: Session, args: tuple[str, ...], detail: bool) -> None:
     """Show the roles of a user."""
-    name = _named(words, "get")
+    name = _named(args, "get")
     answer = session.call(methods.USER_GET, rpc.AuthUserGetRequest(name=name))
     if not detail:
         session.printer.show(
@@ -91,39 +91,39 @@ def get(session: Session, words: tuple[str, ...], detail: bool) -> None:
 
 
 @command("list", "")
-def list_users(session: Session, words: tuple[str, ...]) -> None:
+def list_users(session: Session, args: tuple[str, ...]) -> None:
     """List the users."""
-    if words:
+    if args:
         raise bad_arguments("user list command requires no arguments")
     answer = session.call(methods.USER_LIST, rpc.AuthUserListRequest())
     session.printer.show(answer, lambda: "".join(f"{each}\n" for each in answer.users))
 
 
 @command("passwd", "<user name> [options]", _INTERACTIVE)
-def passwd(session: Session, words: tuple[str, ...], interactive: bool) -> None:
+def passwd(session: Session, args: tuple[str, ...], interactive: bool) -> None:
     """Change the password of a user."""
-    name = _named(words, "passwd")
+    name = _named(args, "passwd")
     password = _new_password(name, interactive)
     request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
     session.tell(methods.USER_CHANGE_PASSWORD, request, "Password updated\n")
 
 
 @command("grant-role", "<user name> <role name>")
-def grant_role(session: Session, words: tuple[str, ...]) -> None:
+def grant_role(session: Session, args: tuple[str, ...]) -> None:
     """Give a role to a user."""
-    if len(words) != 2:
+    if len(args) != 2:
         raise bad_arguments("user grant command requires user name and role name as its argument")
-    name, role = words
+    name, role = args
     request = rpc.AuthUserGrantRoleRequest(user=name, role=role)
     session.tell(methods.USER_GRANT_ROLE, request, f"Role {role} is granted to user {name}\n")
 
 
 @command("revoke-role", "<user name> <role name>")
-def revoke_role(session: Session, words: tuple[str, ...]) -> None:
+def revoke_role(session: Session, args: tuple[str, ...]) -> None:
     """Take a role from a user."""
-    if len(words) != 2:
+    if len(args) != 2:
         raise bad_arguments("user revoke-role requires user name and role name as its argument")
-    name, role = words
+    name, role = args
     request = rpc.AuthUserRevokeRoleRequest(name=name, role=role)
     session.tell(methods.USER_REVOKE_ROLE, request, f"Role {role} is revoked from user {name}\n")
 

@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 
 from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.commands import as_bytes, command
+from rusd.cli.ctl.base import as_bytes, command
 from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
 from rusd.cli.ctl.flags import INT, flag, switch
 from rusd.cli.ctl.global_flags import WATCH_KEY, WATCH_RANGE_END
@@ -59,13 +59,13 @@ class Watcher:
 
 
 def create_request(
-    words: Sequence[str], *, prefix: bool, prev_kv: bool, progress_notify: bool, rev: int
+    args: Sequence[str], *, prefix: bool, prev_kv: bool, progress_notify: bool, rev: int
 ) -> rpc.WatchCreateRequest:
-    if not 1 <= len(words) <= 2:
+    if not 1 <= len(args) <= 2:
         raise bad_arguments(_BAD_NUMBER)
-    if prefix and len(words) > 1:
+    if prefix and len(args) > 1:
         raise bad_arguments("`range_end` and `--prefix` are mutually exclusive")
-    key, *ends = as_bytes(words)
+    key, *ends = as_bytes(args)
     end = ends[0] if ends else b""
     return rpc.WatchCreateRequest(
         key=(key or b"\0") if prefix else key,
@@ -86,7 +86,7 @@ def create_request(
     flag("rev", INT, 0, "The revision to begin at."),
     keep_separator=True,
 )
-def watch(session: Session, words: tuple[str, ...], interactive: bool, **given: Any) -> None:
+def watch(session: Session, args: tuple[str, ...], interactive: bool, **given: Any) -> None:
     """Print each change of a key or range, or run a command for it.
 
     The command finds ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and
@@ -95,14 +95,14 @@ def watch(session: Session, words: tuple[str, ...], interactive: bool, **given: 
     """
     if interactive:
         _converse(session)
-    named, execute = _parted(words)
+    named, execute = _parted(args)
     _follow(session, Watcher(session.client, create_request(named, **given)), execute)
 
 
-def _parted(words: tuple[str, ...]) -> tuple[list[str], list[str]]:
+def _parted(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
     """Split the words into the keys to watch and the command to run."""
-    named, execute = list(words), []
-    if "--" in words:
+    named, execute = list(args), []
+    if "--" in args:
         place = named.index("--")
         named, execute = named[:place], named[place + 1 :]
         if not execute:
@@ -136,7 +136,7 @@ def canceled_by(answer: rpc.WatchResponse) -> str:
     return answer.cancel_reason or "etcdserver: mvcc: required revision is a future revision"
 
 
-def _execute(words: list[str], revision: int, event: kv.Event) -> None:
+def _execute(args: list[str], revision: int, event: kv.Event) -> None:
     variables = {
         "ETCD_WATCH_REVISION": str(revision),
         "ETCD_WATCH_EVENT_TYPE": quote(kv.Event.EventType.Name(event.type)),
@@ -145,12 +145,12 @@ def _execute(words: list[str], revision: int, event: kv.Event) -> None:
     }
     sys.stdout.flush()
     try:
-        code = subprocess.run(words, env={**os.environ, **variables}, check=False).returncode
+        code = subprocess.run(args, env={**os.environ, **variables}, check=False).returncode
         reason = f"exit status {code}" if code else ""
     except OSError as error:
-        reason = f'exec: "{words[0]}": {(error.strerror or "").lower()}'
+        reason = f'exec: "{args[0]}": {(error.strerror or "").lower()}'
     if reason:
-        shown = " ".join(map(quote, words))
+        shown = " ".join(map(quote, args))
         click.echo(f"command [{shown}] error ({reason})", err=True)
         raise Exit
 
@@ -170,22 +170,22 @@ def _converse(session: Session) -> None:
                 click.echo(f"Error: {error}", err=True)
 
     for text in iter(sys.stdin.readline, ""):
-        words = split(text)
-        if words == ["progress"]:
+        args = split(text)
+        if args == ["progress"]:
             for each in watchers:
                 each.ask_progress()
-        elif not words:
+        elif not args:
             click.echo("Invalid command:  (watch and progress supported)", err=True)
-        elif words[0] != "watch":
+        elif args[0] != "watch":
             click.echo(f"Invalid command {text.strip()} (only support watch)", err=True)
-        elif len(words) == 1:
+        elif len(args) == 1:
             reason = "command type or key is not provided"
             click.echo(f"Invalid command {text.strip()} ({reason})", err=True)
         else:
             try:
-                own = watch.arguments(words[1:])
+                own = watch.parse_arguments(args[1:])
                 own.pop("interactive")
-                watcher = Watcher(session.client, create_request(own.pop("words"), **own))
+                watcher = Watcher(session.client, create_request(own.pop("args"), **own))
             except Exit as error:
                 reason = error.message
                 click.echo(f"Invalid command {text.strip()} ({reason})", err=True)

@@ -12,13 +12,13 @@ from hashlib import sha256
 from pathlib import Path
 from typing import Any
 
+import click
 import grpc
 import pytest
 from click.testing import CliRunner, Result
 
 from cluster.tls.authority import Authority
 from rusd.cli.ctl import ctl
-from rusd.cli.ctl.commands import Group, Runnable
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings
 from rusd.cli.ctl.printers import printer
@@ -169,14 +169,15 @@ def test_a_backup_asks_for_the_password_that_is_not_given(tmp_path: Path) -> Non
 def test_every_command_has_help() -> None:
     """And so has each below it."""
 
-    def walk(command: Runnable, words: list[str]) -> int:
+    def walk(command: click.Command, words: list[str]) -> int:
         shown = run_line(ctl, [*words, "--help"])
         assert shown.exit_code == 0, (words, shown.output)
         assert shown.output.startswith("Usage: ")
         below = 0
-        if isinstance(command, Group):
-            for name in command.names():
-                found = command.find(name)
+        if isinstance(command, click.Group):
+            ctx = click.Context(command)
+            for name in command.list_commands(ctx):
+                found = command.get_command(ctx, name)
                 assert found is not None, [*words, name]
                 below += walk(found, [*words, name])
         return below + 1

@@ -1,0 +1,166 @@
+"""click commands and groups that behave as etcdctl's do.
+
+They accept Go's flag syntax, global flags before or after a command's name, and unique prefixes of
+command names.
+"""
+
+import os
+from collections.abc import Callable, Sequence
+from difflib import get_close_matches
+from typing import Any
+
+import click
+from click.core import ParameterSource
+
+from rusd.cli.ctl.errors import Exit
+from rusd.cli.ctl.flags import HELP, Flag, read
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GLOBAL_NAMES, Settings
+from rusd.cli.ctl.session import Session
+from rusd.cli.lazy_group import LazyGroup
+
+
+class _EtcdctlSyntax(click.Command):
+    """Adds the global flags to a command or group, and rewrites Go's flag syntax into click's."""
+
+    def __init__(self, name: str, flags: Sequence[Flag] = (), **kwargs: Any) -> None:
+        taken = {option for flag in flags for option in flag.opts}
+        self.own_flags = tuple(flags)
+        self._flags = [*flags, *(flag for flag in GLOBAL_FLAGS if taken.isdisjoint(flag.opts))]
+        settings = {"help_option_names": HELP.opts, "max_content_width": 100}
+        super().__init__(name, params=[*self._flags], context_settings=settings, **kwargs)
+
+    def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
+        try:
+            given, positional = read(
+                args, [HELP, *self._flags], interspersed=ctx.allow_interspersed_args
+            )
+        except Exit:
+            if not ctx.resilient_parsing:
+                raise
+            given, positional = [], args  # shell completion passes incomplete command lines
+        options = ["--help" if flag is HELP else f"{flag.opts[-1]}={text}" for flag, text in given]
+        return super().parse_args(ctx, [*options, "--", *self._drop_separator(positional)])
+
+    def _drop_separator(self, positional: list[str]) -> list[str]:
+        """Removes the `--` that ended this command's flags."""
+        return positional[1:] if positional[:1] == ["--"] else positional
+
+    def format_options(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
+        if isinstance(self, click.Group):
+            self.format_commands(ctx, formatter)
+        sections: dict[str, list[tuple[str, str]]] = {"Options": [], "Global options": []}
+        for param in self.get_params(ctx):
+            if isinstance(param, click.Option) and (row := param.get_help_record(ctx)):
+                sections["Global options" if param in GLOBAL_FLAGS else "Options"].append(row)
+        for title, rows in sections.items():
+            with formatter.section(title):
+                formatter.write_dl(rows)
+
+
+class CtlCommand(_EtcdctlSyntax):
+    """A command whose callback gets a session, the positional arguments, and its own flags."""
+
+    def __init__(
+        self,
+        name: str,
+        usage: str,
+        callback: Callable[..., None],
+        flags: Sequence[Flag],
+        keep_separator: bool,
+    ) -> None:
+        usage = f"{usage} [flags]".strip()
+        super().__init__(
+            name, flags, callback=callback, help=callback.__doc__, options_metavar=usage
+        )
+        self.params.append(click.Argument(["args"], nargs=-1, type=click.UNPROCESSED))
+        self._keep_separator = keep_separator
+
+    def _drop_separator(self, positional: list[str]) -> list[str]:
+        if "--" not in positional or self._keep_separator:
+            return positional
+        index = positional.index("--")
+        return positional[:index] + positional[index + 1 :]
+
+    def collect_usage_pieces(self, ctx: click.Context) -> list[str]:  # noqa: ARG002
+        return [self.options_metavar or ""]
+
+    def parse_arguments(self, args: Sequence[str]) -> dict[str, Any]:
+        """Returns the callback's keyword arguments for a command line, without running it.
+
+        Raises `CommandError` for an invalid flag, and for `--help`.
+        """
+        read(args, self._flags, interspersed=True)  # rejects --help
+        return self._callback_arguments(self.make_context(self.name, list(args)))
+
+    def _callback_arguments(self, ctx: click.Context) -> dict[str, Any]:
+        values = ctx.params | _flags_on_command_line(ctx)
+        own = {flag.name for flag in self.own_flags} - GLOBAL_NAMES
+        return {name: values[name] for name in ("args", *own)}
+
+    def invoke(self, ctx: click.Context) -> None:
+        settings = Settings.of(_flags_on_command_line(ctx))
+        for name in settings.unknown_variables():
+            click.echo(f"unrecognized environment variable {name}={os.environ[name]}", err=True)
+        assert self.callback is not None
+        with Session(settings) as session:
+            ctx.invoke(self.callback, session, **self._callback_arguments(ctx))
+
+
+class CtlGroup(_EtcdctlSyntax, LazyGroup):
+    """A group that accepts unique prefixes of its commands. Without a command, it prints help."""
+
+    def __init__(self, name: str, flags: Sequence[Flag] = (), **kwargs: Any) -> None:
+        super().__init__(name, flags, callback=_help_if_bare, invoke_without_command=True, **kwargs)
+
+    def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
+        names = self.list_commands(ctx)
+        matches = [name for name in names if cmd_name and name.startswith(cmd_name)]
+        return super().get_command(ctx, matches[0] if len(matches) == 1 else cmd_name)
+
+    def resolve_command(
+        self, ctx: click.Context, args: list[str]
+    ) -> tuple[str | None, click.Command | None, list[str]]:
+        found = self.get_command(ctx, args[0])
+        if found is None and not ctx.resilient_parsing:
+            similar = get_close_matches(args[0], self.list_commands(ctx))
+            hint = "".join(["\n\nDid you mean this?", *(f"\n\t{name}" for name in similar), "\n"])
+            error = f'unknown command "{args[0]}" for "{ctx.command_path}"'
+            raise Exit(error + hint if similar else error)
+        return found.name if found else None, found, args[1:]
+
+
+def _help_if_bare(**_flags: object) -> None:
+    ctx = click.get_current_context()
+    if ctx.invoked_subcommand is None:
+        click.echo(ctx.get_help())
+
+
+def _flags_on_command_line(ctx: click.Context | None) -> dict[str, Any]:
+    """Returns the flags given to a command and to the groups above it. The last value wins."""
+    if ctx is None:
+        return {}
+    return _flags_on_command_line(ctx.parent) | {
+        name: value
+        for name, value in ctx.params.items()
+        if ctx.get_parameter_source(name) is ParameterSource.COMMANDLINE
+    }
+
+
+def command(
+    name: str, usage: str, *flags: Flag, keep_separator: bool = False
+) -> Callable[[Callable[..., None]], CtlCommand]:
+    """Returns a decorator that makes a command of a function. Its docstring is the help text.
+
+    `usage` describes the positional arguments. With `keep_separator`, they include the `--`.
+    """
+    return lambda callback: CtlCommand(name, usage, callback, flags, keep_separator)
+
+
+def group(name: str, text: str, *commands: click.Command, flags: Sequence[Flag] = ()) -> CtlGroup:
+    """Returns a group with the help `text`. Its `flags` may precede the name of a command."""
+    return CtlGroup(name, flags, help=text, commands=commands)
+
+
+def as_bytes(args: Sequence[str]) -> list[bytes]:
+    """Returns command-line arguments as their original bytes, which may not be UTF-8."""
+    return [os.fsencode(arg) for arg in args]
