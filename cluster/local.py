@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from cluster.state import Observer, Screen, tls_flags
 from cluster.tls import member_flags
 from rusd.testing.forkserver import end_with
 from rusd.testing.member_process import HOST, Launched, initial_cluster
@@ -130,10 +131,8 @@ def _tell_ends(members: Sequence[Member]) -> bool:
 
 def _watch(members: Sequence[Member], certificates: Path | None) -> None:
     """Show the members' state until a signal arrives, or all members have ended."""
-    from cluster.state import Observer, Screen  # after the forks, because gRPC starts threads
-
     urls = {member.name: member.client_url for member in members}
-    observer = Observer(certificates)
+    observer = Observer(certificates)  # after the forks, because gRPC starts threads
     screen = Screen()
     while True:
         heard = signal.sigtimedwait(_AWAITED, _POLL_SECONDS)
@@ -146,13 +145,6 @@ def _watch(members: Sequence[Member], certificates: Path | None) -> None:
         if len(ends) == len(members):
             return
         screen.show(observer.poll(urls, ends))
-
-
-def _shown_trust(certificates: Path | None) -> str:
-    if certificates is None:
-        return ""
-    files = {"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"}
-    return "".join(f" --{flag}={certificates / name}" for flag, name in files.items())
 
 
 def _ports(_: click.Context, __: click.Parameter, text: str) -> list[int]:
@@ -223,7 +215,7 @@ def main(
             member.launch()
         endpoints = ",".join(f"{HOST}:{port}" for port in client_ports)
         click.echo(f"{len(members)} members start; data and logs are in {folder}")
-        trust = _shown_trust(certificates)
+        trust = "".join(f" --{flag}={path}" for flag, path in tls_flags(certificates).items())
         rusd = os.path.relpath(Path(sys.executable).with_name("rusd"))
         click.echo(f"  {rusd} ctl --endpoints={endpoints}{trust} endpoint status -w table")
         click.echo("Ctrl-C stops them all.")

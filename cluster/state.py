@@ -1,27 +1,26 @@
-"""Asks the members of a cluster for their state, over the client API, and shows it as a table."""
+"""Polls the members of a local cluster, and shows their state as a table."""
 
-import http.client
 import shutil
-import ssl
 import sys
 import urllib.parse
 from collections.abc import Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
-from typing import TypeVar
 
 import click
-import grpc
-from google.protobuf.message import Message
 
+from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.connectivity import Unreachable, page
+from rusd.cli.ctl.errors import Failure
+from rusd.cli.ctl.global_flags import Settings
+from rusd.cli.table import human
+from rusd.client.methods import MEMBER_LIST, STATUS, Method, Request, Response
 from rusd.pb import rpc_pb2 as rpc
 
-_ANSWER_SECONDS = 1.0
+_TIMEOUT_S = 1.0
 _HEADINGS = ("NAME", "ENDPOINT", "ROLE", "HEALTH", "TERM", "INDEX", "REVISION", "DB SIZE", "ID")
-
-Response = TypeVar("Response", bound=Message)
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,15 +51,14 @@ class Row:
         status = self.status
         return (
             *(*first, f"{status.raftTerm}", f"{status.raftIndex}", f"{status.header.revision}"),
-            *(_size(status.dbSize), f"{status.header.member_id:x}"),
+            *(human(status.dbSize), f"{status.header.member_id:x}"),
         )
 
 
-def _size(octets: int) -> str:
-    """A size in bytes as text, with etcdctl's units."""
-    if octets < 1_000_000:
-        return f"{octets / 1e3:.0f} kB"
-    return f"{octets / 1e6:.1f} MB" if octets < 1_000_000_000 else f"{octets / 1e9:.1f} GB"
+def tls_flags(certificates: Path | None) -> dict[str, str]:
+    """Returns the TLS flags of `rusd ctl` for a directory that `cluster.tls` has written."""
+    files = {"cacert": "ca.crt", "cert": "client.crt", "key": "client.key"}
+    return {flag: str(certificates / name) for flag, name in files.items()} if certificates else {}
 
 
 class Observer:
@@ -68,13 +66,9 @@ class Observer:
 
     def __init__(self, certificates: Path | None = None) -> None:
         """`certificates` is a folder of `cluster.tls`, for members with TLS."""
-        self._credentials: grpc.ChannelCredentials | None = None
-        self._context: ssl.SSLContext | None = None
-        if certificates is not None:
-            files = [certificates / name for name in ("ca.crt", "client.key", "client.crt")]
-            self._credentials = grpc.ssl_channel_credentials(*(f.read_bytes() for f in files))
-            self._context = ssl.create_default_context(cafile=files[0])
-            self._context.load_cert_chain(files[2], files[1])
+        self._settings = Settings.with_defaults(
+            dial_timeout=_TIMEOUT_S, command_timeout=_TIMEOUT_S, **tls_flags(certificates)
+        )
 
     def poll(self, urls: Mapping[str, str], ends: Mapping[str, str]) -> list[Row]:
         """Ask all members in `urls` (name to client URL), and further members that they list.
@@ -100,55 +94,33 @@ class Observer:
 
     def _ask(self, name: str, url: str, end: str | None) -> Row:
         """Ask one member, even if its process has ended: it may have been started again by hand."""
-        status = self._call(url, "Maintenance/Status", rpc.StatusRequest(), rpc.StatusResponse)
+        status = self._call(url, STATUS, rpc.StatusRequest())
         if status is None:
             return Row(name, url, None, f"ended: {end}" if end else "no answer")
         return Row(name, url, status, self._health(url))
 
     def _members(self, url: str) -> Sequence[rpc.Member]:
-        request = rpc.MemberListRequest()
-        listed = self._call(url, "Cluster/MemberList", request, rpc.MemberListResponse)
+        listed = self._call(url, MEMBER_LIST, rpc.MemberListRequest())
         return listed.members if listed is not None else []
 
     def _call(
-        self, url: str, method: str, request: Message, response: type[Response]
+        self, url: str, method: Method[Request, Response], request: Request
     ) -> Response | None:
-        """One call; None if it fails."""
-        with self._channel(urllib.parse.urlsplit(url).netloc) as channel:
-            call = channel.unary_unary(
-                f"/etcdserverpb.{method}",
-                request_serializer=type(request).SerializeToString,
-                response_deserializer=response.FromString,
-            )
-            try:
-                answer = call(request, timeout=_ANSWER_SECONDS)
-            except grpc.RpcError:
-                return None
-            assert isinstance(answer, response)
-            return answer
-
-    def _channel(self, target: str) -> grpc.Channel:
-        # With a shared subchannel, a call to a restarted member would wait for the back-off.
-        options = (("grpc.enable_http_proxy", 0), ("grpc.use_local_subchannel_pool", 1))
-        if self._credentials is None:
-            return grpc.insecure_channel(target, options)
-        return grpc.secure_channel(target, self._credentials, options)
+        """Makes one call on a new connection, which has no back-off. Returns None if it fails."""
+        client = Client(self._settings._replace(endpoints=(url,)), retry=False)
+        with closing(client), suppress(Failure):
+            return client.call(method, request)
+        return None
 
     def _health(self, url: str) -> str:
-        """The answer of /health in one word; it needs a linearizable read."""
-        target = urllib.parse.urlsplit(url).netloc
-        if self._context is None:
-            connection = http.client.HTTPConnection(target, timeout=_ANSWER_SECONDS)
-        else:
-            connection = http.client.HTTPSConnection(
-                target, timeout=_ANSWER_SECONDS, context=self._context
+        """Returns the result of /health, which needs a linearizable read, in one word."""
+        try:
+            status, _ = page(
+                *self._settings.client_options().address(url), self._settings, "/health"
             )
-        with closing(connection):
-            try:
-                connection.request("GET", "/health")
-                return "healthy" if connection.getresponse().status == 200 else "unhealthy"
-            except (OSError, http.client.HTTPException):
-                return "unhealthy"
+        except Unreachable:
+            return "unhealthy"
+        return "healthy" if status == 200 else "unhealthy"
 
 
 def table(rows: Sequence[Row]) -> list[str]:
