@@ -31,7 +31,7 @@ _ROOT: Final = Codec(b"")
 
 
 class AsyncAuth:
-    """Users, roles and permissions: `client.auth`."""
+    """Manages users, roles and permissions. Available as `client.auth`."""
 
     def __init__(self, transport: Transport) -> None:
         self._call = transport.call
@@ -83,12 +83,12 @@ class AsyncAuth:
         return list((await self._call(methods.USER_GET, request, timeout)).roles)
 
     async def grant_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
-        """Gives a role to a user."""
+        """Grants a role to a user."""
         request = rpc.AuthUserGrantRoleRequest(user=user, role=role)
         await self._call(methods.USER_GRANT_ROLE, request, timeout)
 
     async def revoke_role(self, user: str, role: str, *, timeout: float | None = None) -> None:
-        """Takes a role from a user."""
+        """Revokes a role from a user."""
         request = rpc.AuthUserRevokeRoleRequest(name=user, role=role)
         await self._call(methods.USER_REVOKE_ROLE, request, timeout)
 
@@ -142,14 +142,14 @@ class AsyncAuth:
         end: Data | None = None,
         timeout: float | None = None,
     ) -> None:
-        """Takes from a role the permission that was granted for exactly this range."""
+        """Revokes the permission that a role was granted for exactly this range."""
         start, range_end = _ROOT.span(key, prefix, end)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
         await self._call(methods.ROLE_REVOKE, request, timeout)
 
 
 class AsyncCluster:
-    """Membership: `client.cluster`."""
+    """Manages the cluster's membership. Available as `client.cluster`."""
 
     def __init__(self, transport: Transport) -> None:
         self._call = transport.call
@@ -181,7 +181,7 @@ class AsyncCluster:
         await self._call(methods.MEMBER_UPDATE, request, timeout)
 
     async def promote_member(self, member_id: int, *, timeout: float | None = None) -> None:
-        """Makes a learner a voter. Raises RejectedError while the learner lags."""
+        """Promotes a learner to a voter. Raises RejectedError while the learner lags."""
         await self._call(methods.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=member_id), timeout)
 
 
@@ -191,7 +191,7 @@ def _member(member: rpc.Member) -> Member:
 
 
 class AsyncMaintenance:
-    """Status, alarms, snapshots and the like: `client.maintenance`.
+    """Member status, alarms, defragmentation and snapshots. Available as `client.maintenance`.
 
     A call with an `endpoint` goes to that member. If it is None, any member serves the call.
     """
@@ -261,7 +261,7 @@ class AsyncMaintenance:
         await self._transport.call(methods.ALARM, request, timeout)
 
     async def defragment(self, endpoint: str, *, timeout: float | None = None) -> None:
-        """Returns a member's unused database space to its file system."""
+        """Defragments a member's database, which releases unused space to the file system."""
         await self._call(endpoint, methods.DEFRAGMENT, rpc.DefragmentRequest(), timeout)
 
     async def hash(self, endpoint: str | None = None, *, timeout: float | None = None) -> int:

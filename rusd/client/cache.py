@@ -29,7 +29,10 @@ _RETRY_TIMEOUT_S: Final = 3.0
 
 
 class Follower:
-    """The state of a key, or of a prefix, at `revision`. One caller moves it on with `advance`."""
+    """Tracks the state of a key or a prefix at `revision`, by listing and then watching.
+
+    A single caller drives it by calling `advance`.
+    """
 
     def __init__(self, store: Store, key: Data, *, prefix: bool) -> None:
         self._store, self._key, self._prefix = store, key, prefix
@@ -56,7 +59,7 @@ class Follower:
             return
 
     def reset(self, listed: RangeResult) -> None:
-        """Starts from keys that were read already."""
+        """Sets the state to keys that the caller has already read."""
         items = {item.key: item for item in listed}
         with self.lock:
             if items != self.items or not self.changed_at:
@@ -154,7 +157,7 @@ async def observe(
 
 
 class CacheReader(ABC):
-    """The reads of a cache, which are those of a dict and never block."""
+    """The dict-like read methods of a cache. They never block."""
 
     @abstractmethod
     def _current(self) -> Follower:
@@ -162,7 +165,7 @@ class CacheReader(ABC):
 
     @property
     def revision(self) -> int:
-        """The revision of the store that the content is equal to."""
+        """The store revision that the cache's content corresponds to."""
         return self._current().revision
 
     def snapshot(self) -> RangeResult:
@@ -239,8 +242,9 @@ class AsyncCache(CacheReader, AsyncResource):
         return self._follower
 
     async def wait_for_revision(self, revision: int, timeout: float | None = None) -> bool:
-        """Waits until the cache has reached `revision`, such as that of an own write. Returns False
-        after `timeout` seconds.
+        """Waits until the cache has reached `revision`, such as that of the caller's last write.
+
+        Returns False after `timeout` seconds.
         """
         deadline, follower = monotonic() + (inf if timeout is None else timeout), self._follower
         if self.revision < revision:
@@ -272,5 +276,5 @@ class AsyncCache(CacheReader, AsyncResource):
         return is_reached()
 
     async def close(self) -> None:
-        """Stops following the store."""
+        """Stops updating the cache. Later reads raise ClientClosedError."""
         self._fail(ClientClosedError("the cache is closed"))

@@ -17,7 +17,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
 NO_END: Final = b"\0"
-"""As the end of a range: all keys from its start on."""
+"""The range end that selects all keys from the range's start on."""
 _OPERATORS: Final = {"==": "EQUAL", "!=": "NOT_EQUAL", "<": "LESS", ">": "GREATER"}
 _TARGETS: Final = {
     "value": "VALUE",
@@ -46,6 +46,7 @@ class Codec:
         self._skip = len(namespace)
 
     def key(self, key: Data) -> bytes:
+        """Returns a key with the namespace prepended. Raises ValueError for an empty key."""
         if not (encoded := to_bytes(key)):
             raise ValueError("the key is empty")
         return self.namespace + encoded
@@ -64,6 +65,7 @@ class Codec:
         return start or b"\0", self.key(end)
 
     def range_request(self, get: Get) -> rpc.RangeRequest:
+        """Converts a `Get` to a `RangeRequest`."""
         key, end = self.span(get.key, get.prefix, get.end)
         request = rpc.RangeRequest(
             key=key,
@@ -86,6 +88,7 @@ class Codec:
     def put_request(
         self, key: Data, value: Data, lease: int, previous: bool, keep_lease: bool, keep_value: bool
     ) -> rpc.PutRequest:
+        """Returns a `PutRequest` with the arguments of `Client.put`."""
         if not isinstance(lease, int):  # protobuf would turn None into a key that never expires
             raise TypeError(f"lease must be the ID of a lease, not {type(lease).__name__}")
         return rpc.PutRequest(
@@ -98,10 +101,12 @@ class Codec:
         )
 
     def delete_request(self, delete: Delete) -> rpc.DeleteRangeRequest:
+        """Converts a `Delete` to a `DeleteRangeRequest`."""
         key, end = self.span(delete.key, delete.prefix, delete.end)
         return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=delete.previous)
 
     def txn_request(self, txn: Txn) -> rpc.TxnRequest:
+        """Converts a `Txn` to a `TxnRequest`. Raises TypeError or ValueError for invalid parts."""
         return rpc.TxnRequest(
             compare=[self._compare(each) for each in txn.compare],
             success=[self._operation(each) for each in txn.success],
@@ -144,25 +149,33 @@ class Codec:
         raise TypeError(f"expected Get, Put, Delete or Txn, not {type(operation).__name__}")
 
     def item(self, kv: kv_pb2.KeyValue) -> KeyValue:
+        """Converts a protobuf KeyValue to the client's, without the namespace."""
         key = kv.key[self._skip :]
         return KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
     def event(self, event: kv_pb2.Event) -> Event:
+        """Converts a protobuf watch event to the client's, without the namespace."""
         previous = self.item(event.prev_kv) if event.HasField("prev_kv") else None
         return Event(_EVENT_TYPES[event.type], self.item(event.kv), previous)
 
     def range_result(self, response: rpc.RangeResponse, revision: int) -> RangeResult:
+        """Converts a `RangeResponse` that was read at `revision`."""
         items = tuple(map(self.item, response.kvs))
         return RangeResult(items, response.count, response.more, revision)
 
     def put_result(self, response: rpc.PutResponse, revision: int) -> PutResult:
+        """Converts the `PutResponse` of a put at `revision`."""
         previous = self.item(response.prev_kv) if response.HasField("prev_kv") else None
         return PutResult(revision, previous)
 
     def delete_result(self, response: rpc.DeleteRangeResponse, revision: int) -> DeleteResult:
+        """Converts the `DeleteRangeResponse` of a delete at `revision`."""
         return DeleteResult(revision, response.deleted, tuple(map(self.item, response.prev_kvs)))
 
     def txn_result(self, txn: Txn, response: rpc.TxnResponse, revision: int) -> TxnResult:
+        """Converts the `TxnResponse` to `txn`, with one result per operation of the executed
+        branch.
+        """
         results: list[RangeResult | PutResult | DeleteResult | TxnResult] = []
         branch = txn.success if response.succeeded else txn.failure
         for operation, each in zip(branch, response.responses, strict=True):

@@ -25,4 +25,5 @@ class SingleConnection:
         return run(self._channel.call(path, message, timeout, metadata))
 
     def close(self) -> None:
+        """Closes the connection."""
         self._channel.close()

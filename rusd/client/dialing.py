@@ -12,15 +12,19 @@ _HTTPS_PORT: Final = 443
 
 
 class ChannelArguments(NamedTuple):
+    """The target, TLS credentials and options with which a gRPC channel is created."""
+
     target: str
     credentials: Any
-    """None without TLS."""
+    """The gRPC channel credentials; None without TLS."""
     options: ChannelOptions
 
 
 def channel_arguments(endpoint: str, options: Options) -> ChannelArguments:
-    """Reads the TLS files, so that each new connection uses rotated certificates. With
-    `insecure_skip_tls_verify` it connects to the member, and blocks. Raises OSError.
+    """Returns the arguments for a gRPC channel to `endpoint`. Raises OSError.
+
+    It reads the TLS files each time, so that new connections use rotated certificates. With
+    `insecure_skip_tls_verify` it connects to the member, and blocks.
     """
     target, secure = options.address(endpoint)
     if target.startswith(":"):

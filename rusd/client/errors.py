@@ -113,7 +113,7 @@ _REJECTING_TEXTS: Final = (
     "etcdserver: corrupt cluster",
 )
 _REQUEST_TOO_LARGE: Final = "grpc: received message larger than max"
-"""From the server. If a response exceeds the client's limit, the text lacks "grpc:"."""
+"""The server's error for an oversized request. The client's own, for a response, lacks "grpc:"."""
 _TRANSIENT_TEXTS: Final = (
     "Stream removed",
     "RST_STREAM",

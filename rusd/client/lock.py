@@ -99,7 +99,7 @@ class AsyncLock:
 
     @property
     def key(self) -> bytes:
-        """The holder's key."""
+        """The key that represents this acquisition of the lock."""
         return self._held().item.key
 
     @property
@@ -173,7 +173,9 @@ class AsyncLock:
         return item is not None
 
     async def _contend(self, session: AsyncSession, deadline: float | None) -> KeyValue | None:
-        """Joins the queue, and returns the own key once it is the first; None at `deadline`."""
+        """Joins the queue, and returns this contender's key once it is first; None at
+        `deadline`.
+        """
         store = self._store
         key = self._prefix + b"%x" % session.lease
         oldest = Get(self._prefix, prefix=True, sort="create", limit=1, keys_only=True)
@@ -265,8 +267,10 @@ class AsyncElection:
         self._store, self._name, self._ttl = store, to_bytes(name), ttl
 
     def campaign(self, value: Data, *, timeout: float | None = None) -> AsyncLeadership:
-        """Returns a candidacy with `value`, such as the own address. Like a lock, it waits for its
-        turn in a `with` statement or in `acquire`, for at most `timeout` seconds.
+        """Returns a candidacy with `value`, such as this process's address.
+
+        Like a lock, it waits to be elected in a `with` statement or in `acquire`, for at most
+        `timeout` seconds.
         """
         return AsyncLeadership(self._store, self._name, self._ttl, timeout, value)
 

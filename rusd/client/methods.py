@@ -12,7 +12,7 @@ Response = TypeVar("Response", bound=Message)
 
 
 class Method(NamedTuple, Generic[Request, Response]):
-    """A method: its path, its message types, and whether a call may be repeated."""
+    """A gRPC method: its path, its message types, and whether a call may be retried."""
 
     path: str
     request: type[Request]
@@ -20,8 +20,11 @@ class Method(NamedTuple, Generic[Request, Response]):
     repeatable: bool = False
     """Repeating the call does no harm, so it may be retried at another member."""
     requires_leader: bool = False
-    """A member without a leader is asked to reject the call at once. Set this only for a method
-    that is repeatable, or that never returns "no leader" after it has proposed a change."""
+    """Whether a member without a leader should reject the call immediately.
+
+    Set this only for a method that is repeatable, or that never returns "no leader" after it has
+    proposed a change.
+    """
 
 
 class Service:

@@ -113,12 +113,12 @@ class Compare:
 
     @classmethod
     def exists(cls, key: Data) -> "Compare":
-        """Holds if the key exists."""
+        """Returns a condition that holds if the key exists."""
         return cls(key, "create_revision", ">", 0)
 
     @classmethod
     def missing(cls, key: Data) -> "Compare":
-        """Holds if the key does not exist."""
+        """Returns a condition that holds if the key does not exist."""
         return cls(key, "create_revision", "==", 0)
 
     def __bool__(self) -> NoReturn:

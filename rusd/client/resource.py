@@ -15,7 +15,7 @@ class AsyncResource(ABC):
 
     @abstractmethod
     async def close(self) -> None:
-        """Stops it. Closing it again does nothing."""
+        """Stops the resource. Closing it again does nothing."""
 
     async def __aenter__(self) -> Self:
         if not self._is_started:

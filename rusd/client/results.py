@@ -12,16 +12,7 @@ PermissionType = Literal["READ", "WRITE", "READWRITE"]
 # KeyValue and Event are named tuples, because frozen dataclasses take three times as long to
 # create, which limits the rate of a watch.
 class KeyValue(NamedTuple):
-    """A key as stored.
-
-    Attributes:
-        key: The key, without the client's namespace.
-        value: The value.
-        create_revision: The revision that created the key.
-        mod_revision: The revision of its last change.
-        version: The number of puts since its creation, starting at 1.
-        lease: The ID of the lease that it is attached to, or 0.
-    """
+    """A stored key with its value and its metadata."""
 
     key: bytes
     value: bytes
@@ -156,7 +147,7 @@ class Member:
 
 @dataclass(frozen=True, slots=True)
 class MemberStatus:
-    """One member's view. `leader_id` is 0 if it knows no leader. Sizes are in bytes."""
+    """The status of one member. `leader_id` is 0 if it knows no leader. Sizes are in bytes."""
 
     cluster_id: int
     member_id: int

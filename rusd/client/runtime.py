@@ -61,18 +61,19 @@ class Condition(Protocol):
 
 
 class Runtime(Protocol):
-    """The concurrency of one client."""
+    """The concurrency primitives of one client, based on either threads or asyncio."""
 
     def channel(self, target: str, credentials: Any, options: ChannelOptions) -> Channel:
         """Returns a channel that connects with its first call; with TLS if it has credentials."""
 
-    def condition(self) -> Condition: ...
+    def condition(self) -> Condition:
+        """Returns a new condition variable."""
 
     def spawn(self, work: Coroutine[Any, Any, None], name: str) -> None:
         """Runs `work` in the background."""
 
     async def run_blocking(self, work: Callable[[], T]) -> T:
-        """Calls a function that blocks."""
+        """Calls a blocking function without blocking an event loop, and returns its result."""
 
     async def join(self) -> None:
         """Waits for the background work of a closed client."""
@@ -90,7 +91,9 @@ def run(coroutine: Coroutine[Any, Any, T]) -> T:
 
 
 def iterate(source: AsyncGenerator[T, None]) -> Generator[T, None, None]:
-    """Like `run`, for an asynchronous generator."""
+    """Iterates over an asynchronous generator that uses a `ThreadRuntime`, blocking as
+    `run` does.
+    """
     try:
         while True:
             yield run(source.__anext__())
@@ -101,7 +104,7 @@ def iterate(source: AsyncGenerator[T, None]) -> Generator[T, None, None]:
 
 
 def status_of(error: Any) -> StatusError:
-    """Converts a `grpc.RpcError`."""
+    """Converts a `grpc.RpcError` to a StatusError."""
     return StatusError(error.code().name, error.details() or "")
 
 
@@ -134,7 +137,9 @@ class _ThreadStream:
 
 
 class _ThreadChannel:
-    """grpcio raises ValueError for an operation on a closed channel."""
+    """A blocking gRPC channel. It converts grpcio's ValueError for a closed channel to
+    StatusError.
+    """
 
     def __init__(self, channel: Any) -> None:
         self._channel = channel

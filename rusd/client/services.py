@@ -83,7 +83,7 @@ class AsyncRegistration(AsyncResource):
 
 
 class AsyncService:
-    """The instances of one service."""
+    """Registers and discovers the instances of one service."""
 
     def __init__(self, store: Store, name: str) -> None:
         self._store, self._name = store, name

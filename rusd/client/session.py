@@ -21,11 +21,13 @@ from rusd.client.store import Store
 from rusd.client.transport import log
 
 MARGIN: Final = 0.1
-"""The share of the TTL by which a session is lost before its lease can expire. It covers different
-clock rates, and gives the holder time to stop."""
+"""The fraction of the TTL by which a session counts as lost before its lease can expire.
+
+It covers different clock rates, and gives the holder time to stop.
+"""
 _RENEW_AFTER: Final = 1 / 3
 _ATTEMPT_TIMEOUT: Final = 1 / 5
-"""Shares of the TTL. They leave time to try three members."""
+"""Fractions of the TTL: when to renew, and each attempt's timeout. Three members can be tried."""
 _MAX_SLEEP_S: Final = 1.0
 """Timers do not run while the machine is suspended, so long waits check `now` this often."""
 

@@ -55,7 +55,7 @@ def _iterating(
 
 
 class _Resource(_Facade[ResourceCore]):
-    """Starts its core when it is created."""
+    """A facade that starts its asynchronous core on creation, and closes it on context exit."""
 
     def __init__(self, core: ResourceCore) -> None:
         super().__init__(run(core.__aenter__()))

@@ -32,7 +32,9 @@ from rusd.pb.rpc_pb2 import AuthenticateRequest
 log: Final = logging.getLogger("rusd.client")
 
 PROBE: Final = "/grpc.health.v1.Health/Check"
-"""Needs no permission. Any response shows that the member is alive, even UNIMPLEMENTED."""
+"""The method that probes a member. It needs no permission, and even UNIMPLEMENTED proves
+liveness.
+"""
 _REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
 _NOT_CONNECTED: Final = "failed to connect to all addresses"
 """How gRPC fails a call for which it had no connection, and which it therefore never sent."""
@@ -53,7 +55,7 @@ class Connection:
     def __init__(self, endpoint: str, channel: Channel) -> None:
         self.endpoint, self.channel = endpoint, channel
         self.calls = 0
-        """Open calls and streams."""
+        """The number of open calls and streams."""
         self.responded_at = _NEVER
         """When the member last responded."""
         self.healthy_at = monotonic()
@@ -71,6 +73,7 @@ class OpenStream:
         self._release = release
 
     def close(self) -> None:
+        """Cancels the stream and releases its connection."""
         self.cancel()
         self._release()
 
@@ -84,7 +87,9 @@ class Transport:
         runtime: Runtime,
         on_failure: Callable[[str], None] = lambda _endpoint: None,
     ) -> None:
-        """`on_failure` is called with the endpoint of each member that the client leaves."""
+        """`on_failure` is called with the endpoint of each member from which the client
+        fails over.
+        """
         self.options, self.runtime, self._on_failure = options, runtime, on_failure
         self.closed = False
         self.failures: dict[str, str] = {}
@@ -133,6 +138,7 @@ class Transport:
         await self.runtime.join()
 
     def check_open(self) -> None:
+        """Raises ClientClosedError if the client is closed."""
         if self.closed:
             raise ClientClosedError("the client is closed")
 
@@ -291,7 +297,7 @@ class Transport:
             return ""
 
     def discard_token(self, token: str) -> bool:
-        """Forgets a token that the server rejected. Returns whether a new one can be obtained."""
+        """Discards a token that the server rejected. Returns whether a new one can be obtained."""
         if not self.options.user:
             return False
         with self._lock:
@@ -307,7 +313,7 @@ class Transport:
         return is_transient(status)
 
     def leave(self, connection: Connection, status: StatusError) -> None:
-        """Sends new calls to the next member. Calls that are open on `connection` continue."""
+        """Fails over: sends new calls to the next member. Calls open on `connection` continue."""
         with self._lock:
             # Calls that fail together must advance by one endpoint in total.
             if self._current is not connection:

@@ -78,7 +78,9 @@ class AsyncWatch(AsyncResource):
         return True
 
     def cancel(self) -> None:
-        """Like `close`, for a callback that cannot await."""
+        """Stops the watch. It is the synchronous form of `close`, for callbacks that
+        cannot await.
+        """
         self._is_closed = True
         if self._subscription is not None:
             self._stream.unsubscribe(self._subscription)

@@ -74,14 +74,14 @@ class _Watcher:
 
     subscription: Subscription
     follows_progress_request: bool
-    """Whether a progress request was unanswered when this watcher was requested."""
+    """Whether a progress request was pending when this watcher was requested."""
     id: int | None = None
     created_at: int = 0
     """The member's revision when it created the watcher."""
 
 
 class WatchStream:
-    """The watches of one client. The stream is open while there are any."""
+    """Multiplexes all watches of one client over one gRPC stream, which is open while any exist."""
 
     def __init__(self, transport: Transport) -> None:
         self.transport = transport
@@ -277,7 +277,9 @@ class WatchStream:
         return changed
 
     def _advance(self, subscription: Subscription, progress: rpc.WatchResponse) -> bool:
-        """Moves the position forward, never back. Returns whether the consumer is to be told."""
+        """Moves a subscription's position forward, never back. Returns whether to notify its
+        consumer.
+        """
         if progress.header.revision < subscription.request.start_revision:
             return False
         subscription.request.start_revision = progress.header.revision + 1

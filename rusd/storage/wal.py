@@ -28,7 +28,7 @@ Durability invariants (--unsafe-no-fsync voids them for a power loss or a kernel
 6. Segments are deleted oldest first, so a crash leaves no gap. The caller must have flushed the
    backend past their entries: the WAL is the only local copy of unflushed writes.
 7. After an I/O error the WAL rejects every further sync, because a later successful fsync would not
-   prove that the failed write is on disk. DiskFullError is the exception: nothing was written.
+   prove that the failed write is on disk. WalDiskFullError is the exception: nothing was written.
 """
 
 import errno
@@ -113,8 +113,8 @@ class _Segment:
 class Wal:
     """The open write-ahead log of one member. It is not thread-safe.
 
-    After an OSError other than DiskFullError its state on disk is unknown, and every later `sync`
-    fails.
+    After an OSError other than WalDiskFullError its state on disk is unknown, and every later
+    `sync` fails.
     """
 
     def __init__(
@@ -229,7 +229,7 @@ class Wal:
         """Writes the pending frame, and returns when it is durable. Blocks, releasing the GIL.
 
         Raises:
-            DiskFullError: There is no space for a new segment. The frame stays pending.
+            WalDiskFullError: There is no space for a new segment. The frame stays pending.
             OSError: This write or an earlier one failed. The WAL cannot be used any more.
         """
         if self._failed:
@@ -356,7 +356,7 @@ class Wal:
         self._start_segment(first, descriptor)
 
     def _make_room(self) -> int:
-        """Like `_allocate_segment`, but raises DiskFullError unless enough space remains for the
+        """Like `_allocate_segment`, but raises WalDiskFullError unless enough space remains for the
         backend.
         """
         free, size = self._disk_space(self.directory)

@@ -1,6 +1,6 @@
-"""Every member's part in the archive, which is a property of the cluster.
+"""Coordinates the cluster's continuous backup archive. This runs on every member.
 
-Members agree on the settings and note commit times. The leader writes the archive (`leader.py`),
+Members agree on the settings and record commit times. The leader writes the archive (`leader.py`),
 and followers copy its status and test whether they could take over. A cluster without an archive
 runs no task here, and loads none of the optional packages.
 """
@@ -50,13 +50,17 @@ _FIRST_AGREEMENT_TIMEOUT_S: Final = 10.0
 _PROBE_INTERVAL_S: Final = 60.0
 _MAX_STATUS_AGE_S: Final = 30.0
 _YIELD_AFTER_S: Final = 15.0
-"""A leader whose store fails yields to a follower that has reached the store for this long. That
-exceeds the leader's backoff, so the end of an outage does not cause a leader transfer."""
+"""If a leader's store fails, leadership moves to a follower that has reached the store this long.
+
+That exceeds the leader's backoff, so the end of an outage does not cause a leader transfer.
+"""
 _WRITE_FAILURE_MEMORY_S: Final = 3600.0
-"""For this long after it has yielded, a member does not offer to take over."""
+"""After transferring leadership because of store errors, a member does not offer to take over for
+this long.
+"""
 _NEW_TIMELINE_INTERVAL_S: Final = 240.0
 _FLUSH_TIMEOUT_S: Final = 5.0
-"""Docker kills a container 10 s after SIGTERM."""
+"""The time limit for archiving at shutdown. Docker kills a container 10 s after SIGTERM."""
 _CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
 _WRITE_ERRORS: Final = (ArchiveError, DamagedTableError, OSError, StoreError, *UNCONFIRMED)
 _MISSING_PACKAGES: Final = f"the archive needs optional packages: {INSTALL_HINT}"
@@ -131,7 +135,7 @@ class Archiver:
 
     @property
     def settings(self) -> pb.Settings:
-        """The cluster's settings; empty if it has no archive."""
+        """The cluster's archive settings; empty if it has no archive."""
         return pb.Settings.FromString(self._context.rows.values[SETTINGS_ROW])
 
     @property
@@ -278,7 +282,7 @@ class Archiver:
         return self._flags.SerializeToString()
 
     async def _note_times(self) -> None:
-        """Confirms once a second that this member's state is current."""
+        """Confirms once a second that this member is up to date, which bounds the commit times."""
         while True:
             began = self._now()
             if self.settings.url:
@@ -290,7 +294,9 @@ class Archiver:
     # Writing, or following the member that does.
 
     async def _work(self) -> None:
-        """Leads or follows, and starts over when the leader or the settings change."""
+        """Runs the leader's or the follower's task, and restarts it when the role or settings
+        change.
+        """
         while True:
             settings, is_leading, _ = role = self._role()
             if not settings.url:
@@ -314,7 +320,9 @@ class Archiver:
         return self.settings, is_leading, self._replica.raw.term if is_leading else 0
 
     async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
-        """Raises ArchiveError if this member lacks a package or the cluster's key."""
+        """Returns the store client and the keyring. Raises ArchiveError if a package or key is
+        missing.
+        """
         try:
             await self._context.run(_import_leader_modules)
         except VersionMismatchError as error:
@@ -341,7 +349,9 @@ class Archiver:
         if differing_flags(settings, self._flags):
             await self._has_proposed.wait()  # a copied disk must not write to the original's URL
         if self._unable and not self._replica.is_only_voter:
-            await asyncio.sleep(3 * _TICK_S)  # its store may be another one: try to yield first
+            await asyncio.sleep(
+                3 * _TICK_S
+            )  # it may see a different store: first try a leader transfer
         backoff = _TICK_S / 4
         while True:
             began = self._now()
@@ -359,8 +369,9 @@ class Archiver:
             backoff = min(2 * backoff, _MAX_BACKOFF_S)
 
     async def _limit_new_timelines(self, reason: str) -> None:
-        """Waits if this member keeps starting timelines. Each forged object can force a new one,
-        and with it a base backup.
+        """Waits if this member has started several timelines recently.
+
+        Each forged object can force a new timeline, and with it a base backup.
         """
         started, now = self._timelines_started, self._now()
         if len(started) == started.maxlen and now - started[0] < 4 * _NEW_TIMELINE_INTERVAL_S:
@@ -499,7 +510,7 @@ class Archiver:
     # Shutdown.
 
     async def stop(self) -> None:
-        """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops."""
+        """Archives what this member has applied, within `_FLUSH_TIMEOUT_S`, and stops the tasks."""
         is_settled = self._has_proposed.is_set() or not differing_flags(self.settings, self._flags)
         if self._tasks and self.settings.url and is_settled:
             errors: list[str] = []
@@ -513,7 +524,7 @@ class Archiver:
         await self.cancel()
 
     async def cancel(self) -> None:
-        """Stops without archiving anything more."""
+        """Stops the tasks without archiving any further changes."""
         self._is_started = False
         tasks = list(self._tasks)
         for task in tasks:
@@ -524,7 +535,9 @@ class Archiver:
         await asyncio.gather(*tasks, return_exceptions=True)
 
     async def _flush(self, errors: list[str]) -> None:
-        """Appends to `errors` why changes remain unarchived, if they do."""
+        """Archives the remaining changes at shutdown. On failure, appends the reason to
+        `errors`.
+        """
         settings, context = self.settings, self._context
         if (session := self._session) is not None:
             flushing = asyncio.ensure_future(session.flush())

@@ -25,7 +25,7 @@ async def take_base_backup(
     key: Key,
     follows_gap: bool,
 ) -> pb.Header:
-    """Returns the manifest once the store has it.
+    """Takes and uploads a base backup, and returns its manifest once the store has it.
 
     The snapshot is taken on a thread while the log advances, so its position is only known to be
     between two segment ends. It becomes restorable at the later one. Raises StoreError,
@@ -77,7 +77,7 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: Key, store: Store) -> 
 
 
 class _WithChecksum:
-    """A snapshot followed by the SHA-256 that etcdutl expects."""
+    """Reads a snapshot, followed by the SHA-256 trailer that etcdutl expects."""
 
     def __init__(self, backup: OpenBackup) -> None:
         self._backup, self._remaining, self._digest = backup, backup.size, sha256()

@@ -16,9 +16,9 @@ from rusd.pb.archive_pb2 import Content, Header
 from rusd.storage.objectstore.interface import NotFoundError, Store
 
 DOWNLOAD_CONCURRENCY: Final = 8
-"""Parallel downloads, to hide the store's latency."""
+"""The number of parallel downloads, which hide the store's latency."""
 UNUSABLE: Final = (InvalidObjectError, ArchiveKeyError, NotFoundError)
-"""Errors that concern one object. Any other StoreError says nothing about the archive."""
+"""Errors that make a single object unusable. Other StoreErrors say nothing about the archive."""
 _MAX_TAIL_OBJECTS: Final = 16
 """How many invalid objects at the end of a timeline are skipped to find a valid one."""
 
@@ -42,11 +42,11 @@ def describe_error(listed: Listed, error: Exception) -> str:
 
 @dataclass(frozen=True, slots=True)
 class Fetched:
-    """The valid segments at the start of an object."""
+    """The valid segments at the start of a downloaded object."""
 
     segments: Sequence[Segment]
     error: str = ""
-    """Why the rest is unusable."""
+    """Why the rest of the object is unusable; empty if all of it is valid."""
 
 
 def fetch_segments(
@@ -148,12 +148,12 @@ class BaseBackup:
 
 @dataclass(slots=True)
 class Bases:
-    """A timeline's base backups."""
+    """A timeline's base backups, divided into valid and unusable ones."""
 
     valid: list[BaseBackup] = field(default_factory=list)
-    """The oldest first."""
+    """The valid base backups, oldest first."""
     errors: dict[Listed, str] = field(default_factory=dict)
-    """Why the others are unusable, by manifest, the oldest first."""
+    """The reason why each other base backup is unusable, by manifest, oldest first."""
 
 
 def read_base(store: Store, keyring: Keyring, listing: Listing, listed: Listed) -> BaseBackup:
@@ -166,7 +166,9 @@ def read_base(store: Store, keyring: Keyring, listing: Listing, listed: Listed) 
 
 
 def verify_data(store: Store, name: str, content: Content) -> None:
-    """Reads a base backup's data object. Raises StoreError and `UNUSABLE`."""
+    """Verifies the size and SHA-256 of a base backup's data. Raises StoreError and
+    `OBJECT_ERRORS`.
+    """
     with store.reader(name) as source:
         copy_content(source, content, None)
 
@@ -188,7 +190,7 @@ class Timeline:
 
     listing: Listing
     header: Header | None
-    """None if no recent object can be read with the keys at hand."""
+    """The newest valid header; None if no recent object can be read with the available keys."""
 
     @property
     def name(self) -> str:
@@ -197,7 +199,7 @@ class Timeline:
 
 
 class Catalog:
-    """The timelines of an archive at one moment."""
+    """The timelines of an archive, as of one listing of the store."""
 
     def __init__(self, store: Store, keyring: Keyring) -> None:
         """Lists the archive. Raises StoreError and ArchiveError."""
@@ -217,7 +219,9 @@ class Catalog:
         return None if timeline.header is None else self.timelines.get(timeline.header.parent.name)
 
     def superseded_parent(self, timeline: Timeline) -> Timeline | None:
-        """Returns the parent, if `timeline` provably continues all of it."""
+        """Returns a timeline's parent if the timeline provably continues all of it,
+        otherwise None.
+        """
         parent = self.parent_of(timeline)
         if parent is None or timeline.header is None or parent.listing.obstacle:
             return None

@@ -25,10 +25,12 @@ from rusd.storage.objectstore.interface import Store
 T = TypeVar("T")
 
 _SCRUB_BYTES_PER_CHECK: Final = 1 << 20
-"""Corruption at rest does not change an object's version, so each check also reads this much
-again, starting with what was verified longest ago. With a check every 30 s, that is 3 GB a day."""
+"""How much already verified data each check reads again, least recently verified first.
+
+Corruption at rest does not change an object's version. With a check every 30 s, this is 3 GB a day.
+"""
 _SCRUB_BYTES_PER_REQUEST: Final = 128 << 10
-"""What an object counts as at least, to limit the number of requests."""
+"""The minimum size that an object counts as, which limits the number of requests."""
 _SCRUB_MIN_AGE_CHECKS: Final = 4
 _MAX_SCRUBBED_BYTES: Final = 64 << 20
 """A larger base backup is only read again if its version changes, or by `verify`."""
@@ -36,25 +38,27 @@ _MAX_SCRUBBED_BYTES: Final = 64 << 20
 
 @dataclass(frozen=True, slots=True)
 class CheckResult:
-    """The state of a timeline in the store."""
+    """The result of checking a timeline's objects in the store."""
 
     last_sequence: int
     """The highest sequence number in any object's name."""
     base: Header | None = None
     """The manifest of the newest base backup, if that can be restored."""
     newest: Segment | None = None
-    """The last segment that can be replayed on it."""
+    """The last segment that can be replayed on that base backup."""
     failure: str = ""
     """Why the timeline's last segment cannot be restored from its newest base backup."""
 
 
 @dataclass(frozen=True, slots=True)
 class _Verified(Generic[T]):
+    """The cached result of verifying one object."""
+
     key: object
-    """The verification holds as long as this is equal."""
+    """The cached result is valid as long as this value is unchanged."""
     size: int
     check: int
-    """The number of the check that made it."""
+    """The number of the check that verified the object."""
     result: T
 
 
@@ -70,7 +74,10 @@ class ChainChecker:
         self._is_base_due = False
 
     def check(self, store: Store) -> CheckResult:
-        """Blocks. Raises StoreError and ArchiveError if the store cannot be read."""
+        """Returns the timeline's newest restorable point. Blocks.
+
+        Raises StoreError and ArchiveError if the store cannot be read.
+        """
         listing = list_recent(store, self._timeline)
         last = listing.last_sequence
         names = {each.info.name for each in listing.segments}
@@ -93,7 +100,7 @@ class ChainChecker:
         return CheckResult(last, None if newest is None else base, newest, failure)
 
     def _schedule_scrub(self) -> None:
-        """Forgets the oldest verifications, so that this check repeats them."""
+        """Evicts the oldest cached verifications, so that this check repeats them."""
         self._scrub_credit = min(self._scrub_credit, 0) + _SCRUB_BYTES_PER_CHECK
         due: list[tuple[int, int, Callable[[], object]]] = [
             (each.check, each.size, partial(self._segments.pop, name))

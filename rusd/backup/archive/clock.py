@@ -14,7 +14,7 @@ from typing import Final
 from rusd.mvcc.keyspace import Keyspace
 
 _MAX_NOTES: Final = 20_000
-"""At most two a second while the log advances."""
+"""The number of commit intervals kept. At most two are added per second while the log advances."""
 _MAX_SKEW_S: Final = 1.0
 """Up to this difference, the store's clock confirms the member's."""
 _MAX_READING_S: Final = 3.0
@@ -30,22 +30,22 @@ class Note:
     after: int
     index: int
     since: float
-    """-inf if it is not known."""
+    """The lower bound of the commit times; -inf if it is not known."""
     time: float
 
 
 class CommitTimes:
-    """Notes when entries were committed. Every member does, because it may have to archive them."""
+    """Records when entries were committed. Every member does so, in case it becomes the leader."""
 
     def __init__(self, keyspace: Keyspace, now: Callable[[], float]) -> None:
         self._keyspace, self._now = keyspace, now
         self._notes: deque[Note] = deque(maxlen=_MAX_NOTES)
         self._index = 0
         self.current_at = -inf
-        """Every entry that was committed before this monotonic time has a note."""
+        """Every entry that was committed before this monotonic time has been recorded."""
 
     def note(self) -> None:
-        """Notes the entries that were applied since the last call."""
+        """Records a commit interval for the entries that were applied since the last call."""
         index = self._keyspace.log_extent.position
         if index > self._index:
             self._notes.append(Note(self._index, index, self.current_at, self._now()))
@@ -57,7 +57,7 @@ class CommitTimes:
         self.current_at = max(self.current_at, time)
 
     def between(self, after: int, last: int) -> list[Note]:
-        """Returns the notes that cover the entries in (`after`, `last`], in order."""
+        """Returns the commit intervals that cover the entries in (`after`, `last`], in order."""
         self.note()
         notes: list[Note] = []
         for note in reversed(self._notes):
@@ -65,14 +65,17 @@ class CommitTimes:
                 break
             if note.index <= last:
                 notes.append(note)
-        if notes and (oldest := notes[-1]).after > after:  # older notes were dropped
+        if notes and (oldest := notes[-1]).after > after:  # older intervals were dropped
             notes.append(Note(after, oldest.after, -inf, oldest.time))
         return notes[::-1]
 
 
 @dataclass(frozen=True, slots=True)
 class Offsets:
-    """Converts monotonic times to Unix times. Equal while both wall clocks agree."""
+    """Bounds of the offset from monotonic time to Unix time, in seconds.
+
+    The bounds are equal while the member's and the store's clocks agree.
+    """
 
     earliest: float
     latest: float
@@ -87,7 +90,7 @@ class Offsets:
 
 
 class WallClocks:
-    """Compares the member's wall clock with the store's."""
+    """Compares the member's wall clock with the object store's."""
 
     def __init__(self, now: Callable[[], float], time: Callable[[], float]) -> None:
         """`now` is the monotonic clock, `time` the wall clock."""
@@ -98,7 +101,7 @@ class WallClocks:
         self._stepped_at = now()
 
     def observe_store(self, modified: float, sent: float, received: float) -> None:
-        """Takes the store's timestamp of a write that ran between two monotonic times."""
+        """Records the store's timestamp of a write that ran between two monotonic times."""
         low, high = modified - received, modified + 1 - sent  # it may be rounded down
         known_low, known_high = self._store
         if high - low > _MAX_READING_S and low <= known_high and known_low <= high:
@@ -113,7 +116,7 @@ class WallClocks:
         return skew if abs(skew) > _MAX_SKEW_S else 0.0
 
     def offsets(self) -> Offsets:
-        """Returns the conversion that holds now."""
+        """Returns the current offsets from monotonic time to Unix time."""
         own, (low, high) = self._time() - self._now(), self._store
         assert high < inf, "a writer reads the store's clock before it makes a label"
         is_confirmed = not self.skew and high - low <= _MAX_READING_S

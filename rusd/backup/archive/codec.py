@@ -21,7 +21,7 @@ from rusd.storage.objectstore.interface import Reader, Writer
 CHUNK_BYTES: Final = 1 << 20
 _BASE_LEVEL: Final = 3
 _SEGMENT_LEVEL: Final = 1
-"""Half the CPU time of level 3. Segments are compressed beside the write path."""
+"""The zstd level for segments, which compete with writes. It takes half the CPU time of level 3."""
 _MAX_WINDOW_BYTES: Final = 8 << 20
 """Limits a decompressor's memory. These levels use at most 2 MiB."""
 _KEY_ID_BYTES: Final = 8
@@ -29,7 +29,7 @@ _KEY_ID_BYTES: Final = 8
 
 @dataclass(frozen=True, slots=True)
 class Key:
-    """Encrypts and authenticates one timeline. `PLAINTEXT` only detects accidental corruption."""
+    """The key that encrypts and authenticates a timeline. `PLAINTEXT` only detects corruption."""
 
     id: bytes
     mac_key: bytes = field(repr=False)
@@ -43,7 +43,7 @@ class Key:
         return bytes(pyrage.encrypt(data, [self.identity.to_public()]))
 
     def decrypt(self, content: bytes) -> bytes:
-        """Reverses `encrypt`. Raises InvalidObjectError."""
+        """Returns the plaintext of an age file. Raises InvalidObjectError."""
         if self.identity is None:
             return content
         try:
@@ -60,7 +60,7 @@ class Keyring:
     """The keys that a reader accepts. With any secret key, it does not accept plaintext."""
 
     keys: Sequence[Key] = (PLAINTEXT,)
-    """A member's flags ask for the first one."""
+    """The accepted keys. A member proposes the first one as the cluster's key."""
     skips_authentication: bool = False
     """Whether to accept headers of unknown keys. Only for reports, never for a restore."""
 
@@ -116,10 +116,10 @@ class Compressor:
 
     def __init__(self) -> None:
         self._idle: list[zstandard.ZstdCompressor] = []
-        """Creating one takes as long as compressing 100 KiB."""
+        """Compressors for reuse: creating one takes as long as compressing 100 KiB."""
 
     def compress(self, data: bytes | memoryview) -> bytes:
-        """Returns one frame."""
+        """Returns `data` as one zstd frame."""
         try:
             compressor = self._idle.pop()
         except IndexError:
@@ -130,7 +130,10 @@ class Compressor:
 
 
 def decompress(frames: bytes, size: int) -> bytes:
-    """Returns exactly `size` bytes, and allocates no more. Raises InvalidObjectError."""
+    """Decompresses zstd frames to exactly `size` bytes, allocating no more.
+
+    Raises InvalidObjectError.
+    """
     decompressor = zstandard.ZstdDecompressor(max_window_size=_MAX_WINDOW_BYTES)
     try:
         data = decompressor.stream_reader(frames, read_across_frames=True).read(size + 1)
@@ -154,7 +157,7 @@ def encode_stream(source: Reader, target: Writer, key: Key) -> None:
 
 
 def decode_stream(source: Reader, target: Writer, key: Key, size: int) -> None:
-    """Reverses `encode_stream`, and writes exactly `size` bytes.
+    """Decrypts and decompresses a base backup, which must have exactly `size` bytes.
 
     Raises InvalidObjectError, and what `source` and `target` raise.
     """

@@ -1,4 +1,4 @@
-"""What the archive's components use of their member, and the member's access to the store."""
+"""The member's components that the archive depends on, and the member's object store client."""
 
 import asyncio
 from collections.abc import Callable
@@ -38,7 +38,7 @@ class Counters:
     """The archive's metrics, since the member started."""
 
     spooled_bytes: int = 0
-    """Currently waiting for upload."""
+    """The size of the segments that are waiting for upload."""
     written_bytes: int = 0
     failures: int = 0
 
@@ -61,11 +61,11 @@ class Context:
     times: CommitTimes
     environment: Environment
     threads: Executor
-    """For the archive alone, because the store may block them."""
+    """A thread pool reserved for the archive, because the store may block its threads."""
     directory: Path
-    """For temporary files. It is emptied whenever this member starts to write."""
+    """A directory for temporary files. It is emptied whenever this member starts to write."""
     spool_limit: int
-    """In bytes."""
+    """The limit on the size of segments that wait for upload, in bytes."""
     key_file: str
     counters: Counters
     events: Acts
@@ -94,7 +94,7 @@ class StoreClient:
         self._opening = asyncio.Lock()
 
     async def run(self, work: Callable[[Store], T]) -> T:
-        """Returns the result of `work`. Raises StoreError, and what `work` raises."""
+        """Calls `work` with the store on a thread. Raises StoreError, and what `work` raises."""
         context = self._context
         try:
             async with self._opening:

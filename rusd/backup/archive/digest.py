@@ -1,4 +1,4 @@
-"""Describes a state, so that `verify` can compare a restored one with the cluster's."""
+"""Hashes a member's state, so that `verify` can compare a restored state with the cluster's."""
 
 from collections.abc import Generator
 from hashlib import sha256

@@ -5,7 +5,7 @@
 The header (`Header` in protos/archive.proto) has the content's size and SHA-256, so the HMAC covers
 both. A reader authenticates the header before it reads any content, so a forged object costs it
 1 KiB. The header names its timeline, its sequence number and its predecessor's hash, so an
-authentic object is valid under one name and at one place in one chain.
+authentic object is valid under one name and at one position in one chain.
 """
 
 import hmac
@@ -30,7 +30,7 @@ _PREFIX: Final = Struct(">8sI")
 _MAX_HEADER_BYTES: Final = 1024
 _TAG_BYTES: Final = 32
 _MAX_TIME_MS: Final = 250_000_000_000_000
-"""In the year 9892. Later times cannot be formatted."""
+"""The latest valid Unix time, in the year 9892. Later times cannot be formatted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -38,25 +38,27 @@ class Segment:
     """One segment, or a summary of consecutive ones whose links have been checked."""
 
     header: Header
-    """Of the last segment."""
+    """The header of the last segment."""
     hash: bytes
     """SHA-256 of that header, as the next segment names it."""
     first: Header
-    """Of the first segment."""
+    """The header of the first segment."""
     content: bytes = b""
-    """Empty unless it was requested."""
+    """The stored payload; empty unless it was requested."""
 
     def is_linked_to(self, previous: "Segment") -> bool:
-        """Whether this is the next segment in the chain after `previous`."""
+        """Returns whether this segment directly follows `previous` in the hash chain."""
         return self.first.previous == previous.hash and self.first.key_id == previous.header.key_id
 
     def continues(self, previous: "Segment") -> bool:
-        """Whether it is linked to `previous`, and no changes are missing between them."""
+        """Returns whether this segment is linked to `previous`, with no changes missing in
+        between.
+        """
         return self.is_linked_to(previous) and self.first.start == previous.header.end
 
 
 def seal(header: Header, key: Key, content: bytes = b"") -> tuple[Segment, bytes]:
-    """Completes `header`, and returns the segment and its stored form.
+    """Completes and authenticates `header`, and returns the segment and its stored form.
 
     `content` is already encrypted. A manifest has none: its header describes the data object.
     """

@@ -1,4 +1,4 @@
-"""What `rusd archive status URL` and `rusd archive delete` do. Everything here blocks."""
+"""Implements `rusd archive status URL` and `rusd archive delete`. All functions block."""
 
 from dataclasses import dataclass
 from itertools import pairwise
@@ -21,21 +21,21 @@ class TimelineReport:
 
     timeline: Timeline
     is_candidate: bool
-    """Whether a restore without `--timeline` considers it."""
+    """Whether a restore without `--timeline` considers this timeline."""
     oldest: Header | None
     newest: Header | None
     """The newest restorable point."""
     age_s: float
-    """Of that point; inf without one."""
+    """The age of the newest restorable point; inf if there is none."""
     bases: int
     failure: str
-    """Why it is not a healthy, current backup."""
+    """Why the timeline is not a healthy, current backup; empty if it is."""
     gaps: list[str]
     """Earlier periods that cannot be restored."""
 
 
 def inspect_timeline(catalog: Catalog, timeline: Timeline, now: float) -> TimelineReport:
-    """Reads all manifests, and the segments since the newest base backup.
+    """Reports a timeline's state, from all manifests and the segments since the newest base backup.
 
     `now` is a Unix time. Raises StoreError and ArchiveError.
     """

@@ -82,7 +82,7 @@ class Listing:
 
     @property
     def obstacle(self) -> str:
-        """Why this listing does not show the timeline; empty if it does."""
+        """Why the timeline's objects cannot be listed or read; empty if they can."""
         if self.unreadable_directory:
             return f"this user may not read the directory {self.unreadable_directory}"
         # A timeline never changes its format, so beside objects of this one, others are foreign.
@@ -92,7 +92,7 @@ class Listing:
 
     @property
     def objects(self) -> list[Listed]:
-        """All objects of this format."""
+        """All of the timeline's objects that have the supported format."""
         return [*self.manifests, *self.base_data, *self.segments]
 
     @property
@@ -102,12 +102,12 @@ class Listing:
 
     @property
     def size(self) -> int:
-        """In bytes."""
+        """The total size of the timeline's objects, in bytes."""
         return sum(each.info.size for each in self.objects)
 
     @property
     def is_encrypted(self) -> bool:
-        """Whether a base backup's name says so."""
+        """Whether the name of any base backup marks it as encrypted."""
         return any(each.info.name.endswith(".age") for each in self.base_data)
 
     def data_of(self, manifest: Listed, is_encrypted: bool) -> Listed | None:

@@ -41,8 +41,10 @@ from rusd.storage.objectstore.interface import ObjectInfo, Store, StoreError
 
 _CUT_INTERVAL_S: Final = 1.0
 _FIRST_HEARTBEAT_S, _HEARTBEAT_INTERVAL_S = 2.0, 60.0
-"""An idle cluster writes empty segments, so that the store shows until when nothing has changed.
-The interval doubles from the first value to the second."""
+"""An idle cluster writes empty segments, which prove that nothing has changed until then.
+
+The interval between them doubles from the first value to the second.
+"""
 _CHECK_INTERVAL_S: Final = 30.0
 _MAX_CHECK_AGE_S: Final = 120.0
 """After this time without a completed check, uploads no longer count as restorable."""
@@ -53,11 +55,11 @@ _RETRY_INTERVAL_S: Final = 5.0
 _POLL_INTERVAL_S: Final = 0.05
 _MIN_DIGEST_INTERVAL_S, _MAX_DIGEST_INTERVAL_S = 60.0, 3600.0
 _DIGEST_DUTY_CYCLE: Final = 0.002
-"""The share of the time in which the state is being hashed."""
+"""The fraction of time spent hashing the state."""
 
 
 class Session:
-    """Writes, checks and trims one timeline."""
+    """The leader's tasks that write, check and apply retention to one timeline."""
 
     def __init__(
         self,
@@ -70,7 +72,7 @@ class Session:
         timeline: pb.Timeline,
         end: TimelineEnd,
     ) -> None:
-        """Keeps `status` up to date."""
+        """The session keeps `status` up to date."""
         self._context, self._client, self._settings = context, client, settings
         self._clocks, self._status, self._timeline = clocks, status, timeline
         self._key = keyring.require(settings.key_id)
@@ -94,7 +96,9 @@ class Session:
         """Other timelines that a restore would consider."""
 
     async def run(self) -> None:
-        """Works until it is canceled. Raises ConflictError and what a cut raises."""
+        """Runs all tasks until it is canceled. Raises ConflictError and the errors of
+        `SegmentWriter.cut`.
+        """
         await self._with_uploads(
             self._cut_segments,
             partial(self._repeat, "check", self._check_periodically),
@@ -114,7 +118,7 @@ class Session:
         await self._with_uploads(write)
 
     async def flush(self) -> None:
-        """Returns when everything that is applied now is restorable, while `run` is running."""
+        """Waits until everything applied so far is restorable. `run` must be running."""
         await self._has_cut.wait()
         await self._write_through()
         while self._needs_base:
@@ -281,6 +285,7 @@ class Session:
             self._take_result(result, began)
 
     def _take_result(self, result: CheckResult, began: float) -> None:
+        """Updates the status from a check's result, and requests a base backup after a gap."""
         status, was_intact = self._status, self._checked is None or not self._checked.failure
         self._checked, self._checked_at, status.checked_at = result, began, began
         offsets = self._clocks.offsets()
@@ -382,7 +387,10 @@ class Session:
         return rivals, Listing(name) if own is None else own.listing
 
     def _trim(self, listing: Listing, cutoff: float, store: Store) -> tuple[float, int]:
-        """Returns the Unix time of the oldest remaining point, and how many objects it deleted."""
+        """Deletes expired objects and merges segments.
+
+        Returns the Unix time of the oldest remaining point, and the number of deleted objects.
+        """
         bases = read_bases(store, self._keyring, listing).valid
         expired = expired_objects(listing, bases, cutoff, partial(self._has_intact_data, store))
         if expired:
@@ -409,7 +417,10 @@ class Session:
 
 
 def sees_base_backup(timeline: str, store: Store) -> bool:
-    """Whether a store has a base backup of a timeline. Blocks. Raises StoreError, ArchiveError."""
+    """Returns whether the store lists a base backup of a timeline.
+
+    Blocks. Raises StoreError and ArchiveError.
+    """
     return bool(list_bases(store, timeline).manifests)
 
 

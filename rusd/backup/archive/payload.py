@@ -14,7 +14,7 @@ from rusd.mvcc.encoding import REVISION, varint, varint_at
 from rusd.pb.archive_pb2 import Changes
 
 Event = tuple[bytes, bytes]
-"""Key and value of a row of the events table."""
+"""The key and the value of a row of the events table."""
 
 _CHANGES_TAG, _EVENTS_TAG = b"\x0a", b"\x1a"
 _MAX_CHANGES_BYTES: Final = 16 << 20
@@ -22,7 +22,7 @@ _MAX_CHANGES_BYTES: Final = 16 << 20
 
 
 def events_prefix(size: int) -> bytes:
-    """Returns the bytes that precede a recorder's piece of `size` bytes."""
+    """Returns the protobuf framing that precedes a chunk of `size` bytes of encoded events."""
     inner = _EVENTS_TAG + varint(size)
     return _CHANGES_TAG + varint(len(inner) + size) + inner
 
@@ -36,7 +36,7 @@ def encode_changes(changes: Changes) -> bytes:
 
 
 def split_events(piece: bytes, max_bytes: int) -> Iterator[bytes]:
-    """Splits a recorder's piece into pieces of at most `max_bytes` and one more event."""
+    """Splits encoded events into chunks of at most `max_bytes` plus one event."""
     events: list[Event] = []
     size = 0
     for event in _decode_piece(piece):
@@ -90,7 +90,7 @@ def _messages(payload: bytes) -> Iterator[bytes]:
 
 
 def _decode_piece(data: bytes) -> Iterator[Event]:
-    """Raises IndexError for a truncated row."""
+    """Yields the events in a chunk of encoded events. Raises IndexError for a truncated row."""
     position, row = 0, b""
     while position < len(data):
         mark = position + REVISION.size

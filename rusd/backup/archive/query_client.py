@@ -1,4 +1,4 @@
-"""Runs the process that serves queries about the past (`query_worker`), while there are any."""
+"""Starts the worker process for historical queries (`query_worker`) on demand, and talks to it."""
 
 import asyncio
 from asyncio.subprocess import PIPE, Process
@@ -15,12 +15,12 @@ from rusd.runtime.version_guard import (
 )
 
 REQUEST: Final = Struct(">BQI")
-"""Precedes a request: its kind, the member's revision, and its size in bytes."""
+"""The header of a request: its kind, the member's revision, and its size in bytes."""
 RESPONSE: Final = Struct(">BI")
-"""Precedes a response: 0, or 1 for the text of an error, and its size in bytes."""
+"""The header of a response: its status (0, or 1 for an error message), and its size in bytes."""
 KEYS_AT, HISTORY = 0, 1
 _IDLE_TIMEOUT_S: Final = 300.0
-"""Until then, the process caches the keys of the last query."""
+"""An idle worker is stopped after this time. Until then, it caches the keys of the last query."""
 _QUERY_TIMEOUT_S: Final = 1800.0
 _MAX_WAITING_QUERIES: Final = 16
 
@@ -30,7 +30,7 @@ class QueryError(Exception):
 
 
 class Location(Protocol):
-    """Where the cluster's archive is at present."""
+    """The current URL, key and timeline of the cluster's archive."""
 
     @property
     def settings(self) -> Settings: ...
@@ -40,7 +40,7 @@ class Location(Protocol):
 
 
 class QueryClient:
-    """Passes on one query at a time."""
+    """Sends historical queries to the worker process, one at a time."""
 
     def __init__(self, location: Location, key_file: str) -> None:
         self._location, self._key_file = location, key_file
@@ -56,7 +56,11 @@ class QueryClient:
         return bool(self._location.settings.url)
 
     async def query(self, kind: int, request: bytes, revision: int) -> bytes:
-        """Returns the serialized response, given the member's revision. Raises QueryError."""
+        """Runs a query and returns the serialized response. Raises QueryError.
+
+        `kind` is `QUERY_KEYS_AT` or `QUERY_HISTORY`, and `revision` is the member's current
+        revision.
+        """
         if self._waiting == _MAX_WAITING_QUERIES:
             raise QueryError("too many queries are waiting for the archive: try again later")
         self._waiting += 1
@@ -104,7 +108,7 @@ class QueryClient:
         return response
 
     def stop(self) -> None:
-        """Terminates the process."""
+        """Terminates the worker process, if it is running."""
         if self._idle is not None:
             self._idle.cancel()
         process, self._process = self._process, None

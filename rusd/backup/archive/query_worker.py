@@ -1,9 +1,10 @@
-"""Serves queries about the past: `python -m rusd.backup.archive.query_worker URL KEY-FILE
-TIMELINE`.
+"""The worker process that serves historical queries from the archive.
 
-A member starts this process on demand, because reading an archive takes long. It reads requests
-from stdin and writes responses to stdout (see `query_client`). It caches the history of the last
-query's keys, which the next query often needs again.
+    python -m rusd.backup.archive.query_worker URL KEY-FILE TIMELINE
+
+A member starts this process on demand, because reading an archive is slow. It reads requests from
+stdin and writes responses to stdout (see `query_client`). It caches the history of the last query's
+keys, which the next query often needs again.
 """
 
 import os
@@ -78,7 +79,11 @@ class ContiguousHistory:
         chain.discard_base()
 
     def around(self, revision: int) -> tuple[int, int]:
-        """Returns the revision before the keys' last change, and that of the next; 0 for none."""
+        """Returns the neighboring revisions at which the keys differ from those at `revision`.
+
+        These are the revision before their last change and that of their next change; 0 if there is
+        none.
+        """
         at = bisect_right(self.events, revision, key=itemgetter(0))
         before = self.events[at - 1].revision - 1 if at else 0
         later = self.events[at].revision if at < len(self.events) else 0
@@ -129,11 +134,11 @@ class ArchivedRange:
         self._scratch.cleanup()
 
     def starts_before(self, target: Target) -> bool:
-        """Whether no earlier part of the archive is needed for a target."""
+        """Returns whether the loaded history starts early enough for a target."""
         return self.has_start or bool(target.usable_bases([self._histories[0].chain.base]))
 
     def is_current(self, store: Store, target: Target) -> bool:
-        """Whether no later part of the archive is needed for a target. Raises StoreError."""
+        """Returns whether the archive has nothing newer that a target needs. Raises StoreError."""
         if target.is_reached(self._histories[-1].chain.end):
             return True
         listing = list_recent(store, self._timeline.name)
@@ -204,7 +209,7 @@ def _lineage_bases(catalog: Catalog, own: Timeline) -> list[tuple[Timeline, Base
 
 
 class QueryServer:
-    """Serves one query at a time."""
+    """Serves historical queries from the archive, one at a time."""
 
     def __init__(self, store: Store, keyring: Keyring, timeline: str) -> None:
         """`timeline` is the cluster's current one."""
@@ -309,7 +314,7 @@ def main(url: str, key_file: str, timeline: str) -> None:
 
 
 def _exit(directory: str) -> NoReturn:
-    """Exits at once, whatever the threads are downloading."""
+    """Deletes `directory` and exits immediately, without waiting for downloads."""
     moved = f"{directory}-old"
     os.rename(directory, moved)  # so that they cannot create more files
     rmtree(moved, ignore_errors=True)

@@ -60,7 +60,7 @@ from rusd.storage.objectstore.interface import StoreError, Writer
 RESOLUTION_MS: Final = 2000
 """A restore to a time has no later change, and every change that is at least this much older."""
 READ_ERRORS: Final = (ArchiveError, BboltError, OSError, SchemaError, StoreError)
-"""What reading an archive can raise."""
+"""The errors that reading an archive can raise."""
 _MAX_LIVE_BYTES: Final = 2 << 30
 """Up to this size, history that a restore discards is filtered out in memory."""
 _RECORDS_PER_STEP: Final = 2000
@@ -76,7 +76,7 @@ def no_progress(_label: str, _total: int) -> AbstractContextManager[Advance]:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """What to restore. At most one field is set; none means the newest restorable point."""
+    """A recovery target. At most one field is set; none means the newest restorable point."""
 
     revision: int | None = None
     """The state right after this revision was written."""
@@ -86,7 +86,7 @@ class Target:
     """The state at this Unix time, to within `RESOLUTION_MS`."""
 
     def is_reached(self, header: pb.Header) -> bool:
-        """Whether no segment after this one can matter."""
+        """Returns whether the segment with this header is the last one that the target needs."""
         if self.revision is not None:
             return header.end.revision >= self.revision
         if self.index is not None:
@@ -119,12 +119,12 @@ class Point:
     index: int
     revision: int
     time_ms: int
-    """A Unix time at which it had been reached."""
+    """A Unix time by which the cluster had reached this position."""
     is_whole_entry: bool = True
-    """Otherwise the entry's requests after the one that wrote `revision` are left out."""
+    """If false, the entry's requests after the one that wrote `revision` are left out."""
 
     def includes(self, row: pb.Row) -> bool:
-        """Whether a change of the state table was made at or before this point."""
+        """Returns whether a change of the state table was made at or before this point."""
         if row.index != self.index:
             return row.index < self.index
         return self.is_whole_entry or row.next_revision <= self.revision
@@ -176,7 +176,7 @@ class Chain:
 
     @property
     def size(self) -> int:
-        """Bytes of the changes after decompression."""
+        """The uncompressed size of the downloaded changes, in bytes."""
         return sum(size for cut in self._cuts for _, _, size in cut.payloads)
 
     @property
@@ -263,7 +263,7 @@ class Chain:
         return PointInTimeBackup(self._directory / "base", self, point, keeps_history)
 
     def covers(self, base: BaseBackup) -> bool:
-        """Whether the chain reaches a later base backup, which then adds nothing to it."""
+        """Returns whether the chain reaches a later base backup, which is then redundant."""
         manifest = base.manifest
         return manifest.timeline == self.timeline.name and manifest.sequence <= self.end.sequence
 
@@ -368,8 +368,10 @@ class Chain:
         return point
 
     def _clock_has_returned(self, time_ms: int) -> bool:
-        """Whether the clocks have jumped over a time, and later showed one in the skipped interval
-        before it. Then the labels after the jump are too late.
+        """Returns whether the clocks jumped forward over `time_ms`, and later went back to before
+        it.
+
+        The time labels after the jump are then too late.
         """
         headers = self.headers
         before = max((each.time for each in headers if each.time < time_ms), default=time_ms)
@@ -445,7 +447,7 @@ def prepare_recovery(
 
 
 def _may_bridge(broken: Chain, base: BaseBackup) -> bool:
-    """Whether `base` is later than where a chain broke, so that it does not meet the same gap."""
+    """Returns whether `base` is after the end of a broken chain, and so avoids the same gap."""
     return base.manifest.end.index > broken.end.end.index
 
 
@@ -548,7 +550,7 @@ class PointInTimeBackup(Backup):
         return iter([*kept, *leases_in(self._present(ROW_PREFIX))])
 
     def alarms(self) -> Iterator[AlarmMember]:
-        """None: alarms concern members that are not part of the restored cluster."""
+        """Yields nothing: alarms concern members that are not part of the restored cluster."""
         return iter(())
 
     def users(self) -> Iterator[Item]:
@@ -565,7 +567,7 @@ class PointInTimeBackup(Backup):
         return {name: value for name, value in auth.items() if value}
 
     def more_rows(self) -> list[Item]:
-        """Who wrote which revision, and the parent of the restored cluster's timeline."""
+        """Returns the rows with each revision's author, and with the new timeline's parent."""
         parent = pb.Parent(name=self._chain.timeline.name, shared_revision=self._point.revision)
         return [*self.writers(), (TIMELINE_ROW, pb.Timeline(parent=parent).SerializeToString())]
 

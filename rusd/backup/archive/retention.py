@@ -18,10 +18,10 @@ from rusd.storage.objectstore.interface import AlreadyExistsError, Store
 
 _MERGED_SEGMENTS: Final = 256
 _MAX_MERGED_BYTES: Final = 16 << 20
-"""An object is merged in memory."""
+"""The size limit of a merged object, which is built in memory."""
 _MAX_MERGES_PER_PASS: Final = 256
 _UNMERGED_SEGMENTS: Final = 128
-"""The newest segments keep their names, so that a stale writer still collides with them."""
+"""This many of the newest segments keep their names, so that a stale writer collides with them."""
 
 
 def expired_objects(

@@ -14,7 +14,7 @@ DISABLED_URL: Final = "none"
 
 
 def flags_of(config: Config, key_id: bytes) -> Settings:
-    """Returns the settings that a member's flags ask for."""
+    """Returns the archive settings that a member's flags request."""
     if not config.archive_url:
         return Settings(key_id=key_id)
     if config.archive_url == DISABLED_URL:

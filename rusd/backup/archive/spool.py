@@ -22,12 +22,12 @@ _MIN_BACKOFF_S, _MAX_BACKOFF_S = 0.5, 8.0
 
 @dataclass(slots=True)
 class Upload:
-    """A segment on its way to the store."""
+    """A segment that is queued for upload."""
 
     segment: Segment
     size: int
     stored: bytes | Path
-    """Its stored form, or the file that has it."""
+    """The segment's stored form, or the file that holds it."""
     current_at: float
     """The timeline up to this segment has everything committed before this monotonic time."""
     first_sent: float | None = None
@@ -49,11 +49,11 @@ class Spool:
 
     @property
     def is_full(self) -> bool:
-        """Whether `add` would wait."""
+        """Whether the queued segments exceed the size limit, so that `add` would wait."""
         return self._context.counters.spooled_bytes > self._context.spool_limit
 
     async def add(self, segment: Segment, stored: bytes, current_at: float) -> Upload:
-        """Queues a segment when there is room. Raises OSError."""
+        """Queues a segment for upload, first waiting while the spool is full. Raises OSError."""
         async with self._changed:
             await self._changed.wait_for(lambda: not self.is_full)
         upload = Upload(segment, len(stored), stored, current_at)
@@ -66,14 +66,14 @@ class Spool:
         return upload
 
     async def wait_uploaded(self, sequence: int) -> None:
-        """Returns when the store has accepted a segment."""
+        """Waits until the store has accepted the segment with this sequence number."""
         async with self._changed:
             await self._changed.wait_for(
                 lambda: self.uploaded and self.uploaded.segment.header.sequence >= sequence
             )
 
     async def run(self) -> None:
-        """Uploads until it is canceled. Raises ConflictError and OSError."""
+        """Uploads queued segments until it is canceled. Raises ConflictError and OSError."""
         counters, backoff = self._context.counters, _MIN_BACKOFF_S
         while True:
             async with self._changed:

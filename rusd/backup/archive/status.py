@@ -14,9 +14,9 @@ MAX_RECOVERY_POINT_AGE_S: Final = 300.0
 
 @dataclass(slots=True)
 class Status:
-    """The leader fills this in from the store, and followers copy the leader's.
+    """The archive's health. The leader derives it from the store, and followers copy the leader's.
 
-    Ages are measured on the monotonic clock, so they grow when no news arrives, and no wall clock
+    Ages are measured on the monotonic clock, so they grow when no update arrives, and no wall clock
     can hide that.
     """
 
@@ -27,13 +27,13 @@ class Status:
     index: int = 0
     revision: int = 0
     checked_at: float = -inf
-    """Monotonic."""
+    """The monotonic time of the leader's last check of the store."""
     last_base: float = 0.0
-    """Unix time."""
+    """The Unix time of the newest base backup."""
     since: float = 0.0
     """Unix time of the oldest restorable point."""
     size: int = 0
-    """Of the timeline in bytes, minus what this member has written since it started."""
+    """The timeline's size in bytes, minus what this member has written since it started."""
     unrestorable: bool = False
     needs_base: bool = False
 

@@ -48,7 +48,9 @@ def read_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineE
 
 
 def is_own_history(context: Context, end: pb.Position) -> bool:
-    """Whether this member has applied the log up to the position `end`."""
+    """Returns whether the log position `end` is part of the history that this member has
+    applied.
+    """
     if end.index > context.keyspace.log_extent.position:
         return False
     own = position_of(context, end.index)
@@ -63,7 +65,7 @@ def current_timeline(context: Context) -> pb.Timeline:
 
 
 def change_of_identity(context: Context, timeline: pb.Timeline, settings: pb.Settings) -> str:
-    """Returns why the cluster cannot continue a timeline, whatever it contains; or nothing."""
+    """Returns why the cluster cannot continue a timeline, regardless of its content; or ""."""
     if not timeline.name:
         return "the cluster was restored" if timeline.parent.name else "it is the cluster's first"
     if timeline.incarnation != context.replica.raw.position().incarnation:
@@ -76,7 +78,7 @@ def change_of_identity(context: Context, timeline: pb.Timeline, settings: pb.Set
 async def take_over(
     context: Context, client: StoreClient, settings: pb.Settings, keyring: Keyring
 ) -> tuple[pb.Timeline, TimelineEnd]:
-    """Returns the timeline to write, and its end.
+    """Returns the timeline that the leader is to write, and its end. Starts a new one if necessary.
 
     Raises StoreError, ArchiveError and `rusd.node.linearizable_read.UNCONFIRMED`.
     """

@@ -52,7 +52,7 @@ class MismatchError(ArchiveError):
 
 @dataclass(frozen=True, slots=True)
 class Verification:
-    """What was verified."""
+    """The result of a successful test restore."""
 
     timeline: str
     base: Point

@@ -34,8 +34,11 @@ _SEGMENT_BYTES: Final = 32 << 20
 _MAX_BLOCK_BYTES: Final = 32 << 20
 _STEP_BYTES: Final = 1 << 20
 _STEP_ROWS: Final = 3000
-"""Rows read per event loop iteration: a few milliseconds. With 500, each put takes a tenth more of
-the loop's time, because the batches between two steps are smaller."""
+"""The number of rows read per event loop iteration, which takes a few milliseconds.
+
+With 500, each put takes a tenth more of the loop's time, because the batches between two steps are
+smaller.
+"""
 _MAX_RECORDED_BYTES: Final = 512 << 20
 """Uncompressed size of the recorded events that may wait for a cut."""
 _ENTRY_POLL_S: Final = 0.01
@@ -55,14 +58,14 @@ _Recorded = Future[list[_Block]] | Packs
 
 @dataclass(frozen=True, slots=True)
 class Cut:
-    """The result of `SegmentWriter.cut`."""
+    """The result of `SegmentWriter.cut`, which ends a segment at the current applied index."""
 
     upload: Upload
-    """The last segment."""
+    """The last segment of the cut."""
     latest_time_ms: int
-    """No clock dates its end later."""
+    """An upper bound for the Unix time of the cut, by either wall clock."""
     digest: "asyncio.Task[pb.Digest] | None"
-    """Of the state at its end, if that was requested."""
+    """The task that hashes the state at the cut, if that was requested."""
 
 
 def position_of(context: Context, index: int) -> pb.Position | None:
@@ -102,29 +105,31 @@ class SegmentWriter:
         self._covered = self._tail.end.index
         """The entries up to this one have no change that is missing from the segments."""
         self.hashes: dict[int, bytes] = {}
-        """Of this writer's segments, by sequence number. The owner removes old ones."""
+        """The hashes of this writer's segments, by sequence number. The caller removes old ones."""
         self.boundary = self._tail.sequence
-        """The last segment that is not partial."""
+        """The sequence number of the last segment that is not partial."""
         self.gap_sequence = 0
-        """The last segment that follows a gap; 0 if this writer has left none."""
+        """The sequence number of the last segment that follows a gap; 0 if this writer
+        left none.
+        """
         self.digest: pb.Digest | None = None
-        """To be added to the next segment."""
+        """A digest of the state, to be added to the next segment."""
 
     @property
     def sequence(self) -> int:
-        """Of the last segment that was made."""
+        """The sequence number of the last segment that was created."""
         return self._tail.sequence
 
     @property
     def time_ms(self) -> int:
-        """The time of the last segment, below which no later label can be."""
+        """The Unix time of the last segment, which is a lower bound for later time labels."""
         return self._tail.time
 
     async def start(self) -> None:
-        """Uploads an empty segment. Raises ArchiveError.
+        """Uploads an empty segment, which fences off the previous writer. Raises ArchiveError.
 
         It makes the previous writer's next upload fail, voids partial segments that it has left,
-        and shows the store's clock before the first label is made.
+        and reveals the store's clock before the first time label is made.
         """
         header = pb.Header()
         if self._tail.sequence:
@@ -152,8 +157,10 @@ class SegmentWriter:
         self._recorder, self._recorded, self._recorded_bytes = None, [], 0
 
     async def cut(self, is_forced: bool = False, with_digest: bool = False) -> Cut:
-        """Queues segments with all changes that are applied now; none if there are no changes,
-        unless `is_forced`. Raises ArchiveError, DamagedTableError and OSError.
+        """Queues segments with all changes that are applied now.
+
+        Without changes it queues nothing, unless `is_forced`. Raises ArchiveError,
+        DamagedTableError and OSError.
         """
         async with self._cutting:
             if self._is_closed:
@@ -391,7 +398,7 @@ class _Payload:
 
 @dataclass(frozen=True, slots=True)
 class _Labels:
-    """Encodes the journal, with a time label wherever a note ends."""
+    """Encodes the journal, with a time label at the end of each commit interval."""
 
     notes: list[Note]
     offsets: Offsets
@@ -429,7 +436,7 @@ class _Labels:
                     parts.append(encode_changes(changes))
                 yield b"".join(parts)
                 changes, parts, size = pb.Changes(), [], 0
-        assert is_labeled, "the last entry has a note"
+        assert is_labeled, "the last entry has a commit interval"
         if parts:
             yield b"".join(parts)
 

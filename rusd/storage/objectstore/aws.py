@@ -21,7 +21,7 @@ from rusd.storage.objectstore.location import check_endpoint
 
 REGION: Final = re.compile(r"[\w-]{1,63}", re.ASCII)
 _KEY_ID: Final = re.compile(r"[!-+\--~]+")
-"""Printable ASCII without the space and the comma, which delimit it in a header."""
+"""A valid access key ID: printable ASCII, except the space and the comma that delimit it."""
 _TOKEN: Final = re.compile(r"[!-~]*")
 _SETTINGS_ERRORS: Final = (
     exceptions.ConfigNotFound,
@@ -30,7 +30,7 @@ _SETTINGS_ERRORS: Final = (
     exceptions.PartialCredentialsError,
     exceptions.ProfileNotFound,
 )
-"""Their texts name files and settings, but no values."""
+"""botocore errors that are safe to quote: they name files and settings, but no values."""
 
 # These libraries log response bodies and headers, which can contain credentials.
 logging.getLogger("botocore").setLevel(logging.CRITICAL)
@@ -42,16 +42,16 @@ class AwsSettings:
     """Validated settings for S3."""
 
     endpoint: str
-    """Without a trailing slash. Empty for Amazon S3."""
+    """The endpoint URL without a trailing slash; empty for Amazon S3."""
     region: str
     addressing_style: str
     """`auto`, `path` or `virtual`."""
     ca_bundle: str
-    """A file's path. Empty for the system's certificates."""
+    """The path of a CA bundle; empty for the system's certificates."""
 
 
 def load_settings() -> AwsSettings:
-    """Reads the environment and ~/.aws, without network traffic. Raises StoreError."""
+    """Reads the S3 settings from the environment and ~/.aws, offline. Raises StoreError."""
     session = Session()
     try:
         profile = session.get_scoped_config()
@@ -159,7 +159,7 @@ class CredentialChain:
         return _validated("the credentials", current.access_key, current.secret_key, current.token)
 
     def forget(self) -> None:
-        """Makes `get` search again, and so notice a credentials file that has been rotated."""
+        """Discards the cached credentials, so that `get` notices a rotated credentials file."""
         self._source = None
 
     def _resolve(self) -> ReadOnlyCredentials | None:

@@ -23,7 +23,9 @@ class TransientError(StoreError):
 
 @dataclass(frozen=True, slots=True)
 class Timeouts:
-    """The time limits of a remote store, in seconds. None limits a transfer that progresses."""
+    """The time limits of a remote store, in seconds. A transfer that makes progress has
+    no limit.
+    """
 
     retry_s: float
     """For how long after its first failure a request is retried."""
@@ -37,7 +39,7 @@ class Timeouts:
         return max(self.retry_s, self.min_stream_retry_s)
 
     def response_s(self, sent_bytes: int) -> float:
-        """How long to wait for the response to an upload.
+        """Returns how many seconds to wait for the response to an upload.
 
         The upload may still be in the buffers of the kernel or of a proxy, where its progress is
         invisible. This lets them drain at 0.5 Mbit/s.
@@ -46,7 +48,7 @@ class Timeouts:
 
 
 class Calls:
-    """Runs each call on a daemon thread.
+    """Runs blocking calls on daemon threads, so that they can be abandoned.
 
     A DNS lookup or a system call on a hung NFS mount cannot be interrupted. It can only be
     abandoned, on a thread that does not keep the process alive.
@@ -68,7 +70,7 @@ class Calls:
             raise StoreError("the object store has been closed")
 
     def run(self, call: Callable[[], _T]) -> _T:
-        """Returns the result of `call`, or raises its exception."""
+        """Runs `call` on a thread, and returns its result or raises its exception."""
         self.check_open()
         result = start(call)
         wait((result, self._closed), return_when=FIRST_COMPLETED)
@@ -77,8 +79,9 @@ class Calls:
         return result.result()
 
     def retry(self, call: Callable[[], _T], retry_s: float) -> _T:
-        """Like `run`, but repeats `call` after a TransientError, with exponential backoff and
-        jitter, until `retry_s` seconds after the first one.
+        """Like `run`, but retries after a TransientError, with exponential backoff and jitter.
+
+        It stops retrying `retry_s` seconds after the first error.
         """
         deadline, backoff_s = None, _FIRST_BACKOFF_S
         while True:

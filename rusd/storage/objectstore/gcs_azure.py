@@ -32,7 +32,7 @@ if TYPE_CHECKING:
 _T = TypeVar("_T")
 
 _PART_BYTES: Final = 16 << 20
-"""With 10,000 parts on GCS and 50,000 on Azure, an object can have 156 GiB and 781 GiB."""
+"""The multipart chunk size. Objects can have 156 GiB on GCS (10,000 parts), 781 GiB on Azure."""
 _LIST_BATCH: Final = 1000
 _DELETE_BATCH: Final = 256
 _POLL_S: Final = 0.1
@@ -213,7 +213,10 @@ class GcsAzureStore:
 
     @contextmanager
     def _mapping_errors(self, name: str) -> Iterator[None]:
-        """Never quotes obstore, whose texts contain URLs with SAS tokens, and response bodies."""
+        """Converts obstore's errors to StoreError.
+
+        It never quotes their messages, which contain response bodies and URLs with SAS tokens.
+        """
         try:
             yield
         except (StoreError, GeneratorExit):

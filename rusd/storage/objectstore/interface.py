@@ -13,7 +13,7 @@ UNREADABLE: Final = "unreadable"
 
 
 class StoreError(Exception):
-    """An operation has failed. The text says why and what to do, and contains no credential."""
+    """An object store operation has failed. The message says why and contains no credential."""
 
 
 class NotFoundError(StoreError):
@@ -29,9 +29,9 @@ class ObjectInfo:
     """An object's metadata. `Store.scan` and `Store.stat` return equal values."""
 
     name: str
-    """Relative to the store's URL, with `/` as the separator."""
+    """The object's name relative to the store's URL, with `/` as the separator."""
     size: int
-    """In bytes."""
+    """The object's size in bytes."""
     modified: float
     """Unix time of the last write by the store's clock. It may be rounded down to a second."""
     version: str
@@ -65,8 +65,10 @@ class Store(Protocol):
         """Returns an object's metadata. Raises NotFoundError."""
 
     def create(self, name: str, data: bytes) -> None:
-        """Writes an object atomically and durably. Raises AlreadyExistsError if the name is taken,
-        possibly by an earlier attempt of the same call whose response was lost.
+        """Writes a new object atomically and durably.
+
+        Raises AlreadyExistsError if the name is taken, possibly by an earlier attempt of the same
+        call whose response was lost.
         """
 
     def writer(self, name: str) -> AbstractContextManager[Writer]:

@@ -23,7 +23,7 @@ class Location:
     scheme: str
     """`file`, `s3`, `gs` or `az`."""
     bucket: str
-    """Empty for `file`."""
+    """The bucket or container; empty for `file`."""
     path: str
     """For `file`, an absolute path. Otherwise a key prefix that is empty or ends with `/`."""
 

@@ -35,7 +35,7 @@ _XMLNS: Final = 'xmlns="http://s3.amazonaws.com/doc/2006-03-01/"'
 
 
 def part_bytes(parts: int) -> int:
-    """The size of the part that follows `parts` others.
+    """Returns the size of the next part of a multipart upload that already has `parts` parts.
 
     S3 allows 10,000 parts. The size is constant for the first 39 GiB, because some stores require
     that, and then doubles every 500 parts, up to 4 GiB.

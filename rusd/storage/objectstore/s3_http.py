@@ -31,7 +31,7 @@ from rusd.storage.objectstore.redaction import redact
 
 _BLOCK_BYTES: Final = 64 << 10
 _MAX_DOCUMENT_BYTES: Final = 4 << 20
-"""Enough for a listing of 1,000 percent-encoded keys of the maximum length."""
+"""The size limit of an XML response. It fits 1,000 percent-encoded keys of maximum length."""
 _MAX_DOCUMENT_NODES: Final = 50_000
 _POOLED_CONNECTIONS: Final = 16
 _TRANSIENT_CODES: Final = {
@@ -86,12 +86,15 @@ class RejectedError(StoreError):
 
     @property
     def may_be_unsupported(self) -> bool:
-        """Whether this is how some store rejects a feature that it lacks."""
+        """Whether the status and code could mean that the store lacks the requested feature."""
         return self.status in (400, 405, 501) and self.code not in _ADVICE
 
 
 class S3Http:
-    """Sends requests, one attempt each. Thread-safe. Raises StoreError for bad settings."""
+    """Sends signed requests to a bucket, without retries. Thread-safe.
+
+    The constructor raises StoreError for invalid settings.
+    """
 
     def __init__(self, bucket: str, timeouts: Timeouts, check_open: Callable[[], None]) -> None:
         """`check_open` raises to interrupt an upload."""
@@ -106,7 +109,11 @@ class S3Http:
         self._pool.clear()
 
     def send(self, request: Request) -> Response:
-        """Raises TransientError, RejectedError, or another StoreError."""
+        """Sends a request, and returns the response if it is successful.
+
+        A rejected request is repeated once if the credentials or the region have changed since.
+        Raises TransientStoreError, S3RejectedError, or another StoreError.
+        """
         credentials, region = self._credentials.get(), self._region
         try:
             return self._send(request, credentials, region)

@@ -19,6 +19,7 @@ class ChunkReader:
         self._unread = memoryview(b"")
 
     def read(self, size: int, /) -> bytes:
+        """Returns `size` bytes, or fewer only at the end of the stream."""
         parts = []
         while size > 0:
             self._unread = self._unread or memoryview(self._next_chunk())
@@ -39,6 +40,7 @@ class ChunkWriter:
         self.pending = bytearray()
 
     def write(self, data: bytes, /) -> int:
+        """Buffers `data`, passes on every full chunk, and returns the length of `data`."""
         rest = memoryview(data)
         while rest:
             room = self.chunk_bytes - len(self.pending)
@@ -60,7 +62,7 @@ class Download:
 
     version: str
     size: int | None
-    """Of the whole object, in bytes, if the store has said it."""
+    """The size of the whole object in bytes, if the store has reported it."""
     chunks: Generator[bytes, None, None]
 
 
@@ -72,7 +74,9 @@ class _ResumingDownload:
         self._offset = 0
 
     def next_chunk(self) -> bytes:
-        """Makes one attempt. It raises only if it has received nothing."""
+        """Makes one attempt to read the next chunk. Raises StoreError only if nothing was
+        received.
+        """
         received = bytearray()
         try:
             while len(received) < CHUNK_BYTES and self._offset != self._first.size:

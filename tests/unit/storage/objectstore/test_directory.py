@@ -1,4 +1,4 @@
-"""What is specific to `file://`. tests/cluster/test_object_store.py has the conformance suite."""
+"""Tests specific to the `file://` store. tests/cluster/test_object_store.py has the shared ones."""
 
 import errno
 import os
