@@ -1,1 +1,1 @@
-"""etcd's services: each validates, proposes or reads, and answers."""
+"""etcd's gRPC services, which validate requests, propose writes and serve reads."""

@@ -1,4 +1,6 @@
-"""Calls that run in a task of their own: it may wait, and is cancelled when its caller goes."""
+"""Runs each call of an async handler in its own task, which is cancelled if the client
+disconnects.
+"""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -28,16 +30,18 @@ Begun = Callable[[], Coroutine[Any, Any, None]]
 
 
 class CallTasks:
-    """The open calls of a service, each with its task."""
+    """Adapts a service's async handlers to gRPC methods, and tracks their running tasks."""
 
     def __init__(self, calls: Loopback) -> None:
-        """`calls` takes the service's own calls to this member."""
+        """`channel` carries the calls that the handlers make to this member."""
         self._calls = calls
         self._open: set[_CallTask] = set()
 
     def method(self, path: str, request: type[M], answer: Answer[M]) -> StreamMethod:
-        """A method that runs `answer` in a task for each call. It is a streaming method, though it
-        may send one answer: a unary one does not learn that its caller has gone.
+        """Returns a gRPC method that runs `handler` in a new task for each call.
+
+        Even a unary RPC is registered as a streaming method, because only a stream learns that its
+        client has disconnected.
         """
 
         def opened(stream: ServerStream) -> StreamHandler:
@@ -53,11 +57,14 @@ class CallTasks:
         return StreamMethod(path, opened)
 
     def stop(self) -> None:
+        """Ends all open calls with "server stopped"."""
         for task in list(self._open):
             task.stop()
 
 
 class _CallTask:
+    """The stream handler of one call: parses its single request and runs the async handler."""
+
     def __init__(
         self,
         stream: ServerStream,
@@ -100,7 +107,7 @@ class _CallTask:
             await begun()
             status = None
         except CallError as error:
-            # As in etcd: the errors of its inner client have no gRPC code.
+            # As in etcd, errors of the local client lose their gRPC code.
             status = Status(Code.UNKNOWN, str(error))
         finally:
             self._task = None

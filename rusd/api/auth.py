@@ -1,5 +1,6 @@
-"""The Auth service: logins, and the management of users, roles and permissions. A password is
-hashed before it goes to the log, and only when the caller may set it.
+"""The Auth service: logins, and the management of users, roles and permissions.
+
+A password is hashed before it is proposed, and only if the caller may set it.
 """
 
 import asyncio
@@ -47,16 +48,22 @@ _CHANGES: Final = {
     "RoleGrantPermission": Kind.ROLE_GRANT_PERMISSION,
     "RoleRevokePermission": Kind.ROLE_REVOKE_PERMISSION,
 }
-"""Methods whose requests go to the log as they came."""
+"""Methods whose requests are proposed unmodified."""
 
 _Request = TypeVar("_Request")
 
 
 class Response(Protocol):
+    """A protobuf response message."""
+
     def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
 
 
 class AuthService:
+    """Implements `etcdserverpb.Auth`. Reads are linearizable, and changes go through the
+    Raft log.
+    """
+
     def __init__(
         self,
         pipeline: Pipeline,
@@ -74,6 +81,7 @@ class AuthService:
         self._tasks = Tasks()
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the service's gRPC methods."""
         changes = [
             UnaryMethod(_SERVICE + name, self._changing(kind)) for name, kind in _CHANGES.items()
         ]
@@ -96,7 +104,7 @@ class AuthService:
         ]
 
     def _changing(self, kind: Kind) -> Callable[[list[Call]], None]:
-        """Handler of a change that goes to the log as it came."""
+        """Returns a handler that proposes each request unmodified."""
 
         def handle(calls: list[Call]) -> None:
             for connection, stream, message, request in parsed(calls, PARSE[kind]):
@@ -130,7 +138,7 @@ class AuthService:
         return UnaryMethod(_SERVICE + name, handle)
 
     def _status(self, _: Identity | None, __: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
-        """Any client may ask, as in etcd since 3.6."""
+        """Any client may call AuthStatus, as in etcd since 3.6."""
         return rpc.AuthStatusResponse(
             enabled=self._store.enabled, authRevision=self._store.revision
         )
@@ -164,7 +172,7 @@ class AuthService:
         self._store.check_admin(identity)
         return rpc.AuthRoleListResponse(roles=self._store.roles())
 
-    # Calls that hash a password, which takes bcrypt long.
+    # Calls that wait for bcrypt.
 
     def _taking_time(
         self,
@@ -188,7 +196,8 @@ class AuthService:
                 if isinstance(request, rpc.AuthenticateRequest) and self._passwords.refuses(
                     self._source(connection, request.name)
                 ):
-                    # Refused at once, so that a flood of calls costs the loop little.
+                    # Reject without starting a task, so that a login flood costs the event loop
+                    # little.
                     connection.fail(stream, errors.TOO_MANY_LOGINS)
                     continue
                 self._tasks.start(run(connection, stream, request))
@@ -206,13 +215,14 @@ class AuthService:
     async def _user_change_password(
         self, caller: Caller, tag: int, request: rpc.AuthUserChangePasswordRequest
     ) -> None:
-        # With an empty password no login succeeds any more, as with etcd.
+        # As in etcd, an empty password makes every later login fail.
         request.hashedPassword = ""
         if request.password:
             await self._check_setting(caller, request.password)
             user = self._store.find(request.name)
             if user and await self._passwords.is_same(request.password, user.password):
-                # Playbooks set the same passwords again and again. The same hash ends no login.
+                # Configuration management sets the same password repeatedly. Keeping the hash keeps
+                # the user's tokens valid.
                 request.hashedPassword = user.password.decode()
             else:
                 request.hashedPassword = (await self._passwords.hash(request.password)).decode()
@@ -220,7 +230,7 @@ class AuthService:
         self._propose(Kind.USER_CHANGE_PASSWORD, request, caller, tag)
 
     async def _check_setting(self, caller: Caller, password: str) -> None:
-        """Raises an error unless the caller may make bcrypt work: only root may."""
+        """Raises unless the password is short enough and the caller is root, before bcrypt runs."""
         check_length(password)
         await self._reads.confirm()
         self._store.check_admin(identity_of(caller))
@@ -263,16 +273,16 @@ class AuthService:
         return Source(network(remote), name if self._store.find(name) is not None else "")
 
     async def _checked(self, name: str, password: str, source: Source) -> bytes:
-        """Checks a user's password, and returns its stored hash. Raises an AuthError."""
+        """Verifies a user's password, and returns the stored hash. Raises `AuthError`."""
         hashed = self._password(name)
         if not await self._passwords.matches(password, hashed, source) or hashed is None:
             raise AuthFailedError
         if self._password(name) != hashed:
-            raise AuthFailedError  # it was changed in the meantime
+            raise AuthFailedError  # the password changed while it was being verified
         return hashed
 
     def _password(self, name: str) -> bytes | None:
-        """The hash of a user's password; None where there is no such user."""
+        """Returns a user's password hash, or None for an unknown user. Raises `AuthError`."""
         if not self._store.enabled:
             raise AuthNotEnabledError
         user = self._store.find(name)
@@ -284,7 +294,9 @@ class AuthService:
 
 
 class _LoginAnswer:
-    """Completes a token: puts its secret letters before its index, which the log decides."""
+    """Completes a simple token in a login response: prepends the secret to the entry's
+    log index.
+    """
 
     identity: Final = None
     """A login needs no permission."""
@@ -302,8 +314,10 @@ class _LoginAnswer:
 
 
 def _retried(status: Status) -> Status:
-    """The failure of a login, as UNAVAILABLE: Go's client would lose the code of etcd's texts, and
-    end the watches of users for good after a change of leader.
+    """Prefixes the message of an UNAVAILABLE login failure, so that clients retry it.
+
+    Go's client drops the gRPC code of a message that it knows from etcd, and would then cancel a
+    user's watches permanently after a leader change.
     """
     if status.code != Code.UNAVAILABLE:
         return status

@@ -1,4 +1,4 @@
-"""Finds the user behind a call, by its token or its client certificate, while auth is on."""
+"""Identifies the user behind a call by its token or client certificate, while auth is enabled."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -22,24 +22,24 @@ _GATEWAY: Final = b"grpcgateway-accept"
 _BEARER: Final = b"Bearer "
 
 _KNOWN_FOR: Final = 0.1
-"""Seconds for which a checked token is remembered; a revoked one is forgotten at once."""
+"""How long a resolved token is cached. Any change to the auth store clears the cache."""
 
 _LONGEST_KNOWN: Final = 128
 _MOST_KNOWN: Final = 500
 _MOST_READERS: Final = 200
-"""Limits on remembered reads: bytes of a request, requests of an identity, identities."""
+"""Limits on the cache of permitted reads: request size, requests per identity, and identities."""
 
 _MOST_PARKED: Final = 1000
 _PATIENCE: Final = 1.0
-"""Seconds that a call waits for its token to become known here."""
+"""How long a call waits for this member to apply its token's log entry."""
 
 _PARKED_TICK: Final = 0.01
 _FAR: Final = 10_000
-"""A call waits for a token that is at most so many entries beyond this member's log."""
+"""A call waits for its token only if that is at most this far beyond this member's log."""
 
 
 class Caller:
-    """A client as the services see it while auth is on."""
+    """A client connection together with its identity, as services see it while auth is enabled."""
 
     __slots__ = ("common_name", "defer", "fail", "identity", "may_make", "reply", "wants")
 
@@ -52,7 +52,7 @@ class Caller:
 
 
 class StreamUser:
-    """The user of a stream. It is found once: a token that expires later changes nothing."""
+    """The user of a stream. It is resolved once, so the stream outlives its token's expiry."""
 
     __slots__ = ("_identities", "_stream", "name")
 
@@ -62,29 +62,36 @@ class StreamUser:
         """Empty until the user is known."""
 
     def identity(self) -> Identity | None:
-        """None is anonymous. Raises InvalidAuthTokenError."""
+        """Returns the user's current identity, or None if anonymous. Raises
+        `InvalidAuthTokenError`.
+        """
         store = self._identities.store
         if self.name:
             return store.identity(self.name)
         identity = self._identities.of_stream(self._stream)
-        # A web token from an older revision may be from before the user's present password.
+        # A JWT with an older auth revision may predate the user's current password.
         if identity is not None and identity.revision == store.revision:
             self.name = identity.user
         return identity
 
     @property
     def has_token(self) -> bool:
-        """Whether a token names the user, and not a certificate."""
+        """Whether the stream authenticates with a token rather than a client certificate."""
         metadata = self._stream.head.metadata
         return _TOKEN in metadata or _AUTHORIZATION in metadata
 
 
 def identity_of(caller: object) -> Identity | None:
-    """The caller's identity. None is anonymous, as is a call that came while auth was off."""
+    """Returns a caller's identity; None if it is anonymous or called while auth was disabled."""
     return getattr(caller, "identity", None)
 
 
 class Identities:
+    """Authenticates calls and streams, and enforces the access level of each gRPC method.
+
+    A call whose token refers to an entry that is not applied yet is parked until it is.
+    """
+
     def __init__(
         self,
         rights: Rights,
@@ -99,9 +106,9 @@ class Identities:
         self._readable: dict[Identity | None, set[bytes]] = {}
         self._known_until = 0.0
         self._parked: list[tuple[float, int, str, Call]] = []
-        """Calls that wait for their token: deadline, index of the token's entry, method, call."""
+        """Calls that wait for their token: (deadline, the token's log index, method path, call)."""
         self.again = requeue
-        """Takes a call that was parked, to be handled as if it had just come."""
+        """Dispatches a parked call again, as if it had just arrived."""
         store.on_change.append(self._forget)
 
     def _forget(self) -> None:
@@ -109,8 +116,11 @@ class Identities:
         self._readable.clear()
 
     def identify(self, path: str, calls: list[Call]) -> list[Call]:
-        """Returns the calls that may pass, each with a `Caller` as its connection. The others are
-        answered with an error, or wait while this member cannot know their token yet.
+        """Authenticates unary calls, and returns those admitted, each with an
+        `AuthenticatedClient`.
+
+        The others fail with an error, or are parked until their token's entry is applied. Calls of
+        methods with the access level `PUBLIC` or `DEFERRED_READ` are returned unchanged.
         """
         need = method_permissions.need(path)
         if need in (Need.NOTHING, Need.READ):
@@ -121,8 +131,8 @@ class Identities:
         caller: Client | None = None
         for call in calls:
             connection, stream, head, message = call
-            # Calls of a connection come one after the other. To look at its token only once halves
-            # the cost of each.
+            # A connection's calls are adjacent. Resolving their token only once halves the cost per
+            # call.
             if caller is not None and connection is last and head is last_head:
                 found.append((caller, stream, head, message))
                 continue
@@ -141,8 +151,9 @@ class Identities:
         return found
 
     def is_token_ahead(self, path: str, stream: ServerStream) -> bool:
-        """Returns whether the stream's token refers to entries that are not applied here yet. One
-        of these entries may enable auth, so this is also checked while auth is off.
+        """Returns whether a stream's token refers to entries that this member has not applied yet.
+
+        One of these entries may enable auth, so this is also checked while auth is disabled.
         """
         if method_permissions.need(path) is Need.NOTHING:
             return False
@@ -155,10 +166,12 @@ class Identities:
         return identity is not None and identity.revision > self.store.revision
 
     def refusal(self, path: str, stream: ServerStream, *, caught_up: bool) -> Status | None:
-        """Why a stream may not be opened; None when it may. Streams with the need OWN, such as a
-        watch, are opened even with an invalid token: their service then refuses the requests.
+        """Returns the status with which to reject a new stream, or None to admit it.
 
-        `caught_up` says that this member has applied all entries that were committed when the
+        A stream with the access level `PER_REQUEST`, such as a watch, is admitted even with an
+        invalid token; its service then rejects each request.
+
+        `caught_up` means that this member has applied all entries that were committed when the
         stream arrived. A simple token that is still ahead is then invalid.
         """
         need = method_permissions.need(path)
@@ -171,19 +184,22 @@ class Identities:
             method_permissions.check(self.rights, need, identity)
         except TokenAheadError:
             if need is Need.INNER:
-                return None  # the calls that the service makes wait for the token
-            # The token may become valid here, and clients open the stream again after this error.
+                return None  # the service's local calls will wait for the token
+            # The token may still become valid here, and clients reopen the stream after this error.
             return errors.TIMEOUT_WAIT_APPLIED_INDEX
         except AuthError as error:
             if need is Need.OWN:
                 return None
             status = errors.status_of(error)
-            # As in etcd: the errors of a service's inner client have no gRPC code.
+            # As in etcd, errors of a service's local client lose their gRPC code.
             return Status(Code.UNKNOWN, status.message) if need is Need.INNER else status
         return None
 
     def of_stream(self, stream: ServerStream) -> Identity | None:
-        """The identity that opened a stream. Raises InvalidAuthTokenError."""
+        """Returns the identity that opened a stream; None if anonymous or auth is disabled.
+
+        Raises `InvalidAuthTokenError`.
+        """
         if not self.store.enabled:
             return None
         try:
@@ -192,7 +208,10 @@ class Identities:
             raise InvalidAuthTokenError from None
 
     def of(self, connection: Named, head: RequestHead) -> Identity | None:
-        """The identity behind a call. Raises InvalidAuthTokenError, TokenAheadError."""
+        """Returns the identity of a call's token, else of its client certificate, else None.
+
+        Raises `InvalidAuthTokenError` or `TokenAheadError`.
+        """
         metadata = head.metadata
         token = metadata.get(_TOKEN)
         if token is None:
@@ -216,7 +235,7 @@ class Identities:
         self, connection: Named, metadata: Mapping[bytes, bytes]
     ) -> Identity | None:
         name = connection.common_name
-        # A gateway's certificate does not belong to the gateway's client.
+        # A gateway's certificate does not identify the gateway's client.
         if not name or _GATEWAY in metadata:
             return None
         return self.store.identity(name)
@@ -232,9 +251,11 @@ class Identities:
     def readable(
         self, path: str, calls: list[Call], check: Callable[[Identity | None, bytes], None]
     ) -> list[Call]:
-        """Returns the reads that may be answered now. The others are answered with an error, or
-        wait until their token is known. `check` parses a message, and raises AuthError when the
-        identity may not read it; permitted messages are remembered until the auth store changes.
+        """Authenticates and authorizes read calls, and returns those that may be served now.
+
+        The others fail with an error, or are parked until their token's entry is applied. `check`
+        parses a message and raises `AuthError` if the identity may not read it. Permitted messages
+        are cached until the auth store changes.
         """
         found: list[Call] = []
         last: Client | None = None
@@ -269,11 +290,13 @@ class Identities:
         return known
 
     def _may_come(self, index: int) -> bool:
-        """Whether an entry may soon be applied here."""
+        """Returns whether a log index is close enough that this member may apply it soon."""
         return index <= self._replica.raw.last_index + _FAR
 
     def _look_at_parked(self) -> None:
-        """Lets calls go on whose tokens can be known now; refuses those that waited too long."""
+        """Requeues parked calls whose token's entry is applied, and fails those that have timed
+        out.
+        """
         now, applied = monotonic(), self._replica.applied_index
         parked, self._parked = self._parked, []
         for each in parked:

@@ -1,4 +1,4 @@
-"""The Cluster service: the list of members, and changes of it."""
+"""The Cluster service: lists, adds, removes, updates and promotes members."""
 
 import asyncio
 from collections.abc import Callable, Coroutine
@@ -15,30 +15,36 @@ from rusd.wire.service import Call, Caller, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Cluster/"
 _NO_REVISION: Final = 0
-"""etcd's answers about members name no revision."""
+"""As in etcd, the header of a Cluster response has no revision."""
 _CHANGES: Final = 16
-"""Changes that are under way at a time; further calls wait."""
+"""Further membership change calls wait until one of these finishes."""
 
 _Request = TypeVar("_Request")
 
 
 class Response(Protocol):
+    """A protobuf response message."""
+
     def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
 
 
 class Reads(Protocol):
-    """Confirms reads; `rusd.node.linearizable_read.Reads` is this."""
+    """The part of `rusd.node.linearizable_read` that a linearizable MemberList needs."""
 
-    def wait(self, done: Done) -> None: ...
+    def wait(self, done: Done) -> None:
+        """Calls `done` when a linearizable read may proceed, or with the error that prevents it."""
 
 
 class Cluster:
+    """Implements `etcdserverpb.Cluster`."""
+
     def __init__(self, reconfiguration: Reconfiguration, reads: Reads, headers: Headers) -> None:
         self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
         self._tasks = Tasks()
         self._turns = asyncio.Semaphore(_CHANGES)
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_SERVICE + "MemberList", self.member_list),
             UnaryMethod(_SERVICE + "MemberAdd", self._member_add),
@@ -62,6 +68,7 @@ class Cluster:
             self._changing(rpc.MemberAddRequest.FromString, add)(chosen)
 
     def member_list(self, calls: list[Call]) -> None:
+        """Handles MemberList calls, from local state unless `linearizable` is set."""
         for connection, stream, _, request in parsed(calls, rpc.MemberListRequest.FromString):
             if request.linearizable:
                 self._reads.wait(self._lister(connection, stream))
@@ -88,7 +95,7 @@ class Cluster:
         parse: Callable[[bytes], _Request],
         change: Callable[[_Request], Coroutine[Any, Any, Response]],
     ) -> Callable[[list[Call]], None]:
-        """A method that makes a change and answers when it is applied."""
+        """Returns a handler that runs a membership change, and responds once it is applied."""
 
         async def answer(caller: Caller, tag: int, request: _Request) -> None:
             try:

@@ -1,6 +1,7 @@
-"""Queues for locks and elections: the client with the oldest key under a prefix has its turn. This
-is the protocol of Go's `concurrency` package, so its clients can share these locks: a key is the
-prefix, a slash and the lease's id in hexadecimal digits.
+"""The wait queue behind locks and elections: the oldest key under a prefix is the owner.
+
+This is the protocol of etcd's `clientv3/concurrency` package, so its users can share these locks.
+Each waiter's key is the name, a slash, and its lease ID in hexadecimal.
 """
 
 import asyncio
@@ -12,10 +13,12 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import Event, KeyValue
 
 _TTL: Final = 60
-"""TTL in seconds of the lease that is granted when a request names none."""
+"""The TTL of the lease that is granted if a request has none."""
 
 
 class Place(NamedTuple):
+    """A client's key in the wait queue of a lock or election."""
+
     prefix: bytes
     key: bytes
     lease: int
@@ -24,17 +27,18 @@ class Place(NamedTuple):
     header: rpc.ResponseHeader
     """Header of the transaction that found or created the key."""
     found: KeyValue | None
-    """The key as it was before, when the same lease had this place already."""
+    """The existing key, if the same lease was already in the queue."""
     first: bool
-    """Whether no key was before this one."""
+    """Whether this key was the oldest when it was written, so that it need not wait."""
 
 
 def prefix_of(name: bytes) -> bytes:
+    """Returns the key prefix of the wait queue for a lock or election name."""
     return name + b"/"
 
 
 def oldest(prefix: bytes) -> rpc.RangeRequest:
-    """Asks for the oldest key: its owner has its turn."""
+    """Builds a range request for the oldest key under a prefix, which is the current owner."""
     return rpc.RangeRequest(
         key=prefix,
         range_end=end_of(prefix),
@@ -45,14 +49,18 @@ def oldest(prefix: bytes) -> rpc.RangeRequest:
 
 
 def created_at(key: bytes, revision: int) -> rpc.Compare:
-    """Compares a key's create revision; 0 stands for a key that does not exist."""
+    """Builds a compare that a key has a create revision. 0 means that the key does not exist."""
     return rpc.Compare(
         key=key, target=rpc.Compare.CREATE, result=rpc.Compare.EQUAL, create_revision=revision
     )
 
 
 async def take_place(client: InnerClient, name: bytes, lease: int, value: bytes) -> Place:
-    """Joins the queue. When cancelled meanwhile, takes its key back if that is new."""
+    """Puts the caller's key in the wait queue, and grants a lease if `lease` is 0.
+
+    If cancelled meanwhile, it deletes the key again unless that already existed. Raises
+    `LocalCallError`.
+    """
     lease = lease or await client.grant(_TTL)
     writing = asyncio.ensure_future(_write(client, name, lease, value))
     try:
@@ -86,8 +94,10 @@ async def _write(client: InnerClient, name: bytes, lease: int, value: bytes) -> 
 
 
 async def wait_turn(client: InnerClient, place: Place) -> rpc.ResponseHeader | None:
-    """Returns when all keys before the place are gone, or None as soon as the place itself is gone.
-    Deletes the place's key when cancelled or failed.
+    """Waits until all older keys are deleted, and returns a response header from that time.
+
+    Returns None as soon as the waiter's own key is gone. If cancelled or failed, it deletes that
+    key.
     """
     if place.first:
         return place.header
@@ -112,7 +122,7 @@ async def wait_turn(client: InnerClient, place: Place) -> rpc.ResponseHeader | N
 async def _look(
     client: InnerClient, place: Place
 ) -> tuple[rpc.ResponseHeader, KeyValue | None, KeyValue | None]:
-    """The place's own key, and the last one before it, as of the header's revision."""
+    """Reads the waiter's own key and its predecessor, both at the returned header's revision."""
     last_before = rpc.RangeRequest(
         key=place.prefix,
         range_end=end_of(place.prefix),
@@ -132,10 +142,12 @@ async def _look(
 async def change_own(
     client: InnerClient, key: bytes, revision: int, change: rpc.RequestOp
 ) -> rpc.TxnResponse:
-    """Makes a change if the key still has its create revision, `revision`."""
+    """Executes `change` in a transaction, provided that `key` still has create revision
+    `revision`.
+    """
     return await client.txn(rpc.TxnRequest(compare=[created_at(key, revision)], success=[change]))
 
 
 def end_of(prefix: bytes) -> bytes:
-    """The range end for all keys that begin with a prefix, which ends in a slash."""
+    """Returns the `range_end` for all keys with a prefix, which must end in a slash."""
     return prefix[:-1] + b"0"

@@ -1,4 +1,4 @@
-"""Turns calls into requests, for methods that are not on the hot path."""
+"""Parses the request messages of unary calls, for methods that are not on the hot path."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import TypeVar
@@ -14,7 +14,9 @@ T = TypeVar("T")
 def parsed(
     calls: Iterable[Call], parse: Callable[[bytes], T]
 ) -> Iterator[tuple[Client, int, bytes, T]]:
-    """Connection, stream, message and request of each call. Malformed ones are answered."""
+    """Yields (connection, stream ID, message, parsed request) per call, and fails
+    malformed calls.
+    """
     for connection, stream, _, message in calls:
         try:
             request = parse(message)

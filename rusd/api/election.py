@@ -1,4 +1,4 @@
-"""The Election service: the client with the oldest key under the election's name leads."""
+"""The Election service: the client with the oldest key under an election's name is its leader."""
 
 from contextlib import aclosing, suppress
 from typing import Final
@@ -19,10 +19,13 @@ _NO_LEADER: Final = "election: no leader"
 
 
 class Election:
+    """Implements `v3electionpb.Election` on top of this member's KV, Lease and Watch services."""
+
     def __init__(self, channel: Loopback) -> None:
         self.tasks = CallTasks(channel)
 
     def methods(self) -> list[StreamMethod]:
+        """Returns the service's gRPC methods."""
         method = self.tasks.method
         return [
             method(_SERVICE + "Campaign", pb.CampaignRequest, self._campaign),
@@ -45,7 +48,8 @@ class Election:
                     await client.delete(place.key)
                 raise
         if await wait_turn(client, place) is None:
-            # Go's package does not check this, and reports a leader whose lease has expired.
+            # etcd's concurrency package omits this check, and reports a leader whose lease has
+            # expired.
             raise CallError(_NOT_LEADER)
         await send(pb.CampaignResponse(header=place.header, leader=leader))
 
@@ -69,7 +73,7 @@ class Election:
         await send(pb.LeaderResponse(header=answer.header, kv=answer.kvs[0]))
 
     async def _observe(self, client: InnerClient, request: pb.LeaderRequest, send: Send) -> None:
-        """Sends each leader, and each of its proclamations, from the present one on."""
+        """Streams the current leader, and then every new leader and proclaimed value."""
         prefix = prefix_of(request.name)
         while True:
             answer = await client.range(oldest(prefix))
@@ -83,13 +87,13 @@ class Election:
                 if first is None:
                     continue
                 header, leader = first[0], first[1].kv
-                # The header may name a later revision, and further events up to it may follow.
+                # The header may have a later revision, and further events up to it may follow.
                 seen = leader.mod_revision
             await send(pb.LeaderResponse(header=header, kv=leader))
             await self._follow(client, leader.key, seen, send)
 
     async def _follow(self, client: InnerClient, key: bytes, seen: int, send: Send) -> None:
-        """Sends a leader's proclamations after the revision `seen`, until its key is deleted."""
+        """Streams a leader's proclaimed values after `after_revision`, until its key is deleted."""
         create = rpc.WatchCreateRequest(key=key, start_revision=seen + 1)
         async with aclosing(client.events(create)) as events:
             async for at, event in events:

@@ -1,4 +1,6 @@
-"""The one table of errors: etcd's texts and gRPC codes, and the exceptions that stand for them."""
+"""The gRPC status of every API error, with etcd's codes and messages, and the exceptions'
+mapping.
+"""
 
 from typing import Final
 
@@ -32,10 +34,10 @@ FUTURE_REV: Final = Status(
 NO_SPACE: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: mvcc: database space exceeded")
 DISK_FULL: Final = Status(
     NO_SPACE.code,
-    f"{NO_SPACE.message}: the disk of this member has no room for its log; free some space there, or"
-    " add some, and writes go on by themselves",
+    f"{NO_SPACE.message}: the disk that holds this member's WAL is full; free some space or enlarge"
+    " the disk, and writes will resume automatically",
 )
-"""etcd has no such error. The text begins with that of NO_SPACE, which clients look for."""
+"""Specific to rusd. The message starts with that of `NO_SPACE`, which clients match."""
 LEASE_NOT_FOUND: Final = Status(Code.NOT_FOUND, "etcdserver: requested lease not found")
 LEASE_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: lease already exists")
 LEASE_TTL_TOO_LARGE: Final = Status(Code.OUT_OF_RANGE, "etcdserver: too large lease TTL")
@@ -45,9 +47,9 @@ PEER_URL_EXIST: Final = Status(Code.FAILED_PRECONDITION, "etcdserver: Peer URLs 
 REQUEST_TOO_LARGE: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: request is too large")
 REQUEST_TOO_MANY_REQUESTS: Final = Status(Code.RESOURCE_EXHAUSTED, "etcdserver: too many requests")
 TOO_MANY_LOGINS: Final = Status(
-    Code.UNAVAILABLE, "etcdserver: too many logins at once, try again later"
+    Code.UNAVAILABLE, "etcdserver: too many concurrent logins, try again later"
 )
-"""etcd has no such error: its logins wait without end. Clients try again after this code."""
+"""Specific to rusd: etcd queues logins without a limit. Clients retry after this code."""
 USER_EMPTY: Final = Status(Code.INVALID_ARGUMENT, "etcdserver: user name is empty")
 AUTH_FAILED: Final = Status(
     Code.INVALID_ARGUMENT, "etcdserver: authentication failed, invalid user ID or password"
@@ -58,8 +60,11 @@ AUTH_NOT_ENABLED: Final = Status(
 )
 INVALID_AUTH_TOKEN: Final = Status(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
 LOGIN_ENDED: Final = Status(Code.UNAVAILABLE, "etcdserver: the login has ended, log in again")
-"""Ends a stream that may go on after a new login. etcd has no such error. Go's client logs in and
-resumes after the code UNAVAILABLE, but only if the text is none of etcd's."""
+"""Ends a stream that can be resumed after a new login. Specific to rusd.
+
+Go's client logs in again and resumes after UNAVAILABLE, but only if the message is not one of
+etcd's.
+"""
 AUTH_OLD_REVISION: Final = Status(
     Code.INVALID_ARGUMENT, "etcdserver: revision of auth store is old"
 )
@@ -78,10 +83,10 @@ TIMEOUT_WAIT_APPLIED_INDEX: Final = Status(
 CORRUPT: Final = Status(Code.DATA_LOSS, "etcdserver: corrupt cluster")
 DIVERGED: Final = Status(
     Code.UNAVAILABLE,
-    f"{CORRUPT.message}: the data of this member is not the cluster's; use the other members, and run"
-    " `rusd conflict show`",
+    f"{CORRUPT.message}: this member's data has diverged from the cluster's; use another member, and"
+    " run `rusd conflict show`",
 )
-"""etcd has no such error: it ends, or goes on. The code makes clients turn to another member."""
+"""Specific to rusd: etcd would exit or keep serving. The code makes clients try another member."""
 NOT_SUPPORTED_FOR_LEARNER: Final = Status(
     Code.FAILED_PRECONDITION, "etcdserver: rpc not supported for learner"
 )
@@ -90,7 +95,7 @@ NO_INFLIGHT_DOWNGRADE: Final = Status(
 )
 CANCELED: Final = Status(Code.CANCELLED, "etcdserver: request canceled")
 
-# etcd has these texts and no code for them.
+# etcd has these messages, but no gRPC code for them.
 NO_PASSWORD_USER: Final = Status(
     Code.UNKNOWN, "auth: authentication failed, password was given for no password user"
 )
@@ -98,25 +103,25 @@ PASSWORD_TOO_LONG: Final = Status(Code.UNKNOWN, "bcrypt: password length exceeds
 UNKNOWN_METHOD: Final = Status(Code.UNKNOWN, "etcdserver: unknown method")
 NOTHING_TO_DOWNGRADE: Final = Status(
     Code.FAILED_PRECONDITION,
-    "rusd: there is nothing to downgrade: no etcd can read this data directory. To go back to the rusd"
-    " before, see `rusd upgrade status`; to go to etcd, restore a snapshot",
+    "rusd: there is nothing to downgrade: etcd cannot read this data directory. To roll back to the"
+    " previous rusd version, see `rusd upgrade status`; to migrate to etcd, restore a snapshot",
 )
 NOT_FINALIZED: Final = Status(
     Code.FAILED_PRECONDITION,
-    "rusd: the cluster cannot do this until its upgrade is finalized; `rusd upgrade status` says what"
-    " it waits for",
+    "rusd: this feature is unavailable until the cluster's upgrade is finalized; run"
+    " `rusd upgrade status` for the remaining steps",
 )
 
-# Only rusd.Insight has these.
+# Errors of the rusd.Insight service.
 TOO_LARGE_FOR_YAML: Final = Status(Code.OUT_OF_RANGE, "rusd: too large to be shown as YAML")
 NO_ARCHIVE: Final = Status(
-    Code.FAILED_PRECONDITION, "rusd: this cluster has no archive: --archive-url names one"
+    Code.FAILED_PRECONDITION, "rusd: this cluster has no archive: set --archive-url to enable it"
 )
 UNKNOWN_TIME: Final = Status(
     Code.OUT_OF_RANGE,
     "rusd: this member knows the times of revisions since {}: give a later time, or a revision",
 )
-"""The time stands in the error."""
+"""`status_of` fills in the earliest known time from the exception."""
 
 ANSWER_TOO_LARGE: Final = Status(
     Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (2147483647 bytes)"
@@ -130,7 +135,7 @@ _OF_ERROR: Final[dict[type[Exception], Status]] = {
     mvcc.TooManyKeysError: TOO_MANY_OPS,
     mvcc.TooManyGroupsError: Status(
         Code.RESOURCE_EXHAUSTED,
-        "rusd: too many groups; a longer prefix or a smaller depth has fewer",
+        "rusd: too many groups; use a longer prefix or a smaller depth",
     ),
     mvcc.UnknownTimeError: UNKNOWN_TIME,
     mvcc.FutureRevisionError: FUTURE_REV,
@@ -167,7 +172,7 @@ _OF_ERROR: Final[dict[type[Exception], Status]] = {
     node.BadPeerUrlsError: Status(
         Code.INVALID_ARGUMENT, "etcdserver: given member URLs are invalid"
     ),
-    # etcd 3.5 sends the code Unknown by mistake; its own table has this one.
+    # etcd 3.5 sends the code Unknown by mistake; its own error table has this code.
     node.NotEnoughStartedError: Status(
         Code.FAILED_PRECONDITION,
         "etcdserver: re-configuration failed due to not enough started members",
@@ -215,11 +220,11 @@ _OF_ERROR: Final[dict[type[Exception], Status]] = {
 }
 
 REPORTED: Final = tuple(_OF_ERROR)
-"""All errors that have a status; any other is a defect."""
+"""The exception types that are reported to clients. Any other exception is a bug."""
 
 
 def status_of(error: Exception) -> Status:
-    """The status of one of the errors in `REPORTED`."""
+    """Returns the gRPC status for an exception whose type is in `CLIENT_ERRORS`."""
     status = _OF_ERROR[type(error)]
     if status is UNKNOWN_TIME:
         return Status(status.code, status.message.format(error))

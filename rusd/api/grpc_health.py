@@ -1,4 +1,4 @@
-"""gRPC's health service, with etcd's one name: "", the whole member."""
+"""The standard gRPC health service. As in etcd, the only service name is "", the whole member."""
 
 from typing import Final
 
@@ -19,19 +19,21 @@ def _response(status: HealthCheckResponse.ServingStatus) -> bytes:
 
 
 class Health:
-    """Says that the member serves, until it stops, or has diverged."""
+    """Implements `grpc.health.v1.Health`. Reports SERVING until the member stops or diverges."""
 
     def __init__(self) -> None:
         self.status = HealthCheckResponse.SERVING
         self.watches: set[_Watch] = set()
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
+        """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_SERVICE + "Check", self.check),
             StreamMethod(_SERVICE + "Watch", self._open),
         ]
 
     def check(self, calls: list[Call]) -> None:
+        """Handles Check calls. Any service name other than "" fails with NOT_FOUND."""
         for connection, stream, _, request in parsed(calls, HealthCheckRequest.FromString):
             if request.service:
                 connection.fail(stream, _UNKNOWN)
@@ -39,12 +41,13 @@ class Health:
                 connection.reply(stream, _response(self.status))
 
     def refuse(self) -> None:
-        """Tells the watching clients that the member does not serve any more."""
+        """Changes the status to NOT_SERVING, and notifies the watching clients."""
         self.status = HealthCheckResponse.NOT_SERVING
         for watch in self.watches:
             watch.tell()
 
     def stop(self) -> None:
+        """Reports NOT_SERVING, and ends all Watch streams."""
         self.refuse()
         for watch in list(self.watches):
             watch.stop()
@@ -54,6 +57,8 @@ class Health:
 
 
 class _Watch:
+    """The handler of one Health.Watch stream."""
+
     def __init__(self, health: Health, stream: ServerStream) -> None:
         self._health, self._stream = health, stream
         self._known = False
@@ -65,7 +70,7 @@ class _Watch:
             self._stream.finish(errors.MALFORMED)
             return
         self._known = not service
-        # An unknown service may become known, so the stream stays.
+        # An unknown service may become known, so the stream stays open.
         status = self._health.status if self._known else HealthCheckResponse.SERVICE_UNKNOWN
         self._health.watches.add(self)
         self._stream.send(_response(status))

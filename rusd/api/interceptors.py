@@ -1,5 +1,7 @@
-"""Refuses calls before their services see them: calls that require a leader while there is none,
-most calls to a learner, nearly all to a member that has diverged, and calls with an invalid token.
+"""Admission control: rejects calls before they reach their services.
+
+It rejects calls that require a leader while there is none, most calls to a learner, nearly all
+calls to a diverged member, and calls with an invalid token.
 """
 
 import asyncio
@@ -48,13 +50,13 @@ _OF_DIVERGED: Final = frozenset(
         "/grpc.health.v1.Health/Watch",
     )
 )
-"""The methods by which a member that has diverged tells so."""
+"""The methods that a diverged member still serves, in order to report its state."""
 _PATIENCE: Final = 3
-"""A stream that requires a leader ends when there was none for so many election timeouts."""
+"""A stream that requires a leader is ended after this many election timeouts without one."""
 _MOST_HELD: Final = 16 << 10
-"""Bytes of messages, with their five bytes of framing, that a stream may send while it is held."""
+"""What a pending stream may buffer, including five bytes of gRPC framing per message."""
 _MAX_CATCHING_UP_STREAMS: Final = 1000
-"""Streams that may be held at once because their tokens are ahead of this member."""
+"""Limit on the streams that are pending because their tokens are ahead of this member."""
 
 
 class _CatchUp(Enum):
@@ -66,7 +68,10 @@ class _CatchUp(Enum):
 
 
 class Gate:
-    """Refuses calls before their services see them, and gives the others the caller's identity."""
+    """Rejects calls that this member must not serve, and attaches an identity to the others.
+
+    It intercepts unary calls in the dispatcher, and only while there is something to check.
+    """
 
     def __init__(
         self,
@@ -81,31 +86,40 @@ class Gate:
         self._replica, self._membership = replica, membership
         self._identities, self._reads = identities, reads
         self._catching_up: set[_Held] = set()
-        """Streams whose tokens are ahead of this member. They move to `_held` to be released."""
+        """Streams whose tokens are ahead of this member. They move to `_pending_streams` for
+        release.
+        """
         self._turn = dispatcher
         self._loop = asyncio.get_running_loop()
         self._patience, self._grace = _PATIENCE * election_timeout, election_timeout
         self._held: WeakSet[_Held] = WeakSet()
         self._holding: asyncio.TimerHandle | None = None
-        """In the first election timeout without a leader, new streams wait for one. Clients come in
-        just that moment, from the old leader, and take a refusal for final."""
+        """Runs during the first election timeout without a leader, when new streams wait for one.
+
+        Clients of the old leader arrive at exactly that time, and would treat a rejection as
+        permanent.
+        """
         self._guarded: WeakSet[_Guarded] = WeakSet()
         self._timer: asyncio.TimerHandle | None = None
-        """Ends the guarded streams, once in a time without a leader; None with a leader."""
+        """Ends the streams that require a leader, once per leaderless period. None if there is a
+        leader.
+        """
         replica.on_leader_change.append(self._changed)
         replica.on_conf_change.append(self._changed)
         identities.store.on_change.append(self._changed)
         self._changed()
 
     def guard(self, methods: Sequence[Method]) -> list[Method]:
-        """The methods, with the streaming ones guarded. The dispatcher guards the unary ones."""
+        """Returns `methods` with the streaming ones intercepted. The dispatcher intercepts unary
+        ones.
+        """
         return [
             self._guard(method) if isinstance(method, StreamMethod) else method
             for method in methods
         ]
 
     def stop(self) -> None:
-        """Ends the streams that are held: the member stops. Clients go on at another member."""
+        """Ends the pending streams at shutdown, so that their clients try another member."""
         for streams in (self._held, self._catching_up):
             while streams:
                 streams.pop().stream.finish(errors.STOPPED)
@@ -186,13 +200,13 @@ class Gate:
             self._loop.call_soon(self._release_next)
 
     def _release_next(self) -> None:
-        """Lets the streams that were held come to the gate again, one in each turn of the loop."""
+        """Retries the admission of one pending stream per event loop iteration."""
         if self._held and self._holding is None:
             self._loop.call_soon(self._release_next)
             self._held.pop().release()
 
     def _pass(self, path: str, calls: list[Call]) -> list[Call]:
-        """Answers the calls that may not pass, and returns the others."""
+        """Fails the unary calls that are not admitted, and returns the others."""
         if self._replica.divergence is not None and path not in _OF_DIVERGED:
             for connection, stream, _, _ in calls:
                 connection.fail(stream, errors.DIVERGED)
@@ -221,7 +235,7 @@ class Gate:
 
 
 class _Guarded:
-    """A stream that requires a leader: it is ended when there has been none for long."""
+    """Wraps the handler of a stream that requires a leader, so that it can be ended without one."""
 
     def __init__(self, stream: ServerStream, handler: StreamHandler) -> None:
         self._stream, self._handler = stream, handler
@@ -245,8 +259,8 @@ class _Guarded:
 
 
 class _Held:
-    """A stream that waits for a leader, or for its token to be applied. What its client sends
-    meanwhile is kept for its service.
+    """A stream that waits for a leader, or for its token's entry. It buffers the client's
+    messages.
     """
 
     def __init__(
@@ -255,7 +269,7 @@ class _Held:
         on_release: Callable[[], StreamHandler],
         on_abandon: Callable[[], StreamHandler],
     ) -> None:
-        """One of the two callbacks is called, once, for the handler that takes the stream over."""
+        """One of the two callbacks is called, once, and returns the handler that takes over."""
         self.stream, self._on_release, self._on_abandon = stream, on_release, on_abandon
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
@@ -310,7 +324,7 @@ class _Held:
 
 
 class Refused:
-    """Handler of a refused stream: ignores what still comes."""
+    """The handler of a rejected stream, which ignores all further input."""
 
     def message(self, data: bytes) -> None:
         pass
@@ -344,4 +358,4 @@ def _learner_may(path: str, message: bytes) -> bool:
     try:
         return RangeRequest.FromString(message).serializable
     except DecodeError:
-        return True  # answered at once, with the parse error
+        return True  # it fails immediately with the parse error

@@ -1,4 +1,4 @@
-"""The KV service."""
+"""The KV service: Range, RangeStream, Put, DeleteRange, Txn and Compact."""
 
 import time
 from collections.abc import Callable, Generator
@@ -64,6 +64,10 @@ _SERIALIZABLE_FIELD: Final = b"\x38\x01"
 
 
 class KV:
+    """Implements `etcdserverpb.KV`. Each unary handler gets all calls of one event loop
+    iteration.
+    """
+
     def __init__(
         self,
         pipeline: Pipeline,
@@ -85,6 +89,7 @@ class KV:
         self._max_request_bytes, self._max_txn_ops = max_request_bytes, max_txn_ops
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
+        """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_RANGE, self.range),
             StreamMethod(_SERVICE + "RangeStream", self._open_range_stream),
@@ -95,6 +100,7 @@ class KV:
         ]
 
     def put(self, calls: list[Call]) -> None:
+        """Validates and proposes Put calls."""
         propose, most = self._pipeline.propose, self._max_request_bytes
         for connection, stream, _, message in calls:
             try:
@@ -112,13 +118,18 @@ class KV:
         self._pipeline.flush()
 
     def range(self, calls: list[Call]) -> None:
+        """Serves Range calls. Linearizable ones wait for ReadIndex, unless this is the
+        only voter.
+        """
         if not self._replica.is_only_voter:
             calls = self._confirm(calls)
         self._ranges(calls)
 
     def _confirm(self, calls: list[Call]) -> list[Call]:
-        """Returns the calls that this member may answer at once. The others are answered when a
-        quorum has confirmed the commit index, and this member has applied the entries up to it.
+        """Returns the serializable calls, and defers the linearizable ones.
+
+        Those are served once a quorum has confirmed the commit index and this member has applied
+        it.
         """
         local: list[Call] = []
         others: list[Call] = []
@@ -138,7 +149,9 @@ class KV:
         return local
 
     def _ranges(self, calls: list[Call]) -> None:
-        """Answers from what is applied: all calls of a turn read the same revision."""
+        """Serves Range calls from the applied state. The point reads among them see one
+        revision.
+        """
         if self._auth.enabled:
             calls = self._identities.readable(_RANGE, calls, self._check)
         keyspace = self._keyspace
@@ -146,8 +159,8 @@ class KV:
         header = self._headers.at(keyspace.revision)
         for connection, stream, head, message in calls:
             size = len(message)
-            # Most reads have a key alone, or a key and `serializable`. To recognize them by their
-            # bytes saves a third of a point read.
+            # Most reads are point reads. Recognizing them by their bytes (see `_KEY_TAG`) saves a
+            # third of their cost.
             try:
                 if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
                     item = get(message[2:])
@@ -173,7 +186,7 @@ class KV:
         keyspace.counters.ranges += len(calls)
 
     def _check(self, identity: Identity | None, message: bytes) -> None:
-        """Raises AuthError for a range that the caller may not read. An invalid request passes."""
+        """Raises `AuthError` if the caller may not read a range. An invalid request passes."""
         size = len(message)
         if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
             self._auth.check(identity, READ, message[2:], b"")
@@ -205,12 +218,12 @@ class KV:
         run_sliced(self._read(request), connection, stream, done, keyspace.on_damage)
 
     def _read(self, request: RangeRequest) -> Slices:
-        # Made when the read begins, which may be later: the header tells the revision that it sees.
+        # Built when the read starts, which may be later, so that it has the revision being read.
         header = self._headers.at(self._keyspace.revision)
         return (yield from read_range(self._keyspace, request, header=header))
 
     def _with_header(self, read: Slices) -> Slices:
-        """A read's response, with the revision of the moment at which the read begins."""
+        """Runs a read, and prepends a header with the revision at which the read started."""
         header = self._headers.at(self._keyspace.revision)
         return header + (yield from read)
 
@@ -224,6 +237,7 @@ class KV:
             self._rights.range(self._identities.of_stream(stream), request)
 
     def delete_range(self, calls: list[Call]) -> None:
+        """Validates and proposes DeleteRange calls."""
         for connection, stream, message, request in parsed(calls, DeleteRangeRequest.FromString):
             error = check_delete_range(request)
             if error is None and len(message) > self._max_request_bytes:
@@ -234,10 +248,14 @@ class KV:
                 connection.fail(stream, error)
 
     def txn(self, calls: list[Call]) -> None:
+        """Validates Txn calls. Serves read-only ones like ranges, and proposes the others.
+
+        A read-only transaction whose compares cover many keys is proposed too.
+        """
         propose = self._pipeline.propose
         most, most_ops = self._max_request_bytes, self._max_txn_ops
         for connection, stream, _, message in calls:
-            # As in `parse_txn`, but a message that would take long is refused before it is parsed.
+            # Like `parse_txn`, but a message that would be slow to parse is rejected first.
             plan: Txn | None = known_txn(message, most_ops)
             if plan is None:
                 if len(message) > SHORT_TXN and has_many_parts(message, most_ops):
@@ -285,6 +303,7 @@ class KV:
         run_sliced(read, connection, stream, reply, keyspace.on_damage)
 
     def compact(self, calls: list[Call]) -> None:
+        """Proposes Compact calls. With `physical`, the response waits for physical compaction."""
         for connection, stream, message, request in parsed(calls, CompactionRequest.FromString):
             caller: Caller = connection
             if request.physical:
@@ -293,14 +312,14 @@ class KV:
 
 
 def _is_serializable(message: bytes) -> bool:
-    """Whether a RangeRequest can be answered at once: it is serializable, or invalid."""
+    """Returns whether a RangeRequest needs no ReadIndex: it is serializable or invalid."""
     size = len(message)
     if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
-        return False  # a key alone
+        return False  # a point read without options
     try:
         request = RangeRequest.FromString(message)
     except DecodeError:
-        return True  # answered at once, with the parse error
+        return True  # it fails immediately with the parse error
     return request.serializable or check_range(request) is not None
 
 
@@ -328,7 +347,7 @@ def _check_range_stream(request: RangeRequest) -> Status | None:
 
 
 class _RangeStream:
-    """A range that is sent in chunks, as fast as the client takes them."""
+    """The handler of a RangeStream call, which sends chunks as fast as the client reads them."""
 
     def __init__(
         self,
@@ -339,7 +358,7 @@ class _RangeStream:
         reads: Reads,
         check: Callable[[ServerStream, RangeRequest], None],
     ) -> None:
-        """`check` raises AuthError."""
+        """`check` raises `AuthError` if the stream's user may not read the range."""
         self._stream, self._keyspace, self._headers = stream, keyspace, headers
         self._check = check
         self._replica, self._reads = replica, reads
@@ -392,7 +411,7 @@ class _RangeStream:
             share().go_on(self._step)
 
     def _step(self) -> None:
-        """Sends one chunk. When the client is slow, `writable` goes on later."""
+        """Sends one chunk. If the stream is congested, `writable` resumes it later."""
         self._scheduled = False
         if self._chunks is None or self._stream.congested:
             return
@@ -432,7 +451,7 @@ def _filters(request: RangeRequest) -> bool:
 
 
 class _AfterSweep:
-    """Passes on the answer to a physical compaction when its work is done."""
+    """Delays the response to a Compact call until physical compaction has finished."""
 
     def __init__(self, caller: Caller, compactor: Compactor) -> None:
         self._caller, self._compactor = caller, compactor

@@ -1,4 +1,4 @@
-"""The Lease service."""
+"""The Lease service: grant, revoke, keep-alive, time-to-live and listing."""
 
 from collections.abc import Callable, Generator, Iterable, Iterator
 from functools import lru_cache, partial
@@ -37,15 +37,17 @@ from rusd.wire.service import Call, Client, ServerStream, StreamMethod, UnaryMet
 
 _SERVICE: Final = "/etcdserverpb.Lease/"
 _MOST_OWED: Final = 10_000
-"""Answers that a keep-alive stream holds back for a client that does not read them."""
+"""Limit on the responses that a keep-alive stream defers while its client does not read."""
 
 _MOST_PENDING: Final = 100_000
-"""Renewals of a stream that are under way."""
+"""Limit on a stream's renewals in flight."""
 
 _random_bits: Final = SystemRandom().getrandbits
 
 
 class LeaseService:
+    """Implements `etcdserverpb.Lease`."""
+
     def __init__(
         self,
         pipeline: Pipeline,
@@ -59,7 +61,7 @@ class LeaseService:
         min_ttl: int,
         identities: Identities,
     ) -> None:
-        """`min_ttl` is in seconds; a grant of less is raised to it."""
+        """`min_ttl` is in seconds. A shorter TTL in a grant is raised to it."""
         self.identities, self.rights = identities, identities.rights
         self.auth = self.rights.store
         self.lessor, self.leases, self.renewals = lessor, leases, renewals
@@ -69,16 +71,17 @@ class LeaseService:
         self.auth.on_change.append(self._check_again)
 
     def _check_again(self) -> None:
-        """Ends the streams whose callers are no longer users, or were not when auth was enabled."""
+        """Ends the keep-alive streams whose callers are not valid users, after an auth change."""
         for stream in list(self.streams):
             stream.check_again()
 
     def stop(self) -> None:
-        """Ends all streams: the member stops. Clients go on at another member, or later."""
+        """Ends all keep-alive streams at shutdown, so that their clients reconnect."""
         for stream in list(self.streams):
             stream.finish(errors.STOPPED)
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
+        """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_SERVICE + "LeaseGrant", self.grant),
             UnaryMethod(_SERVICE + "LeaseRevoke", self.revoke),
@@ -88,14 +91,16 @@ class LeaseService:
         ]
 
     def header(self) -> bytes:
+        """Returns the encoded response header at the current revision."""
         return self._headers.at(self._keyspace.revision)
 
     def grant(self, calls: list[Call]) -> None:
+        """Proposes LeaseGrant calls, with a random lease ID if the client chose none."""
         for connection, stream, message, request in parsed(calls, LeaseGrantRequest.FromString):
             if request.TTL > MAX_TTL:
                 connection.fail(stream, errors.LEASE_TTL_TOO_LARGE)
                 continue
-            # Every member must grant the same lease: id and TTL are decided before it is logged.
+            # Every member must grant the same lease, so ID and TTL are fixed before proposing.
             ttl = max(request.TTL, self._min_ttl)
             if not request.ID or ttl != request.TTL:
                 request.ID, request.TTL = request.ID or self._free_id(), ttl
@@ -108,10 +113,12 @@ class LeaseService:
         return lease
 
     def revoke(self, calls: list[Call]) -> None:
+        """Proposes LeaseRevoke calls."""
         for connection, stream, message, request in parsed(calls, LeaseRevokeRequest.FromString):
             self._pipeline.propose(Kind.LEASE_REVOKE, message, request, connection, stream)
 
     def time_to_live(self, calls: list[Call]) -> None:
+        """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
         for connection, stream, _, request in parsed(calls, LeaseTimeToLiveRequest.FromString):
             if self.replica.is_only_voter:
                 self._show(connection, stream, time_to_live(self.lessor, request))
@@ -140,11 +147,14 @@ class LeaseService:
         keys: Iterable[Iterable[bytes]],
         show: Callable[[None], None],
     ) -> None:
-        """Calls `show` if the caller may read all attached keys; otherwise fails the call."""
+        """Calls `respond` if the caller may read all attached keys, and otherwise fails
+        the call.
+        """
         check = self.rights.shown(identity_of(connection), keys)
         run_sliced(check, connection, stream, show, self._keyspace.on_damage)
 
     def leases_(self, calls: list[Call]) -> None:
+        """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
         for connection, stream, _, _ in parsed(calls, LeaseLeasesRequest.FromString):
             if self.replica.is_only_voter:
                 self._list(connection, stream, None)
@@ -169,12 +179,13 @@ class LeaseService:
             show(None)
 
     def _key_lists(self, ids: list[int]) -> Iterator[tuple[bytes, ...]]:
-        """The keys of each lease that still exists when its turn comes."""
+        """Lazily yields the attached keys of each lease that still exists."""
         for lease in ids:
             if lease in self.lessor:
                 yield tuple(self.lessor.get(lease).keys)
 
     def open_keep_alive(self, stream: ServerStream) -> "KeepAlive":
+        """Returns the handler for a new LeaseKeepAlive stream."""
         opened = KeepAlive(self, stream)
         self.streams.add(opened)
         return opened
@@ -182,7 +193,9 @@ class LeaseService:
 
 @lru_cache(maxsize=16384)
 def _renewed(lease: int, ttl: int) -> bytes:
-    """Body of a LeaseKeepAliveResponse; the same leases are renewed again and again."""
+    """Encodes the body of a LeaseKeepAliveResponse. Cached, since the same leases renew
+    repeatedly.
+    """
     body = b"\x10" + signed_varint(lease)
     return body + b"\x18" + signed_varint(ttl) if ttl else body
 
@@ -198,11 +211,11 @@ def _listed(ids: list[int]) -> Generator[None, None, bytes]:
 
 
 _SLICE: Final = 1000
-"""Leases that are listed in a slice: about a millisecond."""
+"""Leases encoded per step: about a millisecond."""
 
 
 class KeepAlive:
-    """A client's stream of renewals. It outlives a new password, so that no lock is lost."""
+    """The handler of a LeaseKeepAlive stream. It survives a password change, so no lock is lost."""
 
     def __init__(self, service: LeaseService, stream: ServerStream) -> None:
         self._stream, self._streams = stream, service.streams
@@ -212,12 +225,12 @@ class KeepAlive:
         self._user = StreamUser(service.identities, stream)
         self._rights, self._auth = service.rights, service.auth
         self._owed: dict[int, None] = {}
-        """Leases whose answers wait until the client reads."""
+        """Leases whose responses are deferred until the client reads."""
         self._pending = 0
         self._half_closed = False
 
     def finish(self, status: Status | None = None) -> None:
-        """Ends the stream from this side."""
+        """Ends the stream from the server's side."""
         self._streams.discard(self)
         self._stream.finish(status)
 
@@ -248,7 +261,9 @@ class KeepAlive:
     # From the auth store.
 
     def check_again(self) -> None:
-        """Ends the stream unless its caller is a user; auth may have been enabled since."""
+        """Ends the stream unless its caller is a valid user. Auth may have been enabled since it
+        opened.
+        """
         if not self._auth.enabled:
             return
         try:
@@ -258,16 +273,16 @@ class KeepAlive:
         except AuthError:
             self.finish(errors.LOGIN_ENDED)
 
-    # From the pipeline, when the log promises a lease its full TTL again.
+    # From the proposer, once a checkpoint that restores a lease's full TTL is applied.
 
     def reply(self, tag: int, _message: bytes, /) -> None:
-        """Answers about the lease `tag`."""
+        """Resumes the renewal of the lease whose ID is `tag`."""
         self._pending -= 1
         self._renew(tag)
         self._finish_if_done()
 
     def fail(self, _tag: int, status: Status, /) -> None:
-        """Ends the stream: the client tries again."""
+        """Ends the stream because the checkpoint failed. The client retries."""
         self.finish(status)
 
     def _renew(self, lease: int) -> None:
@@ -292,7 +307,7 @@ class KeepAlive:
             self._leases.restore(found, self)
 
     def _may_renew(self, lease: int) -> bool:
-        """Whether the stream's caller may keep a lease alive; if not, the stream ends."""
+        """Returns whether the stream's user may renew a lease, and ends the stream if not."""
         try:
             self._rights.lease(self._user.identity(), lease)
         except AuthError as error:

@@ -1,5 +1,7 @@
-"""Calls that a service makes of this member's KV, Lease and Watch services for its own caller. They
-carry the caller's token and certificate's name, and are checked like calls from outside.
+"""An in-process client with which a service calls this member's KV, Lease and Watch services.
+
+Its calls carry the original caller's token and certificate name, and are checked like external
+calls.
 """
 
 import asyncio
@@ -19,21 +21,23 @@ from rusd.wire.service import RequestHead, ServerStream
 M = TypeVar("M", bound=Message)
 
 _MOST_QUEUED: Final = 64
-"""Unread responses of a watch from which on the watch is held back."""
+"""A watch is congested once this many of its responses are unread."""
 
 
 class CallError(Exception):
-    """A call failed; the text is etcd's."""
+    """A call made on a client's behalf failed. The message is etcd's."""
 
 
 class InnerClient:
+    """Calls this member's services on behalf of one client. Its methods raise `LocalCallError`."""
+
     def __init__(self, calls: Loopback, stream: ServerStream) -> None:
-        """`stream` is the caller's."""
+        """`stream` is the client's call, whose credentials are forwarded."""
         self._calls, self._metadata = calls, stream.head.metadata
         self._origin = Origin(stream.connection.common_name)
 
     async def _call(self, path: bytes, request: Message, response: type[M]) -> M:
-        """Raises CallError."""
+        """Makes a unary call and returns its response."""
         future: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()
 
         def answered(answer: bytes | Status) -> None:
@@ -48,17 +52,20 @@ class InnerClient:
         return response.FromString(answer)
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
+        """Calls KV.Range."""
         return await self._call(b"/etcdserverpb.KV/Range", request, rpc.RangeResponse)
 
     async def txn(self, request: rpc.TxnRequest) -> rpc.TxnResponse:
+        """Calls KV.Txn."""
         return await self._call(b"/etcdserverpb.KV/Txn", request, rpc.TxnResponse)
 
     async def delete(self, key: bytes) -> rpc.DeleteRangeResponse:
+        """Deletes a single key."""
         request = rpc.DeleteRangeRequest(key=key)
         return await self._call(b"/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse)
 
     async def grant(self, seconds: int) -> int:
-        """A new lease's id."""
+        """Grants a lease with a TTL of `seconds`, and returns its ID."""
         request = rpc.LeaseGrantRequest(TTL=seconds)
         path = b"/etcdserverpb.Lease/LeaseGrant"
         return (await self._call(path, request, rpc.LeaseGrantResponse)).ID
@@ -66,7 +73,7 @@ class InnerClient:
     async def events(
         self, *creates: rpc.WatchCreateRequest
     ) -> AsyncGenerator[tuple[rpc.ResponseHeader, Event], None]:
-        """The events of some ranges, until the next ones are compacted. Raises CallError."""
+        """Opens watchers, and yields their events. Returns if the next events were compacted."""
         head = RequestHead(b"/etcdserverpb.Watch/Watch", self._metadata)
         stream: LoopbackStream | None = None
 
@@ -98,11 +105,13 @@ class InnerClient:
 
 
 def _plain(reason: str) -> str:
-    """The text alone: a refused watch gives its reason in the form in which Go prints an error."""
+    """Extracts the message from a cancel reason of the form "rpc error: code = ... desc = ..."."""
     return reason.rpartition(" desc = ")[2]
 
 
 class _Responses:
+    """Queues the responses of a local watch stream, with backpressure."""
+
     def __init__(self, on_drained: Callable[[], None]) -> None:
         self._queue: asyncio.Queue[rpc.WatchResponse | CallError] = asyncio.Queue()
         self._full = False
@@ -120,7 +129,7 @@ class _Responses:
         self._queue.put_nowait(CallError((status or errors.WATCH_CANCELED).message))
 
     async def get(self) -> rpc.WatchResponse:
-        """The next response. Raises CallError."""
+        """Returns the next response. Raises `LocalCallError` if the stream has ended."""
         response = await self._queue.get()
         if self._full and not self.congested:
             self.drained()
@@ -132,7 +141,9 @@ class _Responses:
 async def first_event(
     client: InnerClient, kind: Event.EventType, *creates: rpc.WatchCreateRequest
 ) -> tuple[rpc.ResponseHeader, Event] | None:
-    """The first event of a kind in some ranges; None when that may have been compacted."""
+    """Waits for the first event of a type on any of the watches; None if it may have been
+    compacted.
+    """
     async with aclosing(client.events(*creates)) as events:
         async for header, event in events:
             if event.type == kind:

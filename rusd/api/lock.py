@@ -1,4 +1,4 @@
-"""The Lock service: locks that live as long as a lease."""
+"""The Lock service: distributed locks that are held until unlocked or until their lease ends."""
 
 from typing import Final
 
@@ -13,10 +13,13 @@ _SERVICE: Final = "/v3lockpb.Lock/"
 
 
 class Lock:
+    """Implements `v3lockpb.Lock` on top of this member's KV, Lease and Watch services."""
+
     def __init__(self, channel: Loopback) -> None:
         self.tasks = CallTasks(channel)
 
     def methods(self) -> list[StreamMethod]:
+        """Returns the service's gRPC methods."""
         method = self.tasks.method
         return [
             method(_SERVICE + "Lock", LockRequest, self._lock),

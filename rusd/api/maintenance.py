@@ -1,4 +1,4 @@
-"""The Maintenance service: a member's state, alarms, hashes and defragmentation."""
+"""The Maintenance service: status, alarms, hashes, defragmentation and leader transfer."""
 
 import asyncio
 from collections.abc import Callable, Generator
@@ -37,6 +37,8 @@ _HASH_SECONDS: Final = exponential(0.01, 2, 15)
 
 
 class Maintenance:
+    """Implements `etcdserverpb.Maintenance`, except for Snapshot (see `rusd.api.snapshot`)."""
+
     def __init__(
         self,
         pipeline: Pipeline,
@@ -60,11 +62,12 @@ class Maintenance:
         self._transfer = transfer
         self._transfers = Tasks()
         self.hashes = Histogram(_HASH_SECONDS)
-        """Seconds that each Hash took, with the wait until compactions are swept."""
+        """Duration of Hash calls in seconds, including the wait for physical compaction."""
         self.hashes_at = Histogram(_HASH_SECONDS)
-        """Seconds that each HashKV took."""
+        """Duration of HashKV calls in seconds."""
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the service's gRPC methods."""
         return [
             UnaryMethod(_SERVICE + "Status", self.status),
             UnaryMethod(_SERVICE + "Alarm", self.alarm),
@@ -83,7 +86,7 @@ class Maintenance:
         return self._keyspace.revision
 
     def state(self) -> rpc.StatusResponse:
-        """This member's state, without a header."""
+        """Returns this member's StatusResponse, without a header."""
         replica = self._replica
         raw = replica.raw
         problems = [] if raw.leader else [errors.NO_LEADER.message]
@@ -106,15 +109,21 @@ class Maintenance:
         )
 
     def status(self, calls: list[Call]) -> None:
+        """Serves Status calls from local state."""
         answer = self._header() + self.state().SerializeToString()
         for connection, stream, _, _ in parsed(calls, rpc.StatusRequest.FromString):
             connection.reply(stream, answer)
 
     def alarms(self, kind: int = rpc.NONE) -> bytes:
-        """Body of an AlarmResponse with the raised alarms of one kind, or of all kinds for NONE."""
+        """Encodes an AlarmResponse body with the active alarms of one type, or of all types for
+        NONE.
+        """
         return self._alarms.listing(kind, self._replica.alarms)
 
     def alarm(self, calls: list[Call]) -> None:
+        """Handles Alarm calls: lists alarms from local state, and proposes activation or
+        deactivation.
+        """
         for connection, stream, message, request in parsed(calls, rpc.AlarmRequest.FromString):
             if request.action == rpc.AlarmRequest.GET:
                 connection.reply(stream, self._header() + self.alarms(request.alarm))
@@ -122,9 +131,7 @@ class Maintenance:
                 self._pipeline.propose(Kind.ALARM, message, request, connection, stream)
 
     def downgrade(self, calls: list[Call]) -> None:
-        """Says that there is nothing to do: see `rusd.membership.upgrade_finalizer` for the way
-        back.
-        """
+        """Rejects Downgrade calls. For rusd's rollback, see `rusd.membership.upgrade_finalizer`."""
         for connection, stream, _, request in parsed(calls, rpc.DowngradeRequest.FromString):
             if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
                 connection.fail(stream, errors.NOTHING_TO_DOWNGRADE)
@@ -134,14 +141,19 @@ class Maintenance:
                 connection.fail(stream, errors.UNKNOWN_METHOD)
 
     def hash(self, calls: list[Call]) -> None:
-        """The hash of all stored revisions, once all is swept. etcd hashes its file instead."""
+        """Serves Hash calls: hashes all stored revisions, once physical compaction has finished.
+
+        etcd hashes its backend file instead.
+        """
         for connection, stream, _, _ in parsed(calls, rpc.HashRequest.FromString):
             hashing = hash_history(self._keyspace, 0)
             run = self._hash(hashing, connection, stream, _hash_response, self.hashes)
             self._compactor.when_swept(run, partial(_fail_corrupt, connection, stream))
 
     def hash_kv(self, calls: list[Call]) -> None:
-        """The hash of all keys at a revision, which no compaction changes."""
+        """Serves HashKV calls: hashes all keys at a revision. Compaction does not change the
+        result.
+        """
         for connection, stream, _, request in parsed(calls, rpc.HashKVRequest.FromString):
             hashing = hash_keys(self._keyspace, request.revision)
             self._hash(hashing, connection, stream, _hash_kv_response, self.hashes_at)()
@@ -154,7 +166,9 @@ class Maintenance:
         respond: Callable[[HashResult], rpc.HashResponse | rpc.HashKVResponse],
         times: Histogram,
     ) -> Callable[[], None]:
-        """Returns a function that hashes, a slice at a time, and answers the call."""
+        """Returns a function that starts computing a hash incrementally, and then responds to the
+        call.
+        """
         began = monotonic()
 
         def done(result: HashResult) -> None:
@@ -164,12 +178,17 @@ class Maintenance:
         return partial(run_sliced, hashing, client, tag, done, self._keyspace.on_damage)
 
     def defragment(self, calls: list[Call]) -> None:
-        """Compacts the tables beside normal work, once for all calls that come meanwhile."""
+        """Handles Defragment calls with an online RocksDB compaction, which concurrent
+        calls share.
+        """
         for connection, stream, _, _ in parsed(calls, rpc.DefragmentRequest.FromString):
             done = self._defragmentation.start()
             done.add_done_callback(partial(_answer_defragment, connection, stream))
 
     def move_leader(self, calls: list[Call]) -> None:
+        """Handles MoveLeader calls, each of which responds when its leader transfer has
+        finished.
+        """
         for connection, stream, _, request in parsed(calls, rpc.MoveLeaderRequest.FromString):
             self._transfers.start(self._move_leader(connection, stream, request.targetID))
 

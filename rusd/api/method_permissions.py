@@ -1,4 +1,4 @@
-"""The callers that each method admits while auth is on; of a method without a row, root alone."""
+"""Who may call each gRPC method while auth is enabled. An unlisted method requires root."""
 
 from enum import Enum, auto
 from typing import Final
@@ -8,16 +8,16 @@ from rusd.statemachine.authorizer import Rights
 
 
 class Need(Enum):
-    """The callers that a method admits."""
+    """Who may call a gRPC method, and when that is checked."""
 
     NOTHING = auto()
-    """No login needed; an invalid token is ignored."""
+    """No login is required, and an invalid token is ignored."""
     READ = auto()
-    """As OWN, but the token is looked up when the read is answered, not before."""
+    """Like `PER_REQUEST`, but the token is resolved when the read is served, not on arrival."""
     OWN = auto()
-    """Decided per request: by the service, or by the state machine when it applies the request."""
+    """Checked for each request, by the service or by the state machine when it applies it."""
     INNER = auto()
-    """Any user may call. The calls that the service makes for the user are checked too."""
+    """Any user may call. The calls that the service makes on the user's behalf are checked too."""
     USER = auto()
     """Any user may call."""
     ROOT = auto()
@@ -44,7 +44,7 @@ NEEDS: Final = {
     "/etcdserverpb.Cluster/MemberRemove": Need.ROOT,
     "/etcdserverpb.Cluster/MemberUpdate": Need.ROOT,
     "/etcdserverpb.Cluster/MemberPromote": Need.ROOT,
-    # Any user may see the alarms. To raise or clear one needs root: checked when it is applied.
+    # Any user may list alarms. Raising or clearing one requires root, checked when it is applied.
     "/etcdserverpb.Maintenance/Alarm": Need.USER,
     "/etcdserverpb.Maintenance/Status": Need.USER,  # for root only before etcd 3.7.1
     "/etcdserverpb.Maintenance/Defragment": Need.ROOT,
@@ -72,7 +72,7 @@ NEEDS: Final = {
     "/etcdserverpb.Auth/RoleDelete": Need.OWN,
     "/etcdserverpb.Auth/RoleGrantPermission": Need.OWN,
     "/etcdserverpb.Auth/RoleRevokePermission": Need.OWN,
-    # Each needs the right to read the range that it is about.
+    # Each requires read permission for the range that it queries.
     "/rusd.Insight/Usage": Need.OWN,
     "/rusd.Insight/Top": Need.OWN,
     "/rusd.Insight/History": Need.OWN,
@@ -82,7 +82,7 @@ NEEDS: Final = {
     "/rusd.Insight/ArchivedHistory": Need.OWN,
     "/rusd.Insight/RevisionAt": Need.USER,
     "/rusd.Insight/Yaml": Need.USER,
-    # These make calls of the services above for their callers, with the callers' tokens.
+    # These call the services above with the caller's token.
     "/v3lockpb.Lock/Lock": Need.INNER,
     "/v3lockpb.Lock/Unlock": Need.INNER,
     "/v3electionpb.Election/Campaign": Need.INNER,
@@ -90,18 +90,21 @@ NEEDS: Final = {
     "/v3electionpb.Election/Leader": Need.INNER,
     "/v3electionpb.Election/Observe": Need.INNER,
     "/v3electionpb.Election/Resign": Need.INNER,
-    # These show nothing that is stored.
+    # These reveal no stored data.
     "/grpc.health.v1.Health/Check": Need.NOTHING,
     "/grpc.health.v1.Health/Watch": Need.NOTHING,
 }
 
 
 def need(path: str) -> Need:
+    """Returns the access level of the gRPC method at `path`."""
     return NEEDS.get(path, Need.ROOT)
 
 
 def check(rights: Rights, need: Need, identity: Identity | None) -> None:
-    """Raises an AuthError when the method needs a user, or root, and the caller is not one."""
+    """Raises an `AuthError` if the access level requires a user or root, and the caller is
+    not one.
+    """
     if need in (Need.USER, Need.INNER):
         rights.user(identity)
     elif need is Need.ROOT:

@@ -1,4 +1,4 @@
-"""Runs long reads between other work: together they get a few milliseconds in each turn."""
+"""Time-slices long reads: together they get a few milliseconds per event loop iteration."""
 
 import asyncio
 from collections import deque
@@ -17,21 +17,21 @@ from rusd.wire.service import Client
 T = TypeVar("T")
 
 _TURN: Final = 0.004
-"""Seconds that long reads get in a turn of the event loop. The last slice may end later."""
+"""Time for long reads per event loop iteration. The last step may overrun it."""
 
 
 class Share:
-    """The share of one event loop's time that long reads have."""
+    """Runs the steps of one event loop's long reads within a time budget per iteration."""
 
     def __init__(self) -> None:
         self._fresh: deque[Callable[[], None]] = deque()
-        """Reads that have not begun. They may be short, and go first."""
+        """Reads that have not started. They have priority, because they may be short."""
         self._begun: deque[Callable[[], None]] = deque()
         self._until = 0.0
-        """When this turn's share is used up; 0 in a turn without long reads."""
+        """When this iteration's budget runs out; 0 if the iteration has had no long read."""
 
     def begin(self, read: Callable[[], None]) -> None:
-        """Runs the first slice of a read: at once, while the turn has time for it."""
+        """Runs the first step of a read: immediately if the budget allows, and otherwise later."""
         if not self._until:
             self._until = monotonic() + _TURN
             asyncio.get_running_loop().call_soon(self._next_turn)
@@ -41,10 +41,10 @@ class Share:
             read()
 
     def go_on(self, read: Callable[[], None]) -> None:
-        """Runs the next slice of a read in a later turn."""
+        """Schedules the next step of a read for a later event loop iteration."""
         self._begun.append(read)
         if not self._until:
-            self._until = monotonic()  # nothing more in this turn
+            self._until = monotonic()  # run nothing more in this iteration
             asyncio.get_running_loop().call_soon(self._next_turn)
 
     def _next_turn(self) -> None:
@@ -52,7 +52,7 @@ class Share:
         self._until = until = monotonic() + _TURN if fresh or begun else 0.0
         if not until:
             return
-        # At least one of each: neither kind waits for the end of the other.
+        # Run at least one of each kind, so that neither starves.
         for reads in (begun, fresh):
             if reads:
                 reads.popleft()()
@@ -68,6 +68,7 @@ _SHARES: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Share]] = WeakKeyDic
 
 
 def share() -> Share:
+    """Returns the read scheduler of the running event loop."""
     loop = asyncio.get_running_loop()
     found = _SHARES.get(loop)
     if found is None:
@@ -82,7 +83,11 @@ def run_sliced(
     done: Callable[[T], None],
     on_damage: Callable[[DamagedTableError], None],
 ) -> None:
-    """Runs a read for a client's call, and ends it early when the client is gone."""
+    """Runs an incremental read for the call `tag`, and passes its result to `done`.
+
+    The read waits while the client has too many unread responses, and is abandoned if the call is
+    cancelled. An error fails the call; corruption is also passed to `on_corruption`.
+    """
     if client.may_make(tag):
         share().begin(partial(_run, slices, client, tag, done, on_damage))
     else:
@@ -117,6 +122,6 @@ def _run(
 
 
 def report(defect: Exception) -> None:
-    """Logs an error that only a defect can cause."""
+    """Logs an unexpected exception from a read, through the event loop's exception handler."""
     context = {"message": "a read failed", "exception": defect}
     asyncio.get_running_loop().call_exception_handler(context)

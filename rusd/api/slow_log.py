@@ -1,4 +1,4 @@
-"""Logs reads that took long. Writes are logged where they are applied."""
+"""Logs slow reads. Slow writes are logged where they are applied."""
 
 import time
 
@@ -14,7 +14,7 @@ class SlowReads:
         self._threshold, self._log = threshold, log
 
     def check(self, request: RangeRequest, began: float, size: int) -> None:
-        """`began` is in seconds on the monotonic clock, `size` the bytes of the answer."""
+        """Logs a range if it was slow. `started_at` is monotonic time in seconds."""
         took = time.monotonic() - began
         if took > self._threshold:
             self._log.warn(

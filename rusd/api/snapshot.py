@@ -1,4 +1,4 @@
-"""Maintenance.Snapshot: streams a backup of this member as etcd's database file."""
+"""The Maintenance.Snapshot RPC, which streams a backup of this member in etcd's file format."""
 
 import asyncio
 import time
@@ -20,33 +20,36 @@ from rusd.wire.inprocess import LoopbackStream
 from rusd.wire.service import ServerStream, StreamMethod
 
 _BLOCK_BYTES: Final = 256 << 10
-"""Bytes a message. With etcd's 32 KiB, a client in Python needs twice the processor time."""
+"""Payload per gRPC message. With etcd's 32 KiB, a Python client needs twice the CPU time."""
 _LINE_BYTES: Final = 32 << 10
-"""The same through the JSON gateway, as in etcd: a message is a line, and readers limit those."""
+"""Payload per message through the JSON gateway, as in etcd: clients limit the length of a line."""
 _PIECE_BYTES: Final = 1 << 20
-"""Bytes that are read at a time; sending them takes the event loop less than a millisecond."""
+"""Bytes read from the backup at a time. Sending them takes the event loop under a millisecond."""
 _PATIENCE: Final = 600.0
-"""Seconds after which a client that reads nothing loses its backup, which holds disk space."""
+"""A client that reads nothing for this long is disconnected, since its backup holds disk space."""
 _LEAST_RATE: Final = 256 << 10
-"""Bytes a second that a client must read: a backup keeps the space of what is compacted."""
+"""The slowest acceptable client. An open backup keeps compacted data on disk."""
 _PATIENCE_WHEN_WAITED_FOR: Final = 10.0
-"""As `_PATIENCE`, while a few other clients wait for their turn; less if many wait."""
+"""Replaces `_IDLE_TIMEOUT_S` while other clients are queued."""
 _FEW: Final = 4
+"""With more queued clients than this, the idle timeout shrinks in proportion."""
 _LOOK: Final = 1.0
-"""Seconds between two looks at a client that reads nothing."""
+"""How often an idle client is checked."""
 
 
 class _TooSlowError(Exception):
-    """The client does not read its backup, or too slowly; the text says which."""
+    """The client reads its snapshot too slowly, or not at all."""
 
 
 class BackupService:
+    """Implements the Snapshot RPC, and records when the last backup completed."""
+
     def __init__(self, backups: Backups, last_file: Path, log: Logger) -> None:
-        """`last_file` stores `last` across restarts."""
+        """`last_backup_file` stores `last_backup_time` across restarts."""
         self.backups, self.log = backups, log
         self.streams: set[BackupStream] = set()
         self.durations = Histogram(exponential(0.01, 2, 17))
-        """Seconds that complete backups took."""
+        """Duration of completed backups, in seconds."""
         self.last = 0
         """Unix time at which the last backup completed; 0 if none is known."""
         self._last_file = last_file
@@ -54,16 +57,19 @@ class BackupService:
             self.last = min(int(last_file.read_bytes()), int(time.time()))
 
     def record_backup(self) -> None:
-        """Sets `last` to now. The file is not fsynced: losing it only causes a warning."""
+        """Sets `last_backup_time` to now. The file is not fsynced: losing it only causes a
+        warning.
+        """
         self.last = int(time.time())
         with suppress(OSError):
             self._last_file.write_bytes(b"%d\n" % self.last)
 
     def methods(self) -> list[StreamMethod]:
+        """Returns the Snapshot gRPC method."""
         return [StreamMethod("/etcdserverpb.Maintenance/Snapshot", self._open)]
 
     async def stop(self) -> None:
-        """Ends the backups under way: the member stops."""
+        """Aborts the snapshots in progress at shutdown, and waits for their tasks."""
         tasks = [task for stream in list(self.streams) if (task := stream.stop()) is not None]
         if tasks:
             await asyncio.wait(tasks)
@@ -74,6 +80,8 @@ class BackupService:
 
 
 class BackupStream:
+    """The handler of one Snapshot call. It sends the backup, followed by its SHA-256."""
+
     def __init__(self, service: BackupService, stream: ServerStream) -> None:
         self._service, self._stream = service, stream
         self._task: asyncio.Task[None] | None = None
@@ -100,7 +108,9 @@ class BackupStream:
         self._drained.set()
 
     def stop(self) -> "asyncio.Task[None] | None":
-        """Ends the stream from this side. Returns its task, if any, which may take time to end."""
+        """Ends the stream from the server's side. Returns its task, if any, for the caller to
+        await.
+        """
         self._stream.finish(errors.STOPPED)
         self.closed()
         return self._task
@@ -121,7 +131,7 @@ class BackupStream:
             self._stream.finish(errors.REQUEST_TOO_MANY_REQUESTS)
         except (BackupError, _TooSlowError) as error:
             log.warn("failed to send database snapshot to client", error=error)
-            self._stream.finish(Status(Code.UNKNOWN, f"rusd: no backup: {error}"))
+            self._stream.finish(Status(Code.UNKNOWN, f"rusd: snapshot failed: {error}"))
         except Exception as error:
             log.error("failed to send database snapshot to client", error=repr(error))
             self._stream.finish(errors.INTERNAL)
@@ -157,7 +167,9 @@ class BackupStream:
         self._stream.send(response.SerializeToString())
 
     async def _drain(self) -> None:
-        """Waits until the client has read enough. Raises _TooSlowError if it reads nothing."""
+        """Waits until the stream is writable. Raises `_ClientTooSlowError` if the client stays
+        idle.
+        """
         waited = 0.0
         while self._stream.congested:
             self._drained.clear()
@@ -172,5 +184,5 @@ class BackupStream:
 
 
 def _patience(waiting: int) -> float:
-    """Seconds that a client may read nothing while so many others wait for their turn."""
+    """Returns the idle timeout in seconds, given the number of queued clients."""
     return _PATIENCE_WHEN_WAITED_FOR * min(1.0, _FEW / waiting) if waiting else _PATIENCE

@@ -1,4 +1,4 @@
-"""Checks key-value requests by etcd's rules. Each check returns the error, or None."""
+"""Validates KV requests by etcd's rules. Each check returns the error status, or None if valid."""
 
 from collections.abc import Callable
 from typing import Any, Final
@@ -13,6 +13,7 @@ from rusd.wire.grpc import Status
 
 
 def check_range(request: RangeRequest) -> Status | None:
+    """Checks that a range has a key and valid sort options."""
     if not request.key:
         return errors.EMPTY_KEY
     if not 0 <= request.sort_order <= 2 or not 0 <= request.sort_target <= 4:
@@ -21,6 +22,7 @@ def check_range(request: RangeRequest) -> Status | None:
 
 
 def check_put(request: PutRequest) -> Status | None:
+    """Checks that a put has a key, and no value or lease that it also asks to ignore."""
     if not request.key:
         return errors.EMPTY_KEY
     if request.ignore_value and request.value:
@@ -31,18 +33,21 @@ def check_put(request: PutRequest) -> Status | None:
 
 
 def check_delete_range(request: DeleteRangeRequest) -> Status | None:
+    """Checks that a delete has a key."""
     return None if request.key else errors.EMPTY_KEY
 
 
 SHORT_TXN: Final = 4096
-"""Bytes of a transaction in which `has_many_parts` need not look: they take a few milliseconds."""
+"""A transaction up to this size needs no `has_too_many_fields`: it parses in a few milliseconds."""
 _PARTS: Final = 32
-"""Parts that a transaction may have for each permitted operation. Three full lists have six."""
+"""Protobuf fields allowed per permitted operation. Three full lists need six."""
 
 
 def has_many_parts(message: bytes, max_operations: int) -> bool:
-    """Whether a serialized TxnRequest has so many compares and operations that only a flood has
-    them: 2 MB of empty ones would take seconds to parse. False for a malformed message.
+    """Returns whether a serialized TxnRequest has far more compares and operations than allowed.
+
+    This guards the parser: 2 MB of empty operations would take seconds. Returns False for a
+    malformed message.
     """
     left = _PARTS * max_operations
     spans = [(0, len(message), False)]
@@ -70,11 +75,14 @@ def has_many_parts(message: bytes, max_operations: int) -> bool:
 
 
 _FIXED: Final = {1: 8, 5: 4}
-"""Bytes of a field, by wire type. The fields of a group count as fields of their own."""
+"""Size in bytes by protobuf wire type. The fields of a group are counted individually."""
 
 
 def check_txn(plan: Plan, max_operations: int) -> Status | None:
-    """Checks a transaction, and that no key is put twice, or put and deleted, on one path."""
+    """Checks a transaction's size and operations, and that none of them conflict.
+
+    Operations conflict if one execution could put a key twice, or put and delete it.
+    """
     return _check_operations(plan, max_operations) or _check_overlaps(plan)
 
 
@@ -116,7 +124,7 @@ class _Effects:
 
 
 def _check_overlaps(plan: Plan) -> Status | None:
-    # One operation overlaps with nothing, unless it is a transaction of several.
+    # A single operation cannot conflict, unless it is a nested transaction.
     if len(plan.success) < 2 and len(plan.failure) < 2 and not plan.nests:
         return None
     try:
@@ -128,16 +136,16 @@ def _check_overlaps(plan: Plan) -> Status | None:
 
 
 class _OverlapError(Exception):
-    """A key is put twice, or put and deleted, on one path."""
+    """One execution of a transaction could put a key twice, or put and delete it."""
 
 
 def _effects(operations: list[Operation]) -> _Effects:
-    """The effects of all operations of a branch. Raises _OverlapError."""
+    """Collects the puts and deletes of a branch. Raises `_OverlapError` if they conflict."""
     total = _Effects()
     total.deletes = [_deleted(request) for kind, request in operations if kind == DELETE_RANGE]
     for kind, plan in operations:
         if kind == TXN:
-            # Only one branch is carried out, so they may overlap with one another.
+            # Only one of the two branches runs, so they may overlap with each other.
             branches = _effects(plan.success), _effects(plan.failure)
             puts = branches[0].puts | branches[1].puts
             if not puts.isdisjoint(total.puts) or _overlap(puts, total.deletes):

@@ -1,4 +1,4 @@
-"""The Watch service: streams of watchers."""
+"""The Watch service: creates and cancels watchers, and streams their events and progress."""
 
 import asyncio
 from collections.abc import Iterator
@@ -21,17 +21,17 @@ from rusd.wire.grpc import Status
 from rusd.wire.service import ServerStream, StreamMethod
 
 _NO_ID: Final = -1
-"""The watch id of answers that concern no single watcher."""
+"""The watch ID in responses that are not for one particular watcher."""
 
 _NOTIFIED: Final = 500
-"""Watchers that are told of their progress without a pause: 2 ms."""
+"""Watchers checked for a progress notification per event loop iteration: 2 ms."""
 _FRAGMENT: Final = b"\x38\x01"
 _EMPTY_RANGE: Final = "mvcc: watcher range is empty"
 _DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
 class Watch:
-    """Creates a `WatchStream` for each call, and sends progress notifications."""
+    """Implements `etcdserverpb.Watch`, and sends periodic progress notifications."""
 
     def __init__(
         self,
@@ -42,7 +42,10 @@ class Watch:
         progress_interval: float,
         identities: Identities,
     ) -> None:
-        """Responses are cut at `max_response_bytes`; `progress_interval` is in seconds."""
+        """Watchers that ask for fragments get them above `max_response_bytes`.
+
+        `progress_interval` is in seconds.
+        """
         self.keyspace, self.watchers, self.headers = keyspace, watchers, headers
         self.max_response_bytes = max_response_bytes
         self.identities = identities
@@ -54,10 +57,11 @@ class Watch:
         self._loop.call_later(progress_interval, self._notify_progress)
 
     def methods(self) -> list[StreamMethod]:
+        """Returns the service's gRPC methods."""
         return [StreamMethod("/etcdserverpb.Watch/Watch", self._open)]
 
     def stop(self) -> None:
-        """Ends all streams: the member stops. Clients go on at another member, or later."""
+        """Ends all streams at shutdown, so that their clients reconnect."""
         for stream in list(self.streams):
             stream.stop(errors.STOPPED)
 
@@ -67,12 +71,12 @@ class Watch:
         return opened
 
     def _check_again(self) -> None:
-        """Ends watchers whose ranges their users may not read any more; etcd lets them go on."""
+        """Cancels watchers whose users have lost read permission. etcd lets them continue."""
         for stream in list(self.streams):
             stream.check_again()
 
     def _invalidate(self, user: str) -> None:
-        """Ends the streams of a user whose tokens were taken back."""
+        """Ends the streams of a user whose tokens were revoked."""
         for stream in list(self.streams):
             stream.invalidate(user)
 
@@ -82,13 +86,13 @@ class Watch:
         self._tell(chain.from_iterable(map(WatchStream.notify_progress, streams)))
 
     def _tell(self, watchers: Iterator[None]) -> None:
-        """Notifies `_NOTIFIED` watchers, and leaves the others to later turns of the loop."""
+        """Sends one batch of progress notifications, and schedules the next if any remain."""
         if sum(1 for _ in islice(watchers, _NOTIFIED)) == _NOTIFIED:
             self._loop.call_soon(self._tell, watchers)
 
 
 class WatchStream:
-    """One client's stream, with any number of watchers."""
+    """The handler of one Watch stream, which may carry any number of watchers."""
 
     def __init__(self, service: Watch, stream: ServerStream) -> None:
         self._service, self._stream = service, stream
@@ -99,14 +103,14 @@ class WatchStream:
         self._id_fields: dict[int, bytes] = {}
         self._next_id = 0
         self._progress_since: int | None = None
-        """The keyspace's revision when the client asked for progress, until it is answered."""
+        """The revision at which the client requested progress, while that request is pending."""
         self._future: dict[int, int] = {}
-        """Start revisions, by watch id, that were beyond `Watchers.settled` when last checked."""
+        """Start revisions, by watch ID, that were beyond the synced revision when last checked."""
         self._header_revision, self._header = 0, b""
 
     @property
     def client(self) -> tuple[str, str]:
-        """Address and port of the client, and its user's name; empty when they are not known."""
+        """The client's address with port, and its user name. Each is empty if unknown."""
         return getattr(self._stream.connection, "remote", ""), self._user.name
 
     @property
@@ -133,11 +137,12 @@ class WatchStream:
                     self._answer_progress()
 
     def stop(self, status: Status) -> None:
+        """Removes all watchers, and ends the stream with `status`."""
         self._end()
         self._stream.finish(status)
 
     def half_closed(self) -> None:
-        """The client has asked for all that it wants; its watchers go on, as in etcd."""
+        """Does nothing: as in etcd, watchers continue after the client stops sending."""
 
     def closed(self) -> None:
         self._end()
@@ -195,7 +200,9 @@ class WatchStream:
         self._watchers.add(watcher)
 
     def _refusal(self, key: bytes, range_end: bytes) -> str:
-        """Why the stream's caller may not watch a range; "" when it may."""
+        """Returns the cancel reason if the stream's user may not watch a range, and
+        otherwise "".
+        """
         try:
             self._auth.check(self._user.identity(), READ, key, range_end)
         except AuthError as error:
@@ -225,8 +232,10 @@ class WatchStream:
     # From the auth store.
 
     def check_again(self) -> None:
-        """Cancels the watchers whose ranges their user may not read any more, which clients take
-        for final. Where a new login may help, ends the stream instead: clients resume.
+        """Cancels the watchers whose user has lost read permission, which clients treat as
+        permanent.
+
+        If a new login may help, it ends the stream instead, and the client resumes.
         """
         if not self._auth.enabled or not self._by_id:
             return
@@ -243,7 +252,7 @@ class WatchStream:
             self.stop(errors.LOGIN_ENDED)
 
     def invalidate(self, user: str) -> None:
-        """Ends the stream of a user whose tokens were taken back, but not one by certificate."""
+        """Ends the stream if it authenticated with a token of `user`, whose tokens were revoked."""
         if self._user.name == user and self._user.has_token:
             self.stop(errors.LOGIN_ENDED)
 
@@ -251,7 +260,7 @@ class WatchStream:
 
     @property
     def congested(self) -> bool:
-        """Whether the client's side takes no more for now."""
+        """Whether the client has too much unread data to be sent more."""
         return self._stream.congested
 
     def _header_at(self, revision: int) -> bytes:
@@ -282,7 +291,7 @@ class WatchStream:
             self._stream.send(header, id_field, piece.events)
 
     def compacted(self, watcher: Watcher, revision: int, /) -> None:
-        """Ends a watcher whose next events were compacted."""
+        """Cancels a watcher whose next events were compacted."""
         del self._by_id[watcher.id]
         self._forget(watcher.id)
         # etcd's header has no revision here.
@@ -290,18 +299,20 @@ class WatchStream:
         self._respond(response, at=0)
 
     def damaged(self, watcher: Watcher, /) -> None:
-        """Ends a watcher whose next events cannot be read."""
+        """Cancels a watcher whose next events are corrupt in the backend."""
         del self._by_id[watcher.id]
         self._forget(watcher.id)
         reason = errors.CORRUPT.message
         self._respond(WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason))
 
     def caught_up(self) -> None:
-        """Answers the progress request that waited for the stream's watchers, if there is one."""
+        """Retries a progress request that was waiting for the stream's watchers, if any."""
         self._answer_progress()
 
     def notify_progress(self) -> Iterator[None]:
-        """Sends the settled revision to each quiet watcher that asked for progress."""
+        """Sends the synced revision to each idle watcher with `progress_notify`. Yields per
+        watcher.
+        """
         self._pass_starts(self._watchers.settled)
         for watcher in list(self._by_id.values()):
             settled = self._watchers.settled
@@ -317,7 +328,9 @@ class WatchStream:
             yield
 
     def _answer_progress(self) -> None:
-        """Answers a progress request once all watchers have seen the events before it."""
+        """Responds to a pending progress request, once all watchers have received all earlier
+        events.
+        """
         if self._progress_since is None or self._watchers.lags(self):
             return
         settled = self._watchers.settled
@@ -326,14 +339,14 @@ class WatchStream:
             return
         self._progress_since = None
         self._pass_starts(settled)
-        # The answer concerns all watchers. A watcher may begin at a later revision, as after its
-        # client's move to a member that lags: the answer would be below what that client has seen.
-        # etcd gives no answer then.
+        # The response applies to all watchers. One may start at a later revision, for example after
+        # its client moved to a lagging member, and the response would then be below what that
+        # client has seen. etcd sends no response in that case.
         if not self._future:
             self._respond(WatchResponse(watch_id=_NO_ID), settled)
 
     def _pass_starts(self, revision: int) -> None:
-        """Forgets the start revisions up to a revision: those watchers have begun."""
+        """Stops tracking the future start revisions that `revision` has reached."""
         if self._future:
             self._future = {
                 watch_id: start for watch_id, start in self._future.items() if start > revision
@@ -345,7 +358,7 @@ class WatchStream:
 
 
 def _reason(error: AuthError) -> str:
-    """An error in the form in which Go's gRPC prints it: etcd's reason for a cancelled watcher."""
+    """Formats an error as Go's gRPC does, which is how etcd fills in a watcher's cancel reason."""
     status = errors.status_of(error)
     code = status.code.name.title().replace("_", "")
     return f"rpc error: code = {code} desc = {status.message}"

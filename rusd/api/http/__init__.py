@@ -1,1 +1,1 @@
-"""The JSON gateway: gRPC methods as HTTP paths with JSON bodies, as etcd's gateway has them."""
+"""The HTTP endpoints of the client port: the JSON gateway, health checks and debug pages."""

@@ -1,9 +1,10 @@
-"""Checks every plain HTTP request: its Host header, and the origin of the web page that sends it.
+"""Checks the Host and Origin headers of every HTTP request that is not gRPC.
 
 Both checks protect against web pages in an administrator's browser: one whose host name an attacker
-has pointed to 127.0.0.1 (DNS rebinding, CVE-2018-5702), and one of a foreign origin (CORS).
+has pointed at 127.0.0.1 (DNS rebinding, CVE-2018-5702), and one from a foreign origin (CORS).
 
-A browser names the origin with each POST. Programs such as curl name none, and are not restricted.
+Browsers send an Origin header with every POST. Programs such as curl send none, and are not subject
+to the origin check.
 """
 
 import ipaddress
@@ -34,12 +35,14 @@ This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-201
 
 
 _READING: Final = ("GET", "HEAD", "OPTIONS")
-"""These change nothing, and a page of another origin cannot read the answers."""
+"""These methods change nothing, and a page from another origin cannot read their responses."""
 _PERMISSION_DENIED: Final = 7
 
 
 class Front:
-    """Passes allowed requests on to the gateway, or to the handler of all other paths."""
+    """Enforces --host-whitelist and --cors, then passes a request to the gateway or the
+    fallback.
+    """
 
     def __init__(
         self,
@@ -55,6 +58,7 @@ class Front:
         self._gateway, self._others = gateway, others
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
+        """Forwards a request, or rejects it with 421 (unknown host) or 403 (foreign origin)."""
         host = _host(request.headers.get("host", ""))
         if self._hosts is not None and not exchange.secure and host not in self._hosts:
             text = _MISDIRECTED.format(host)
@@ -77,14 +81,17 @@ class Front:
             self._others(request, exchange)
 
     def _allowed(self, origin: str | None) -> str | None:
-        """What --cors allows, as the header says it."""
+        """Returns the Access-Control-Allow-Origin value for an origin, or None if --cors excludes
+        it.
+        """
         if _EVERY in self._origins:
             return _EVERY
         return origin if origin in self._origins else None
 
     def _is_safe(self, host: str) -> bool:
-        """Whether no attacker can have pointed this name here. Without TLS the name alone tells a
-        page of this member from one that came from elsewhere under the same name.
+        """Returns whether a host name is safe from DNS rebinding.
+
+        Without TLS, only the name distinguishes this member's pages from an attacker's.
         """
         if "." not in host or host in self._names or self._hosts is not None:
             return True
@@ -96,18 +103,20 @@ class Front:
 
 
 def _is_own(origin: str, authority: str) -> bool:
-    """Whether a page comes from the address that it calls; a proxy may have added TLS."""
+    """Returns whether an origin matches the Host header, ignoring the scheme: a proxy may
+    add TLS.
+    """
     return bool(authority) and origin.partition("://")[2] == authority
 
 
 def _refusal(origin: str) -> HttpResponse:
-    text = f"a page of {origin} may not call this member: allow it with --cors={origin}"
+    text = f"cross-origin request from {origin} is not allowed: allow it with --cors={origin}"
     body = json.dumps({"code": _PERMISSION_DENIED, "message": text}).encode()
     return HttpResponse(403, body, "application/json")
 
 
 def _host(authority: str) -> str:
-    """The host of an authority, without its port: "h:1" gives h, "[::1]:1" gives ::1."""
+    """Strips the port from an authority: "h:1" gives "h", and "[::1]:1" gives "::1"."""
     name, colon, port = authority.rpartition(":")
     if colon and port.isdigit() and (":" not in name or name.endswith("]")):
         authority = name

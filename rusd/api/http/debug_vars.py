@@ -1,4 +1,4 @@
-"""/debug/vars: how this member was started, and its part in Raft, under etcd's names."""
+"""The /debug/vars endpoint: the command line, file descriptor limit and Raft status, as in etcd."""
 
 import json
 import resource
@@ -26,7 +26,7 @@ _STATES: Final = {
 
 
 def variables(raw: RawNode) -> HttpHandler:
-    """The page of one member: a line a variable, as Go writes them."""
+    """Returns the /debug/vars handler, which prints one variable per line like Go's expvar."""
     found: dict[str, Callable[[], object]] = {
         "cmdline": lambda: sys.orig_argv,
         "file_descriptor_limit": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],

@@ -1,6 +1,7 @@
-"""Reads JSON into protobuf messages, as strictly as etcd's gateway. protobuf's `json_format`
-accepts values that etcd refuses: letters that are no base64, a list for a message, `true` for an
-enum.
+"""Parses JSON into protobuf messages, as strictly as etcd's gateway.
+
+protobuf's `json_format` accepts values that etcd rejects: invalid base64, a list for a message, and
+`true` for an enum.
 """
 
 import json
@@ -20,11 +21,11 @@ from rusd.pb.fields import is_repeated
 
 
 class BadJsonError(Exception):
-    """The text is not a valid request."""
+    """A request body is not valid JSON, or does not match the request's message type."""
 
 
 class _Pairs(list[tuple[str, Any]]):
-    """A JSON object: names may repeat."""
+    """A JSON object as a list of (name, value) pairs, which preserves duplicate names."""
 
 
 class _Number(str):
@@ -34,7 +35,7 @@ class _Number(str):
 
 
 def _no_constant(name: str) -> NoReturn:
-    """Refuses NaN and the infinities: Python's `json` reads them, but they are not JSON."""
+    """Rejects NaN and Infinity, which Python's `json` accepts although they are not JSON."""
     raise BadJsonError(f"unexpected {name}")
 
 
@@ -45,18 +46,20 @@ _decoder: Final = json.JSONDecoder(
     parse_constant=_no_constant,
 )
 _DEEPEST: Final = 147
-"""The longest path to a message: that of a put in a transaction in 48 others. protobuf reads no
-message inside more than 100 others, and the answer has one more than the request.
+"""The depth of a put in a transaction nested in 48 others.
+
+protobuf parses at most 100 levels of nesting, and a response has one more than its request.
 """
 _MOST_COMMAS: Final = 50_000
-"""In all messages of a body. Python's `json` lets no other thread run while it reads a message, and
-takes up to 2 µs for each value. A transaction of 10,000 puts has 20,000 commas.
+"""Bounds the number of values in a body. A transaction of 10,000 puts has 20,000 commas.
+
+Python's `json` holds the GIL while it parses a message, for up to 2 µs per value.
 """
 _space: Final = re.compile(r"[ \t\r\n]*").match
 
 
 def messages(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
-    """The requests in `body`, one after the other, serialized; raises BadJsonError."""
+    """Yields each JSON request in `body` as serialized protobuf. Raises `BadJsonError`."""
     if body.count(b",") > _MOST_COMMAS:
         raise BadJsonError(f"the request has more than {_MOST_COMMAS} values")
     text = body.decode("utf-8", "surrogateescape")
@@ -68,7 +71,10 @@ def messages(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
 
 
 def first_message(descriptor: Descriptor, body: bytes) -> bytes:
-    """The first request in `body`, serialized; an empty body is an empty request, as in etcd."""
+    """Returns the first JSON request in `body` as serialized protobuf. Raises `BadJsonError`.
+
+    As in etcd, an empty body is an empty request.
+    """
     return next(messages(descriptor, body), b"")
 
 
@@ -94,7 +100,9 @@ def _message(descriptor: Descriptor, text: str, at: int) -> tuple[bytes, int]:
 
 
 def _fill(message: Message, value: object, depth: int) -> None:
-    """`depth` counts the objects and lists around the value."""
+    """Sets a message's fields from a JSON object. `depth` counts the enclosing objects
+    and lists.
+    """
     if not isinstance(value, _Pairs):
         raise BadJsonError(f"{message.DESCRIPTOR.name} must be an object")
     if depth > _DEEPEST:
@@ -143,7 +151,7 @@ def _set(message: Message, field: FieldDescriptor, content: object, depth: int) 
 def _converted(
     convert: Callable[[FieldDescriptor, Any], object], field: FieldDescriptor, content: object
 ) -> object:
-    """The value of a field; None for an unknown name of an enum."""
+    """Converts a JSON value to a field's type. Returns None for an unknown enum name."""
     try:
         return convert(field, content)
     except (ValueError, TypeError, ArithmeticError):
@@ -151,12 +159,12 @@ def _converted(
 
 
 def _invalid(field: FieldDescriptor, content: object) -> BadJsonError:
-    # repr() of a list may go deeper than Python's stack.
+    # repr() of a deeply nested list could overflow the stack.
     shown = "a list or an object" if isinstance(content, list) else f"{content!r:.80}"
     return BadJsonError(f"invalid value for field {field.json_name}: {shown}")
 
 
-# Each converter takes a value that `json` read, and raises if the field cannot have it.
+# Each converter takes a value from `json`, and raises if it is invalid for the field.
 
 _number: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?").fullmatch
 
@@ -195,7 +203,7 @@ def _string(_field: FieldDescriptor, value: Any) -> str:
 
 
 def _bytes(_field: FieldDescriptor, value: Any) -> bytes:
-    """Base64 of either alphabet, with or without padding; line ends are ignored, as in Go."""
+    """Decodes standard or URL-safe base64, padded or not. As in Go, line breaks are ignored."""
     if type(value) is not str:
         raise ValueError(value)
     url = "-" in value or "_" in value
@@ -230,4 +238,4 @@ _CONVERSIONS: Final[dict[int, Callable[[FieldDescriptor, Any], object]]] = {
     FieldDescriptor.TYPE_BYTES: _bytes,
     FieldDescriptor.TYPE_ENUM: _enum,
 }
-"""By type of field: all that requests have, except messages."""
+"""Converters for every field type that requests use, except messages."""

@@ -1,4 +1,4 @@
-"""Writes protobuf messages as JSON: protobuf's own mapping, with the .proto files' field names."""
+"""Encodes protobuf messages as JSON: the standard mapping, with the .proto files' field names."""
 
 import json
 from typing import Final
@@ -11,15 +11,16 @@ _to_json: Final = json.JSONEncoder(ensure_ascii=False, separators=(",", ":")).en
 
 
 def to_json(descriptor: Descriptor, message: bytes) -> bytes:
-    """A serialized message as JSON. A megabyte of small values takes about 25 ms."""
+    """Converts a serialized message to JSON. A megabyte of small values takes about 25 ms."""
     read = GetMessageClass(descriptor).FromString(message)
     return dumps(MessageToDict(read, preserving_proto_field_name=True))
 
 
 def error_json(code: int, message: str) -> dict[str, object]:
-    """An error as JSON, in the form of google.rpc.Status."""
+    """Returns the JSON object of a google.rpc.Status."""
     return {"code": code, "message": message} if message else {"code": code}
 
 
 def dumps(content: object) -> bytes:
+    """Serializes a value as compact UTF-8 JSON."""
     return _to_json(content).encode()

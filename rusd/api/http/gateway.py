@@ -1,4 +1,4 @@
-"""The JSON gateway: turns HTTP requests below /v3/ into calls of the gRPC services."""
+"""The JSON gateway: translates HTTP requests under /v3/ into calls of the gRPC services."""
 
 from __future__ import annotations
 
@@ -30,20 +30,23 @@ _JSON_TYPE: Final = ("Content-Type", _JSON)
 _METADATA: Final = "grpc-metadata-"
 _OK_HEADERS: Final[HeaderFields] = (("Grpc-Metadata-Content-Type", "application/grpc"),)
 _LARGE: Final = 32 * 1024
-"""Bytes; reading or writing so much JSON takes about a millisecond."""
+"""JSON above this size is converted on a thread. This much takes about a millisecond."""
 
 _MOST_WAITING: Final = 1024 * 1024
-"""Bytes of a stream's messages that may wait for the thread; with more, the service has to wait."""
+"""A stream is congested once this much of its output is waiting to be converted to JSON."""
 
 
 class Gateway:
+    """Serves the gRPC API as JSON over HTTP, compatible with etcd's gRPC gateway."""
+
     def __init__(self, calls: Loopback, background: Executor, max_message_bytes: int) -> None:
-        """Large JSON is read and written on `background`."""
+        """Large JSON bodies are converted on the executor `background`."""
         self._calls, self._max_message_bytes = calls, max_message_bytes
         self._background = background
         self._loop = asyncio.get_running_loop()
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
+        """Translates one HTTP request into a gRPC call, and writes its result to `exchange`."""
         # The prefix used before etcd 3.4, which 3.5 still accepts.
         route = ROUTES.get(request.path.replace("/v3beta/", "/v3/", 1))
         if route is None:
@@ -60,7 +63,9 @@ class Gateway:
                 self._read(route, head, request.body, exchange)
 
     def off_loop(self, size: int, work: Callable[[], T], done: Callable[[T], None]) -> None:
-        """Calls `done` with the result of `work`, which runs on a thread if `size` is large."""
+        """Calls `done` with the result of `work`, which runs on a thread if `size` bytes
+        is large.
+        """
         if size <= _LARGE:
             done(work())
             return
@@ -82,30 +87,31 @@ class Gateway:
             _Lines(self, exchange, route.response).open(self._calls, head, body)
         else:
             answer = _Answer(self, exchange, route.response)
-            # Logins of different clients must not wait for each other's guesses.
+            # Pass the address on, so that one client's password guesses do not delay others'
+            # logins.
             origin = Origin(remote=exchange.remote)
             answer.call = self._calls.call(head, body.messages[0], answer.answered, origin)
 
 
 class Body:
-    """The messages in a request's body. They are read a few at a time: there may be a million."""
+    """Parses the messages of a request body incrementally, since there may be a million."""
 
     SLICE: Final = 0.001
-    """Seconds of reading after which the next messages are left for later."""
+    """How long one call of `parse_more` runs."""
 
     def __init__(self, descriptor: Descriptor, body: bytes, most: int, *, several: bool) -> None:
-        """`most` is the largest message in bytes. Without `several`, only the first one is read."""
+        """Unless `client_streaming` is set, only the first message is parsed."""
         self._unread = messages(descriptor, body) if several else _first(descriptor, body)
         self._most = most
         self.size = len(body)
         self.messages: deque[bytes] = deque()
-        """The messages that were read, and not taken."""
+        """Messages that are parsed but not yet consumed."""
         self.error: Status | None = None
-        """Why there is no further message; None if the body is simply over."""
+        """The error that ended parsing, if any."""
         self.over = False
 
     def go_on(self) -> None:
-        """Reads the next messages. May be called on a thread."""
+        """Parses further messages for one time slice. May run on another thread."""
         until = monotonic() + self.SLICE
         try:
             for message in self._unread:
@@ -122,7 +128,7 @@ class Body:
 
 
 class _Requests:
-    """Gives a streaming service the messages of a body, as fast as its client reads."""
+    """Feeds a body's messages to a streaming service, as fast as the client reads the responses."""
 
     def __init__(
         self, gateway: Gateway, body: Body, stream: LoopbackStream, rotation: Rotation
@@ -130,17 +136,17 @@ class _Requests:
         self._gateway, self._body, self.stream = gateway, body, stream
         self._rotation = rotation
         self._busy = False
-        """The body is being read, or its end was told."""
+        """True while more of the body is being parsed, and after the stream was half-closed."""
 
     def go_on(self) -> None:
-        """Continues, after the client has read, or more of the body was read."""
+        """Resumes after the client has read responses, or more of the body has been parsed."""
         while self._rotation.has_time():
             if not self.handle_next():
                 return
         self._rotation.wait(self)
 
     def handle_next(self) -> bool:
-        """Hands over one message; for the rotation."""
+        """Passes one message to the service, and returns whether another is ready."""
         stream, body = self.stream, self._body
         if self._busy or stream.closed or stream.congested:
             return False
@@ -150,7 +156,7 @@ class _Requests:
             return True
         self._busy = True
         if body.over:
-            # As in etcd, a message that is no valid JSON ends the requests, not the answers.
+            # As in etcd, invalid JSON ends the request stream but not the response stream.
             stream.half_close()
         else:
             self._gateway.off_loop(body.size, body.go_on, self._read)
@@ -162,6 +168,8 @@ class _Requests:
 
 
 class _Answer:
+    """Writes the result of a unary call as an HTTP response."""
+
     def __init__(self, gateway: Gateway, exchange: HttpExchange, response: Descriptor) -> None:
         self._gateway, self._exchange, self._response = gateway, exchange, response
         self.call: Handle | None = None
@@ -185,14 +193,16 @@ class _Answer:
 
 
 class _Lines:
-    """Answers a streaming call: one line for each message, and one for the error if it fails."""
+    """Writes a server stream as newline-delimited JSON: one line per message, and one for
+    an error.
+    """
 
     def __init__(self, gateway: Gateway, exchange: HttpExchange, response: Descriptor) -> None:
         self._gateway, self._exchange, self._response = gateway, exchange, response
         self._requests: _Requests | None = None
         self._begun = False
         self._waiting: deque[bytes] = deque()
-        """Messages that wait until the thread has written the one before them."""
+        """Messages queued behind the one that is being converted to JSON."""
         self._waiting_bytes = 0
         self._busy = False
         self._ending: list[Status | None] = []
@@ -231,7 +241,7 @@ class _Lines:
             self._requests.go_on()
 
     def _go_on(self) -> None:
-        """Writes the waiting messages in order, then the end."""
+        """Writes the queued messages in order, and then the end of the stream."""
         while self._waiting and not self._busy:
             message = self._waiting.popleft()
             self._busy = True
@@ -268,6 +278,7 @@ class _Lines:
 
 
 def respond(exchange: HttpExchange, status: Status) -> None:
+    """Sends a gRPC error as a JSON response, with the corresponding HTTP status."""
     body = dumps(error_json(status.code, status.message))
     if status.code == Code.UNAUTHENTICATED:
         exchange.headers.append(("Www-Authenticate", status.message))
@@ -279,7 +290,10 @@ def _first(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
 
 
 def _head(route: Route, request: HttpRequest) -> RequestHead:
-    """With the token, the `Grpc-Metadata-` headers and the timeout. Raises ValueError."""
+    """Builds the gRPC headers from Authorization, `Grpc-Metadata-*` and Grpc-Timeout.
+
+    Raises ValueError for an invalid timeout.
+    """
     headers = request.headers
     metadata = {
         name.removeprefix(_METADATA).encode("latin-1"): value.encode("latin-1")

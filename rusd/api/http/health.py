@@ -1,4 +1,4 @@
-"""/health, /livez and /readyz: test whether this member works, with reads like a client's."""
+"""The /health, /livez and /readyz endpoints, compatible with etcd's."""
 
 import json
 from collections import Counter
@@ -20,16 +20,18 @@ from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
 Done = Callable[[str], None]
-"""Called once with the reason why a check failed, "" when it succeeded."""
+"""Called once with the reason why a check failed, or with "" if it passed."""
 
 Check = Callable[[Done], None]
 
 _ALARMS: Final = ((NOSPACE, "NOSPACE"), (CORRUPT, "CORRUPT"))
 _DISK_SPACE: Final = "disk_space"
-"""etcd lacks this check. `verbose` lists it only when it fails, to answer as etcd."""
+"""A check that etcd lacks. To match etcd's output, `verbose` lists it only when it fails."""
 
 
 class Checks:
+    """Serves a running member's health endpoints, and counts their results for metrics."""
+
     def __init__(
         self,
         keyspace: Keyspace,
@@ -46,13 +48,14 @@ class Checks:
         self._alarms, self._replica = alarms, replica
         self._reads, self._damage = reads, damage
         self.answers: Counter[bool] = Counter()
-        """How often /health answered true, and false."""
+        """The number of healthy (True) and unhealthy (False) /health responses."""
         self.results: dict[tuple[str, str], bool] = {}
-        """By path (without the slash) and check: whether the check succeeded the last time."""
+        """Whether each check passed when it last ran, by (endpoint name, check name)."""
         self.outcomes: Counter[tuple[str, str, bool]] = Counter()
-        """By path, check and result: how often the check had this result."""
+        """The number of runs by (endpoint name, check name, passed)."""
 
     def routes(self) -> dict[str, HttpHandler]:
+        """Returns the HTTP handlers by path, including one path per individual check."""
         serializable: tuple[str, Check] = ("serializable_read", self._serializable_read)
         checks: dict[str, tuple[tuple[str, Check], ...]] = {
             "livez": (serializable,),
@@ -68,7 +71,7 @@ class Checks:
         for path, of_path in checks.items():
             routes[f"/{path}"] = partial(self._checks, path, of_path)
             for check in of_path:
-                # On a path of its own, `exclude` leaves nothing out.
+                # The path of an individual check ignores `exclude`.
                 routes[f"/{path}/{check[0]}"] = partial(self._run, path, (check,))
         return {path: get_only(handle) for path, handle in routes.items()}
 
@@ -92,7 +95,7 @@ class Checks:
         if self._replica.divergence is not None and "CORRUPT" not in excluded:
             done(f"ALARM CORRUPT: {self._conflict() or errors.DIVERGED.message}")
             return
-        # kubeadm's liveness probe excludes NOSPACE: a restart of the member makes no room.
+        # kubeadm's liveness probe excludes NOSPACE, since a restart frees no disk space.
         if self._replica.no_room is not None and "NOSPACE" not in excluded:
             done("NO ROOM FOR THE LOG")
         elif serializable:
@@ -152,7 +155,7 @@ class Checks:
 
     def _data_corruption(self, done: Done) -> None:
         if self._damage.found:
-            done("a damaged file was read")
+            done("a read detected a corrupt data file")
         elif self._replica.divergence is not None:
             done(errors.DIVERGED.message)
         else:
@@ -167,9 +170,9 @@ class Checks:
 
 
 def starting(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
-    """Returns the handlers, by path, of a process that is alive but has not opened its member.
+    """Returns the HTTP handlers, by path, to use before the process has opened its member.
 
-    `status` returns why it waits (empty if it does not), and whether that needs an operator.
+    `status` returns why startup is waiting (empty if it is not), and whether an operator must act.
     """
 
     def handle(request: HttpRequest, exchange: HttpExchange) -> None:

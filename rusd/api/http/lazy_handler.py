@@ -1,4 +1,4 @@
-"""Loads a handler on a thread, when the first request for it comes."""
+"""Loads an HTTP handler on a thread when its first request arrives."""
 
 import asyncio
 from collections.abc import Callable
@@ -11,7 +11,7 @@ _FAILED: Final = HttpResponse(500, b"internal error\n")
 
 
 class LateHandler:
-    """Passes requests to the handler that it loads; earlier requests wait until it is loaded."""
+    """An HTTP handler that loads the real handler on first use, and queues requests meanwhile."""
 
     def __init__(
         self,
@@ -19,15 +19,18 @@ class LateHandler:
         threads: Executor,
         failed: Callable[[Exception], None],
     ) -> None:
-        """`load` runs on a thread, and returns a function that makes the handler on the event loop.
-        `failed` gets the error if either raises; the next request tries again.
+        """`load` runs on a thread, and returns a factory that then creates the handler on the event
+        loop.
+
+        If either raises, `on_error` gets the exception and the next request tries again.
         """
         self._load, self._threads, self._failed = load, threads, failed
         self._handler: HttpHandler | None = None
         self._waiting: list[tuple[HttpRequest, HttpExchange]] = []
-        """At most one request of each connection, or of each stream with HTTP/2."""
+        """Holds at most one request per HTTP/1 connection or HTTP/2 stream."""
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
+        """Passes a request to the handler, or queues it until the handler is loaded."""
         if self._handler is not None:
             self._handler(request, exchange)
             return

@@ -1,4 +1,4 @@
-"""The HTTP pages of the client port, by path, beside those of the gateway."""
+"""Routes the client port's HTTP requests by path, apart from those for the JSON gateway."""
 
 import json
 from collections.abc import Mapping
@@ -11,13 +11,16 @@ _NOT_FOUND: Final = HttpResponse(404, b"404 page not found\n")
 
 
 class Http:
-    """Hands a request to the handler of its path; answers 404 when there is none."""
+    """Dispatches an HTTP request to the handler for its path."""
 
     def __init__(self, routes: Mapping[str, HttpHandler]) -> None:
-        """A path that ends with a slash, such as "/console/", stands for all paths below it."""
+        """A top-level path that ends in a slash, such as "/console/", matches all paths
+        under it.
+        """
         self._routes = routes
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
+        """Calls the handler for the request's path, or responds with 404."""
         path = request.path
         route = self._routes.get(path) or self._routes.get(path[: path.find("/", 1) + 1])
         if route is None:
@@ -27,7 +30,7 @@ class Http:
 
 
 def get_only(handle: HttpHandler) -> HttpHandler:
-    """Refuses all methods except GET, even HEAD, as etcd does on these paths."""
+    """Wraps a handler to reject every method but GET with 405. As in etcd, that includes HEAD."""
 
     def guarded(request: HttpRequest, exchange: HttpExchange) -> None:
         if request.method == "GET":
@@ -41,7 +44,9 @@ def get_only(handle: HttpHandler) -> HttpHandler:
 
 
 def browsers_to(place: str) -> HttpHandler:
-    """Leads browsers to a page. Other programs get 404, as from etcd."""
+    """Returns a handler that redirects browsers to `location`. Other clients get 404, as
+    from etcd.
+    """
 
     def lead(request: HttpRequest, exchange: HttpExchange) -> None:
         if request.method == "GET" and "text/html" in request.headers.get("accept", ""):
@@ -54,7 +59,7 @@ def browsers_to(place: str) -> HttpHandler:
 
 @get_only
 def version(_: HttpRequest, exchange: HttpExchange) -> None:
-    """/version: the server's version and the cluster's; the latter is the storage version, too."""
+    """Serves /version. The storage version is the same as the cluster version."""
     cluster = rusd.CLUSTER_VERSION
     versions = {"etcdserver": rusd.ETCD_VERSION, "etcdcluster": cluster, "storage": cluster}
     body = json.dumps(versions, separators=(",", ":")).encode()

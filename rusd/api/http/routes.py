@@ -92,7 +92,7 @@ _PATHS: Final = {
 
 
 class Route(NamedTuple):
-    """The gRPC method that a path calls."""
+    """The gRPC method behind a gateway path, with its message types and streaming mode."""
 
     method: bytes
     """As in gRPC's `:path` header: "/package.Service/Method"."""
@@ -120,4 +120,4 @@ def _routes() -> Mapping[str, Route]:
 
 
 ROUTES: Final = _routes()
-"""By path. The caller replaces "/v3beta/", which etcd 3.5 still accepts, with "/v3/"."""
+"""The routes by HTTP path. The caller replaces the prefix "/v3beta/" with "/v3/"."""

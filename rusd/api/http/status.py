@@ -1,4 +1,4 @@
-"""gRPC's codes as HTTP statuses, as etcd's gateway maps them."""
+"""Maps gRPC status codes to HTTP status codes, as etcd's gateway does."""
 
 from collections.abc import Mapping
 from typing import Final

@@ -1,4 +1,4 @@
-"""The wire's side of a streaming call, recorded, and a service's side."""
+"""Recording fakes for both sides of a gRPC stream: the transport and the service's handler."""
 
 import asyncio
 from collections.abc import Sequence
@@ -11,12 +11,16 @@ from tests.unit.running import SECONDS, Recorder
 
 
 class RecordedStream:
-    """Keeps the messages sent to it; `congested` makes it a client that does not read."""
+    """A server stream that records what is sent. Set `congested` to model a client that does not
+    read.
+    """
 
     def __init__(
         self, metadata: dict[bytes, bytes] | None = None, common_name: str | None = None
     ) -> None:
-        """A client with these headers, and with a name in its certificate."""
+        """`metadata` has the call's headers, and `common_name` is that of the client's
+        certificate.
+        """
         self.head = RequestHead(b"", metadata or {})
         self.connection = Recorder()
         self.connection.common_name = common_name
@@ -27,7 +31,9 @@ class RecordedStream:
         self._changed = asyncio.Event()
 
     def send(self, *parts: bytes) -> None:
-        """Ignores messages after the end, as the wire does."""
+        """Records a message. Like the real transport, it ignores messages after the stream has
+        ended.
+        """
         if not self.ended:
             self.sent.append(b"".join(parts))
             self._changed.set()
@@ -42,7 +48,7 @@ class RecordedStream:
             self._changed.set()
 
     async def messages(self, count: int) -> list[bytes]:
-        """Waits for so many messages since the start."""
+        """Waits until `count` messages are recorded, and returns all of them."""
         async with asyncio.timeout(SECONDS):
             while len(self.sent) < count:
                 self._changed.clear()
@@ -59,7 +65,7 @@ class RecordedStream:
 
 
 class Handler:
-    """Keeps what a service's half of a stream is told."""
+    """A stream handler that records its callbacks."""
 
     def __init__(self) -> None:
         self.heard: list[Any] = []

@@ -1,4 +1,4 @@
-"""A member's gate, and behind it methods that answer with the name of their caller."""
+"""A member's admission interceptor in front of stub methods that respond with the caller's name."""
 
 import logging
 from typing import Any, Final, cast
@@ -25,14 +25,14 @@ SECRET = "/etcdserverpb.Later/NotInTheTable"
 WATCH, SNAPSHOT = "/etcdserverpb.Watch/Watch", "/etcdserverpb.Maintenance/Snapshot"
 
 WITHOUT: Final[dict[bytes, bytes]] = {}
-"""Headers of a client that asks for nothing special."""
+"""The metadata of a call without a token that does not require a leader."""
 SERVED: Final = b"served"
-"""The answer to a caller without a name."""
+"""The stub methods' response to an anonymous caller."""
 ELECTION_TIMEOUT: Final = 0.05
 
 
 class Gated:
-    """A member's methods behind its gate."""
+    """Stub methods behind a member's admission interceptor."""
 
     def __init__(self, member: Running) -> None:
         self.opened: list[Handler] = []
@@ -67,7 +67,9 @@ class Gated:
     def start(
         self, path: str, message: bytes, *metadata: dict[bytes, bytes], name: str | None = None
     ) -> Recorder:
-        """Makes calls that arrive together, from a client with a name in its certificate."""
+        """Starts one call per metadata in a single batch. `name` is the client
+        certificate's name.
+        """
         recorder = Recorder()
         recorder.common_name = name
         for tag, each in enumerate(metadata):
@@ -79,6 +81,6 @@ class Gated:
     async def call(
         self, path: str, message: bytes, *metadata: dict[bytes, bytes], name: str | None = None
     ) -> list[Any]:
-        """The answers to calls that arrive together."""
+        """Makes a batch of calls like `start`, and returns their results."""
         recorder = self.start(path, message, *metadata, name=name)
         return [await recorder.answer(tag) for tag in range(len(metadata))]

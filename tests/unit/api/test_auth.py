@@ -1,4 +1,4 @@
-"""rusd/api/auth.py. Codes and texts are etcd's, as asked with etcdctl 3.5.30."""
+"""The Auth service. Codes and messages are etcd's, as observed with etcdctl 3.5.30."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -57,7 +57,7 @@ class Service:
         }
 
     async def ask(self, request: Any, user: str | None = None) -> Any:
-        """The response, or the status that the call failed with. With a user, as that one."""
+        """Makes a call, as `user` if given, and returns the response or the error status."""
         caller = Calling(None if user is None else self.store.identity(user))
         answer = await self.member.ask(request, caller)
         if not isinstance(answer, Status):
@@ -98,7 +98,9 @@ ENABLE = AuthEnableRequest()
 async def test_a_password_is_hashed_here_and_a_clients_own_hash_is_not_taken(
     tmp_path: Path,
 ) -> None:
-    """While etcd 3.5 takes it where the password is empty, against its own documentation."""
+    """Etcd 3.5 accepts the client's hash if the password is empty, contrary to its
+    documentation.
+    """
     async with serving(tmp_path) as service:
         planted = bcrypt.hashpw(b"planted", bcrypt.gensalt(CHEAP)).decode()
         await service.do(
@@ -130,7 +132,7 @@ async def test_a_password_is_hashed_here_and_a_clients_own_hash_is_not_taken(
             AuthUserChangePasswordRequest(name="nobody", password=TOO_LONG),
         ):
             for user in (None, "root"):
-                assert await service.ask(request, user) == too_long, "before all else"
+                assert await service.ask(request, user) == too_long, "the length is checked first"
 
 
 async def test_only_who_may_set_a_password_has_it_hashed(
@@ -204,7 +206,7 @@ async def test_beyond_what_bcrypt_gets_through_logins_are_refused_at_once(tmp_pa
             await until(lambda: len(service.passwords._callers) == 5 * THREADS, "all wait")
             login([call(guesser, 99, guess)])
             assert guesser.answers == {99: errors.TOO_MANY_LOGINS}
-            # Logins from elsewhere, and what administrators do, are not refused for that.
+            # Logins from other addresses and administrators' requests are still admitted.
             others = [
                 asyncio.ensure_future(work)
                 for work in (
@@ -212,15 +214,17 @@ async def test_beyond_what_bcrypt_gets_through_logins_are_refused_at_once(tmp_pa
                     service.ask(AuthUserAddRequest(name="x", password="x"), "root"),
                 )
             ]
-            await until(lambda: len(guesser.answers) == 3, "the newest guesses made room")
-            # Requests that need no bcrypt go on.
+            await until(lambda: len(guesser.answers) == 3, "the newest guesses are evicted")
+            # Requests that need no bcrypt are not delayed.
             await service.do(AuthRoleAddRequest(name="x"), user="root")
         for answer in await asyncio.gather(*others):
             assert not isinstance(answer, Status)
 
 
 async def test_a_password_that_is_set_again_ends_no_login(tmp_path: Path) -> None:
-    """Playbooks do so at each run; logins, watches and leases go on."""
+    """Configuration management does this on every run; logins, watches and leases must
+    survive it.
+    """
     async with serving(tmp_path) as service:
         await service.do(*ROOT, *ALICE, ENABLE)
         token = (await service.log_in("alice", "secret")).token
@@ -237,7 +241,7 @@ async def test_a_password_that_is_set_again_ends_no_login(tmp_path: Path) -> Non
 
 
 async def test_a_login_without_a_leader_is_one_to_try_again(tmp_path: Path) -> None:
-    """Go's client ends its watches after a login that failed with one of etcd's own texts."""
+    """Go's client cancels its watches if a login fails with one of etcd's own messages."""
     async with three(tmp_path, PipelineLimits(request_timeout=0.2)) as trio:
         member = await trio.depose(1)
         answer = await member.ask(AuthenticateRequest(name="root", password="root"))
@@ -246,7 +250,7 @@ async def test_a_login_without_a_leader_is_one_to_try_again(tmp_path: Path) -> N
 
 
 class Signing(NoTokens):
-    """Signs with a name; without one only verifies."""
+    """A fake token provider that signs with a string key, or is verify-only if the key is empty."""
 
     def __init__(self, key: str) -> None:
         self._key = key

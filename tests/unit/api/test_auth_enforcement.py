@@ -1,4 +1,4 @@
-"""The services' answers to each user while auth is on: reads, watches and leases."""
+"""Reads, watches and leases enforce each user's permissions while auth is enabled."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -33,11 +33,11 @@ from tests.unit.users import BOTH, READ, RIGHTS, WRITE, Calling, Users
 EVERYBODY = (None, *RIGHTS, "root")
 READERS = {"reader", "both", "root"}
 FREE, OF_A, OF_Z = 1, 2, 3
-"""Leases: without keys, with the key a, with the key z."""
+"""Lease IDs: one without keys, one with the key a, and one with the key z."""
 
 
 class Client(RecordedStream):
-    """A stream of a user, known by certificate or by token."""
+    """A stream of a user who authenticates by certificate or token."""
 
     def __init__(self, user: str | None, token: bytes | None = None) -> None:
         super().__init__(None if token is None else {b"token": token}, user)
@@ -50,7 +50,7 @@ class Client(RecordedStream):
 
 
 class Connection(Calling):
-    """A connection of a user, known by certificate or by token."""
+    """A connection of a user who authenticates by certificate or token."""
 
     def __init__(
         self, user: str | None, identity: Identity | None, token: bytes | None = None
@@ -65,7 +65,7 @@ class Connection(Calling):
 
 
 class Fixed(NoTokens):
-    """Tokens that stand for one identity for ever, as a JSON web token does."""
+    """A token provider that resolves every token to one fixed identity, like a JWT."""
 
     def __init__(self, identity: Identity) -> None:
         self._identity = identity
@@ -97,13 +97,13 @@ class Scene:
     async def ask(
         self, method: Callable[[list[Call]], None], user: str | None, request: Any
     ) -> bytes | Status:
-        """The answer to a unary call."""
+        """Makes a unary call as `user`, and returns its result."""
         caller = Connection(user, self.users.identity(user))
         method([caller.call(request.SerializeToString())])
         return await caller.answer()
 
     def watch(self, client: Client, **create: Any) -> WatchResponse:
-        """Creates a watcher; the answer to that."""
+        """Creates a watcher, and returns the response to the create request."""
         if client.handler is None:
             (method,) = self.watches.methods()
             client.handler = method.open(client.stream)
@@ -113,7 +113,9 @@ class Scene:
         return response
 
     def keep_alive(self, client: Client, lease: int) -> list[int | Status | None]:
-        """TTLs that were answered to it, or how the stream ended."""
+        """Renews a lease, and returns the TTLs received, followed by the stream's final status if
+        any.
+        """
         if client.handler is None:
             client.handler = self.leases.open_keep_alive(client.stream)
         client.handler.message(LeaseKeepAliveRequest(ID=lease).SerializeToString())
@@ -150,7 +152,7 @@ async def test_calls_that_come_together_are_each_answered_for_who_asks(tmp_path:
     async with acting(tmp_path) as scene:
         callers = [Connection(user, scene.users.identity(user)) for user in EVERYBODY]
         message = RangeRequest(key=b"a").SerializeToString()
-        for _ in range(2):  # the second time, the users' rights are known already
+        for _ in range(2):  # the second round uses cached permissions
             scene.kv.range([caller.call(message) for caller in callers])
         for user, caller in zip(EVERYBODY, callers, strict=True):
             answer = await caller.answer()
@@ -206,7 +208,7 @@ async def test_a_watcher_ends_with_the_right_to_its_range_and_others_go_on(tmp_p
         assert [event.kv.key for each in reader.responses() for event in each.events] == [b"a"]
         seen = both.responses()
         assert [event.kv.key for each in seen for event in each.events] == [b"p"]
-        # A right that is narrower, and one that is for writing alone, are none.
+        # Neither a narrower permission nor a write-only one is enough.
         await scene.users.grant("both", READ, b"p", b"p9")
         await scene.users.revoke("both", b"p", b"q")
         assert [each.watch_id for each in both.responses()] == [5]
@@ -218,7 +220,7 @@ async def test_a_watcher_ends_with_the_right_to_its_range_and_others_go_on(tmp_p
 
 
 async def test_nothing_is_seen_of_what_is_written_after_a_right_has_gone(tmp_path: Path) -> None:
-    """Not even when both come with one entry."""
+    """This holds even if the put and the revocation are in the same log entry."""
     async with acting(tmp_path) as scene:
         client = Client("both")
         scene.watch(client, key=b"a")
@@ -265,7 +267,7 @@ async def test_watches_and_keep_alives_from_before_auth_was_on_end_unless_their_
         assert scene.keep_alive(busy, OF_Z) == [1000]
         assert scene.keep_alive(known, OF_Z) == [1000]
         await scene.users.enable()
-        # Its client may have a password, for which there was no use before.
+        # These clients may have a password that they had no reason to use before.
         assert nobody.ended == idle.ended == busy.ended == [errors.LOGIN_ENDED]
         assert not nobody.sent
         assert [each.canceled for each in user.responses()] == [True]
@@ -277,8 +279,9 @@ async def test_watches_and_keep_alives_from_before_auth_was_on_end_unless_their_
 async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
     tmp_path: Path,
 ) -> None:
-    """A user logs in once for a stream: the token may expire, or auth be off for a while. etcd
-    refuses new watchers on an old stream, and Go's client takes that for final.
+    """A stream authenticates once, so it survives token expiry and auth being disabled for a while.
+
+    etcd rejects new watchers on such a stream, which Go's client treats as permanent.
     """
     async with acting(tmp_path) as scene:
         member, now = scene.member, 0.0
@@ -294,7 +297,7 @@ async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
         now = 1000.0
         await scene.users.disable()
         await scene.users.enable()
-        await asyncio.sleep(0.15)  # longer than a token is known for without a look
+        await asyncio.sleep(0.15)  # longer than the token cache's TTL
         assert scene.watch(Client(None, token), key=b"a").canceled, "it has expired"
         assert not scene.watch(client, key=b"a").canceled
         assert scene.keep_alive(alive, OF_A) == [1000]

@@ -1,4 +1,4 @@
-"""rusd/api/authenticator.py and access.py: callers and their rights, at a member's gate."""
+"""Authentication of calls by token and certificate, and the access levels of methods."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -45,7 +45,7 @@ class Scene(Gated):
         authority.activate_tokens(self.tokens)
 
     def log_in(self, user: str, letters: str = "letters") -> bytes:
-        """A token of a user."""
+        """Registers a simple token for a user, and returns it."""
         index = self.member.replica.applied_index
         self.tokens.add(Login(user, digest(letters), b""), index)
         return f"{letters}.{index}".encode()
@@ -85,7 +85,9 @@ async def test_a_token_tells_who_calls_in_either_header(tmp_path: Path) -> None:
             ({}, SERVED),
         ):
             assert await scene.ask(PUT, metadata) == expected, metadata
-        assert await scene.ask(AUTHENTICATE, {b"token": b"no"}) == SERVED, "it is asked to tell"
+        assert await scene.ask(AUTHENTICATE, {b"token": b"no"}) == SERVED, (
+            "a login ignores an invalid token"
+        )
 
 
 async def test_a_certificate_tells_who_calls_where_no_token_does(tmp_path: Path) -> None:
@@ -96,7 +98,7 @@ async def test_a_certificate_tells_who_calls_where_no_token_does(tmp_path: Path)
         assert await scene.ask(PUT, {b"token": b"no"}, "writer") == errors.INVALID_AUTH_TOKEN
         assert await scene.ask(PUT, {}, "") == SERVED
         gateway = {b"grpcgateway-accept": b"*/*"}
-        assert await scene.ask(PUT, gateway, "root") == SERVED, "it is not its own right it uses"
+        assert await scene.ask(PUT, gateway, "root") == SERVED, "a gateway's certificate is ignored"
         assert await scene.ask(DEFRAGMENT, {}, "root") == b"root"
         assert await scene.ask(DEFRAGMENT, {}, "unknown") == errors.PERMISSION_DENIED
 
@@ -105,7 +107,7 @@ async def test_nothing_is_asked_while_auth_is_off(tmp_path: Path) -> None:
     async with gated(tmp_path) as scene:
         assert scene.turn.gate is not None
         await scene.users.disable()
-        assert scene.turn.gate is None, "nothing is paid"
+        assert scene.turn.gate is None, "calls bypass the interceptor"
         for path in (PUT, STATUS, DEFRAGMENT, SECRET):
             assert await scene.ask(path, {b"token": b"no"}, "root") == SERVED
         assert scene.open(SNAPSHOT, {b"token": b"no"})[0].ended == []
@@ -126,7 +128,7 @@ async def test_a_token_counts_until_it_has_expired(
         for _ in range(3):
             scene.clock.now += TTL - 1
             now += TTL - 1
-            assert await scene.ask(PUT, metadata) == b"both", "use keeps it"
+            assert await scene.ask(PUT, metadata) == b"both", "each use extends the TTL"
         scene.clock.now += TTL
         now += TTL
         assert await scene.ask(PUT, metadata) == errors.INVALID_AUTH_TOKEN
@@ -183,14 +185,14 @@ async def test_a_call_waits_for_no_token_for_long(
         token = {b"token": f"letters.{ahead}".encode()}
         calls = [scene.start(PUT, b"", token) for _ in range(5)]
         far = scene.start(PUT, b"", {b"token": b"letters.99999999"})
-        await until(lambda: far.answers, "one that cannot be is refused at once")
+        await until(lambda: far.answers, "an implausible index is rejected immediately")
         assert [bool(each.answers) for each in calls] == [False, False, True, True, True]
         for each in (*calls, far):
             assert await each.answer(0) == errors.INVALID_AUTH_TOKEN
 
 
 def test_the_table_has_every_method() -> None:
-    """So that none is root's alone because it was forgotten, and none has a name that is wrong."""
+    """A forgotten or misspelled method would silently require root."""
     assert set(NEEDS) == set(METHODS)
 
 

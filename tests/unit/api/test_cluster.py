@@ -1,4 +1,4 @@
-"""rusd/api/cluster.py. Codes and texts are etcd's, as asked with etcdctl 3.5.30."""
+"""The Cluster service. Codes and messages are etcd's, as observed with etcdctl 3.5.30."""
 
 import asyncio
 from pathlib import Path
@@ -36,7 +36,7 @@ from tests.unit.trio import Trio
 
 
 async def test_a_change_is_answered_with_the_members_after_it(tmp_path: Path) -> None:
-    """And with no revision, as in etcd."""
+    """As in etcd, the response header has no revision."""
     async with running(tmp_path) as member:
 
         async def ask(request: Any) -> Any:

@@ -1,6 +1,6 @@
-"""Locks and elections of a running member: calls that wait, and how they end.
+"""How waiting Lock and Election calls end, on a running member.
 
-`tests/compat/test_locks.py` compares them with etcd's.
+`tests/compat/test_locks.py` compares these services with etcd's.
 """
 
 import asyncio
@@ -60,7 +60,7 @@ class Scene:
         return self.call("/v3lockpb.Lock/Lock", *requests)
 
     async def locked(self) -> Client:
-        """Another client, which waits for a lock that somebody has."""
+        """Returns a client that is waiting for a lock held by another."""
         holder, _ = self.lock(FIRST)
         await until(lambda: holder.answers, "the lock")
         waiting, _ = self.lock(SECOND)
@@ -76,7 +76,7 @@ async def serving(directory: Path) -> AsyncIterator[Scene]:
 
 
 async def test_who_goes_while_its_key_is_written_leaves_none_behind(tmp_path: Path) -> None:
-    """A key that was there before belongs to another call of the same lease."""
+    """A key that already existed is kept: it belongs to another call with the same lease."""
     async with serving(tmp_path) as scene:
         member = scene.member
         member.replica.inline_sync_bytes = -1
@@ -87,7 +87,7 @@ async def test_who_goes_while_its_key_is_written_leaves_none_behind(tmp_path: Pa
                 await until(lambda holder=holder: holder.answers, "the lock")
             disk.stop()
             _, stream = scene.lock(FIRST)
-            await until(disk.waiting.is_set, "its key is on the way")
+            await until(disk.waiting.is_set, "its key is being written")
             stream.cancel()
             disk.go_on()
             for _ in range(3):
@@ -105,13 +105,13 @@ async def test_a_call_has_one_message(tmp_path: Path) -> None:
 
 
 async def test_who_waits_is_told_when_it_waits_in_vain(tmp_path: Path) -> None:
-    """When the member stops, and when the watch for its turn has failed: its place is free then."""
+    """A waiter fails if its watch fails, which also removes its key, or if the member stops."""
     async with serving(tmp_path) as scene:
         waiting = await scene.locked()
         scene.member.services.watch.stop()
         await until(lambda: waiting.ended, "the end")
         assert waiting.ended == [Status(Code.UNKNOWN, errors.STOPPED.message)]
-        await until(lambda: b"l/6" not in scene.keys, "it has left its place")
+        await until(lambda: b"l/6" not in scene.keys, "its key is deleted")
         waiting = await scene.locked()
         scene.member.services._locks.tasks.stop()
         assert waiting.ended == [errors.STOPPED]
@@ -125,7 +125,7 @@ async def test_a_defect_ends_the_call_alone(
     loop.set_exception_handler(lambda _, context: told.append(context["exception"]))
 
     async def fail(*_: object) -> None:
-        raise RuntimeError("defect")
+        raise RuntimeError("a bug")
 
     async with serving(tmp_path) as scene:
         with monkeypatch.context() as patched:
@@ -137,7 +137,9 @@ async def test_a_defect_ends_the_call_alone(
 
 
 async def test_an_observer_misses_no_proclamation(tmp_path: Path) -> None:
-    """Not one that comes with the first, nor one of many that wait until it reads."""
+    """That includes one in the same entry as the first, and many that queue while it is
+    congested.
+    """
     async with serving(tmp_path) as scene:
         values = [b"%d" % number for number in range(200)]
         client, stream = scene.call("/v3electionpb.Election/Observe", LeaderRequest(name=b"e"))

@@ -1,4 +1,4 @@
-"""A full disk shows in all answers about a member's health, as long as it lasts."""
+"""Every health and status interface reports a full disk for as long as it lasts."""
 
 import asyncio
 from functools import partial
@@ -27,7 +27,7 @@ from tests.unit.running import MEMBER_ID, Running, until
 PROBES = (
     ("/health", ""),
     ("/health", "serializable=true"),
-    # kubeadm's liveness probe: to start the member anew makes no room.
+    # kubeadm's liveness probe: restarting the member frees no disk space.
     ("/health", "exclude=NOSPACE&serializable=true"),
     ("/livez", ""),
     ("/readyz", ""),
@@ -36,7 +36,7 @@ PROBES = (
 
 
 async def get(member: Running, path: str, query: str = "") -> HttpResponse:
-    """The answer of a health check."""
+    """Returns the response of a health endpoint."""
     exchange = Exchange()
     member.services.checks.routes()[path](HttpRequest("GET", path, query), exchange)
     response = (await exchange.wait()).response
@@ -45,7 +45,7 @@ async def get(member: Running, path: str, query: str = "") -> HttpResponse:
 
 
 class Looks:
-    """All ways to look at a member."""
+    """The interfaces that report a member's health: probes, alarms and a metric."""
 
     def __init__(self, service: Service) -> None:
         member = service.member
@@ -92,7 +92,7 @@ async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_
         sync = member.wal.sync
         member.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
         waiting = asyncio.create_task(service.put(b"k"))
-        await until(lambda: replica.no_room is not None, "a log that waits")
+        await until(lambda: replica.no_room is not None, "the WAL waits for disk space")
         assert await looks.codes() == [503, 503, 200, 200, 503, 200]
         assert b"free some space" in (await looks.get("/readyz", "")).body
         assert await looks.alarms() == await looks.alarms(NOSPACE) == [(MEMBER_ID, NOSPACE)]
@@ -103,12 +103,12 @@ async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_
         for request in (PutRequest(key=b"k"), DeleteRangeRequest(key=b"k")):
             assert await member.ask(request) == errors.DISK_FULL, "not applied, nor kept for later"
         assert (await member.ask(RangeRequest(key=b"k"))).count == 1
-        assert NOSPACE not in member.applier.alarms, "other members have room"
+        assert NOSPACE not in member.applier.alarms, "the alarm is local to this member"
         assert errors.DISK_FULL.message.startswith(errors.NO_SPACE.message)
 
         member.wal.sync = sync  # type: ignore[method-assign]
         await waiting
-        await until(lambda: replica.no_room is None, "a log that goes on")
+        await until(lambda: replica.no_room is None, "the WAL resumes")
         assert member.keyspace.revision == 3
         assert [await looks.get(*probe) for probe in PROBES] == well
         assert await looks.alarms() == []

@@ -1,6 +1,4 @@
-"""rusd/api/interceptors.py: calls that are refused without a leader, and calls that a learner
-refuses.
-"""
+"""Admission control on a member that has no leader or is a learner."""
 
 import asyncio
 
@@ -33,7 +31,7 @@ async def test_without_a_leader_who_wants_one_is_refused_and_others_are_not(
     trio: Trio,
 ) -> None:
     gated = Gated(trio[1])
-    assert gated.turn.gate is None, "with a leader there is nothing to pay"
+    assert gated.turn.gate is None, "with a leader, calls bypass the interceptor"
     assert await gated.call(PUT, put(), WITH) == [SERVED]
     await trio.depose(1)
     assert await gated.call(PUT, put(), WITH, WITHOUT, OTHER, WITH) == [
@@ -90,7 +88,7 @@ async def test_streams_go_on_when_there_is_a_leader_in_time(trio: Trio) -> None:
     gated = Gated(trio[1])
     gated.gate._patience = 60
     client, _ = gated.open(WATCH, WITH)
-    for _ in range(2):  # each time without a leader has a timeout of its own
+    for _ in range(2):  # each leaderless period has its own timeout
         await trio.depose(1)
         timer = gated.gate._timer
         assert timer is not None
@@ -157,7 +155,9 @@ async def test_a_learner_answers_serializable_ranges_and_its_status_alone(trio: 
         assert await gated.call(PUT, put(), WITHOUT) == no
         assert await gated.call(RANGE, RangeRequest(key=b"k").SerializeToString(), {}) == no
         assert await gated.call(RANGE, serializable, WITHOUT) == [SERVED]
-        assert await gated.call(RANGE, b"\xff", WITHOUT) == [SERVED], "it is told of that"
+        assert await gated.call(RANGE, b"\xff", WITHOUT) == [SERVED], (
+            "the service reports the parse error"
+        )
         assert await gated.call(STATUS, b"", WITHOUT) == [SERVED]
         watch, _ = gated.open(WATCH, WITHOUT)
         snapshot, _ = gated.open(SNAPSHOT, WITHOUT)

@@ -1,4 +1,4 @@
-"""rusd/api/kv.py: calls in, answers on the connection; through a real log."""
+"""The KV service, on a member with a real Raft log."""
 
 import asyncio
 from collections.abc import Callable
@@ -38,7 +38,7 @@ LIMITS = (
 
 
 def open_stream(member: Running, request: Any) -> tuple[RecordedStream, Any]:
-    """A RangeStream, as the client and as the service have it."""
+    """Opens a RangeStream, and returns the client's side and the service's handler."""
     client = RecordedStream()
     handler = member.services.kv._open_range_stream(client.stream)
     handler.message(request if isinstance(request, bytes) else request.SerializeToString())
@@ -70,7 +70,7 @@ async def test_of_calls_that_arrive_together_each_gets_its_own_answer(tmp_path: 
 
 
 async def test_ranges_of_every_length_of_key_find_their_key(tmp_path: Path) -> None:
-    """Short ones, with or without `serializable`, are told by their bytes and not parsed."""
+    """Point reads of short keys, with or without `serializable`, are recognized without parsing."""
     async with running(tmp_path, *LIMITS) as member:
         keys = [b"k" * size for size in (1, 2, 125, 126, 127, 128, 129, 300)]
         # A key whose bytes look like the fields that follow a key.
@@ -155,7 +155,7 @@ async def test_a_range_stream_is_the_range_at_the_clients_pace(
         client.congested = True
         for _ in range(20):
             await asyncio.sleep(0)
-        assert len(client.sent) == 1, "nothing more is made for a client that does not read"
+        assert len(client.sent) == 1, "no chunk is built for a congested client"
         client.congested = False
         handler.writable()
         messages = await client.messages(9)
@@ -173,7 +173,7 @@ async def test_a_range_stream_is_the_range_at_the_clients_pace(
 
 
 async def lagging(trio: Trio, value: bytes) -> Member:
-    """A follower that has not applied a put which was acknowledged."""
+    """Returns a follower that has not applied an acknowledged put."""
     await trio[2].propose(Kind.PUT, PutRequest(key=b"lags", value=b"old"))
     trio[2].hold_up()
     caller = Recorder()
@@ -187,7 +187,7 @@ LINEARIZABLE = RangeRequest(key=b"lags"), RangeRequest(key=b"lags", keys_only=Fa
 
 
 def reads(*ranges: RangeRequest) -> TxnRequest:
-    """A transaction of ranges alone."""
+    """Builds a read-only transaction."""
     return TxnRequest(success=[RequestOp(request_range=each) for each in ranges])
 
 
@@ -220,7 +220,7 @@ async def test_reads_whose_leader_is_gone_are_answered_with_the_next_one(trio: T
         asyncio.ensure_future(member.ask_all(reads(LINEARIZABLE[0]))),
     ]
     client, _ = open_stream(member, LINEARIZABLE[0])
-    await until(lambda: trio[2].reads._round, "a round is under way")
+    await until(lambda: trio[2].reads._round, "a ReadIndex request is in flight")
     await trio.elect(3)
     answers = [*await waiting[0], *await waiting[1]]
     assert [type(answer) for answer in answers] == [RangeResponse, RangeResponse, TxnResponse]
@@ -239,7 +239,7 @@ async def test_a_read_that_fails_takes_no_other_with_it(
             slices += 1
             if slices == 3:
                 yield
-            raise ValueError("a defect")
+            raise ValueError("a bug")
         return (yield from answer(request, view, *more))
 
     monkeypatch.setattr(ranges, "_answer", fails_for_b)
@@ -255,4 +255,4 @@ async def test_a_read_that_fails_takes_no_other_with_it(
             assert failed == errors.INTERNAL
             assert before == after
             assert not isinstance(before, Status)
-    assert [str(context["exception"]) for context in reported] == ["a defect"] * 3
+    assert [str(context["exception"]) for context in reported] == ["a bug"] * 3

@@ -1,4 +1,4 @@
-"""rusd/api/lease.py: renewals and questions, through a real log."""
+"""The Lease service, on a member with a real Raft log."""
 
 import asyncio
 from pathlib import Path
@@ -29,12 +29,12 @@ def keep_alive(member: Running) -> tuple[RecordedStream, KeepAlive]:
 
 
 def ask(lease: int) -> bytes:
-    """A keep-alive's message."""
+    """Returns a serialized keep-alive request."""
     return LeaseKeepAliveRequest(ID=lease).SerializeToString()
 
 
 def told(message: bytes) -> tuple[int, int]:
-    """Lease and TTL of a keep-alive's answer."""
+    """Returns the lease ID and TTL in a keep-alive response."""
     response = LeaseKeepAliveResponse.FromString(message)
     assert response.header.member_id == MEMBER_ID
     assert response.header.cluster_id == CLUSTER_ID
@@ -55,7 +55,7 @@ async def test_an_id_that_is_not_given_is_free_positive_and_the_same_after_a_res
 async def test_a_renewal_that_waits_for_the_log_is_told_what_became_of_the_lease(
     tmp_path: Path,
 ) -> None:
-    """It may be revoked meanwhile, and the log may take nothing more."""
+    """While the renewal waits, the lease may be revoked or the member may stop."""
     async with running(tmp_path) as member:
         for lease in (7, 8):
             await member.ask(LeaseGrantRequest(TTL=100, ID=lease))
@@ -147,7 +147,7 @@ async def test_a_stream_to_a_follower_renews_with_the_leader(trio: Trio) -> None
     for lease in (1, 999, 1):
         handler.message(ask(lease))
     handler.half_closed()
-    assert stream.ended == [], "answers are owed"
+    assert stream.ended == [], "responses are still pending"
     answers = map(LeaseKeepAliveResponse.FromString, await stream.messages(3))
     assert sorted((each.ID, each.TTL) for each in answers) == [(1, 100), (1, 100), (999, 0)]
     assert stream.ended == [None]

@@ -1,4 +1,4 @@
-"""rusd/api/maintenance.py, on a real database."""
+"""The Maintenance service, on a real database."""
 
 import threading
 from collections.abc import AsyncIterator
@@ -30,7 +30,7 @@ from tests.unit.running import CLUSTER_ID, MEMBER_ID, Recorder, Running, call, r
 
 
 class Service:
-    """The service of a running member, asked with messages."""
+    """Calls the Maintenance service of a running member."""
 
     def __init__(self, member: Running) -> None:
         self.member, self.ask, self.service = member, member.ask, member.services.maintenance
@@ -85,7 +85,7 @@ async def test_status_shows_the_quota_as_it_was_given(tmp_path: Path, quota: int
 
 
 async def test_a_compaction_changes_no_hash_of_a_revision_and_holds_none_up(tmp_path: Path) -> None:
-    """Hash is of all that is stored: it waits until nothing is left to sweep."""
+    """Hash, by contrast, covers all stored revisions and so waits for physical compaction."""
     async with serving(tmp_path) as service:
         for _ in range(1990):
             service.member.submit(Kind.PUT, PutRequest(key=b"k"))
@@ -96,7 +96,7 @@ async def test_a_compaction_changes_no_hash_of_a_revision_and_holds_none_up(tmp_
         await service.member.propose(Kind.COMPACT, CompactionRequest(revision=deleted))
         keyspace = service.member.keyspace
         during = [await service.hash_kv(at) for at in (deleted, deleted + 1)]
-        assert keyspace.swept < deleted, "the sweep has not ended"
+        assert keyspace.swept < deleted, "physical compaction is still running"
         await service.ask(HashRequest())
         assert keyspace.swept == deleted
         after = [await service.hash_kv(at) for at in (deleted, deleted + 1)]

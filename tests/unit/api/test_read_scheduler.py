@@ -1,6 +1,4 @@
-"""rusd/api/read_scheduler.py: long reads leave the event loop time for all else, however many they
-are.
-"""
+"""Long reads leave the event loop time for other work, however many there are."""
 
 import asyncio
 from collections.abc import Generator
@@ -14,7 +12,7 @@ SLICE = 0.001
 
 
 def read(length: int) -> Generator[None, None, int]:
-    """A read whose slices take a millisecond each."""
+    """A read of `length` steps that take a millisecond each."""
     for _ in range(length):
         sleep(SLICE)
         yield
@@ -53,7 +51,7 @@ async def test_a_short_read_passes_long_ones_that_have_begun() -> None:
 
 
 class Gone(Recorder):
-    """A client that leaves."""
+    """A client that can disconnect."""
 
     present = True
 

@@ -1,4 +1,4 @@
-"""Maintenance.Snapshot, from a client's side."""
+"""The Maintenance.Snapshot RPC, as a client sees it."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -22,7 +22,7 @@ from tests.unit.running import until
 
 @asynccontextmanager
 async def service(directory: Path, keys: int = 1500) -> AsyncIterator[BackupService]:
-    """The service of a member with a few megabytes."""
+    """Yields the snapshot service of a member with a few megabytes of data."""
     async with site(directory, SENDER) as member:
         member.fill(keys)
         backup = BackupService(
@@ -35,7 +35,7 @@ async def service(directory: Path, keys: int = 1500) -> AsyncIterator[BackupServ
 
 
 def called(backup: BackupService, stream: RecordedStream) -> StreamHandler:
-    """A call with its request."""
+    """Starts a Snapshot call on `stream`, and returns its handler."""
     (method,) = backup.methods()
     handler = method.open(stream.stream)
     handler.message(SnapshotRequest().SerializeToString())
@@ -44,7 +44,7 @@ def called(backup: BackupService, stream: RecordedStream) -> StreamHandler:
 
 
 async def test_blocks_say_what_is_left_and_end_with_a_checksum(tmp_path: Path) -> None:
-    """Each is far below the 4 MiB that clients of gRPC take."""
+    """Each message is far below the 4 MiB that gRPC clients accept."""
     async with service(tmp_path) as backup:
         stream = RecordedStream()
         called(backup, stream)
@@ -68,7 +68,7 @@ async def test_a_client_that_does_not_read_is_waited_for(tmp_path: Path) -> None
         stream = RecordedStream()
         stream.congested = True
         handler = called(backup, stream)
-        await until(lambda: stream.sent, "the first piece")
+        await until(lambda: stream.sent, "the first chunk")
         sent = len(stream.sent)
         for _ in range(3):
             handler.writable()
@@ -83,7 +83,7 @@ async def test_a_client_that_does_not_read_is_waited_for(tmp_path: Path) -> None
 async def test_clients_that_read_nothing_keep_nobody_from_a_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Each holds a file of the size of the database, so only four may."""
+    """Each open snapshot holds a file as large as the database, so only four may be open."""
     monkeypatch.setattr(snapshot, "_LOOK", 0.002)
     monkeypatch.setattr(snapshot, "_PATIENCE_WHEN_WAITED_FOR", 0.05)
     async with service(tmp_path, keys=10) as backup:
@@ -112,8 +112,10 @@ async def test_a_client_that_reads_too_slowly_is_told_and_frees_the_disk(
         slow = RecordedStream()
         slow.congested = True
         handler = called(backup, slow)
-        await until(lambda: slow.sent, "the first piece")
-        await asyncio.sleep(0.06)  # less than it may read nothing, as it is told every second
+        await until(lambda: slow.sent, "the first chunk")
+        await asyncio.sleep(
+            0.06
+        )  # past the transfer deadline, but shorter than the idle poll interval
         slow.congested = False
         handler.writable()
         await until(lambda: slow.ended, "the end")
@@ -124,7 +126,7 @@ async def test_a_client_that_reads_too_slowly_is_told_and_frees_the_disk(
 
 
 async def test_a_client_that_goes_away_stops_the_work(tmp_path: Path) -> None:
-    """Before the first block, and between two."""
+    """The client disconnects before the first message, and between two messages."""
     async with service(tmp_path) as backup:
         for first in (True, False):
             stream = RecordedStream()
@@ -139,7 +141,7 @@ async def test_a_client_that_goes_away_stops_the_work(tmp_path: Path) -> None:
 
 
 async def test_a_member_that_stops_ends_the_call(tmp_path: Path) -> None:
-    """With the status that tells a client to go elsewhere."""
+    """The status makes the client try another member."""
     stream = RecordedStream()
     stream.congested = True
     async with service(tmp_path) as backup:
@@ -151,7 +153,7 @@ async def test_a_member_that_stops_ends_the_call(tmp_path: Path) -> None:
 async def test_a_defect_ends_the_call(tmp_path: Path) -> None:
     async with service(tmp_path) as backup:
         stream = RecordedStream()
-        with patch.object(Backups, "run", side_effect=AttributeError("a defect")):
+        with patch.object(Backups, "run", side_effect=AttributeError("a bug")):
             called(backup, stream)
             await until(lambda: stream.ended, "the end")
         assert stream.ended == [errors.INTERNAL]

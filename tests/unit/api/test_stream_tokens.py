@@ -43,7 +43,9 @@ def _use_simple_tokens(member: Running) -> None:
 async def _lagging(
     directory: Path, *, jwt: bool = False, auth_applied: bool = True
 ) -> AsyncIterator[tuple[Trio, bytes]]:
-    """Yields a cluster, and the token of a new root user that member 3 has not heard of."""
+    """Yields a cluster, and the token of a new root user whose entries member 3 has not
+    received.
+    """
     async with three(directory) as trio:
         users = Users(trio[1])
         await users.set_up()

@@ -1,4 +1,4 @@
-"""rusd/api/validate.py: requests that etcd refuses before it looks at any data, and its errors."""
+"""Validation rejects the same requests as etcd, before any data is read."""
 
 from rusd.api import errors
 from rusd.api.validate import (
@@ -14,7 +14,6 @@ from rusd.pb.rpc_pb2 import (
 )
 
 MOST = 4
-"""Operations of a transaction."""
 
 
 def put(key: bytes) -> RequestOp:
@@ -43,4 +42,4 @@ def test_only_a_flood_of_operations_is_refused_before_it_is_parsed() -> None:
     assert not has_many_parts(usual.SerializeToString(), MOST)
     assert not has_many_parts(TxnRequest(success=[nested]).SerializeToString(), MOST)
     assert has_many_parts(TxnRequest(success=[flood]).SerializeToString(), MOST)
-    assert not has_many_parts(b"\xff" * 100, MOST)  # no message: the parser refuses it
+    assert not has_many_parts(b"\xff" * 100, MOST)  # malformed: left for the parser to reject

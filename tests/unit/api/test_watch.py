@@ -1,4 +1,4 @@
-"""rusd/api/watch.py: a client's stream, from its messages to the answers."""
+"""The Watch service: requests, progress notifications and the end of a stream."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -49,7 +49,7 @@ class Scene:
         await self.member.propose(Kind.PUT, PutRequest(key=key, value=value))
 
     async def responses(self, count: int) -> list[WatchResponse]:
-        """Waits for so many responses since the last call; there are no more."""
+        """Waits for exactly `count` responses since the last call, and returns them."""
         sent = await self.client.messages(count)
         assert len(sent) == count
         found = [WatchResponse.FromString(message) for message in sent]
@@ -74,7 +74,7 @@ async def watching(directory: Path, *flags: str) -> AsyncIterator[Scene]:
 
 
 def brief(response: WatchResponse) -> tuple[int, list[tuple[Any, bytes, int]]]:
-    """Watch id, and type, key and revision of each event."""
+    """Returns a response's watch ID, and the type, key and revision of each event."""
     events = [(event.type, event.kv.key, event.kv.mod_revision) for event in response.events]
     return response.watch_id, events
 
@@ -82,7 +82,7 @@ def brief(response: WatchResponse) -> tuple[int, list[tuple[Any, bytes, int]]]:
 async def test_progress_is_told_when_all_watchers_have_their_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Also while an event is on its way to many: no revision is told before its events."""
+    """Even during a broadcast, no revision is reported before its events are delivered."""
     monkeypatch.setattr(watch, "_RUN", 1)
     monkeypatch.setattr(watch, "_TURN", 0)
 
@@ -112,7 +112,7 @@ async def test_progress_is_told_when_all_watchers_have_their_events(
 async def test_quiet_watchers_that_want_it_are_told_how_far_the_keyspace_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A few in each turn of the loop."""
+    """The notifications are spread over several event loop iterations."""
     monkeypatch.setattr(rusd.api.watch, "_NOTIFIED", 1)
 
     async with watching(tmp_path) as scene:
@@ -139,7 +139,7 @@ async def test_progress_is_told_at_the_interval(tmp_path: Path) -> None:
 
 
 async def test_a_stream_ends_alone_and_leaves_nothing_behind(tmp_path: Path) -> None:
-    """Not when the client ends its side after the first request, as simple clients do."""
+    """A stream survives a half-close after the first request, which simple clients send."""
     async with watching(tmp_path) as scene:
         (method,) = scene.service.methods()
         malformed = RecordedStream()

@@ -36,7 +36,9 @@ READABLE: Final[dict[str, tuple[bytes, bytes, tuple[bytes, ...]]]] = {
     "prefix": (b"a", b"b", KEYS[3:7]),
     "high": (b"b", b"\0", KEYS[7:]),
 }
-"""By user: key and range end of its read permission, and the stored keys that this covers."""
+"""For each user: the key and range end of its read permission, and the stored keys that it
+covers.
+"""
 _TIMEOUT_S: Final = 30
 
 

@@ -1,4 +1,4 @@
-"""rusd/api/http/access_control.py: hosts and origins that may ask, and where requests go."""
+"""The Host and CORS checks, and the routing between the gateway and other handlers."""
 
 from collections.abc import Sequence
 
@@ -20,7 +20,9 @@ def others(_request: HttpRequest, exchange: HttpExchange) -> None:
 def asked(
     front: Front, path: str, method: str = "POST", secure: bool = False, **headers: str
 ) -> tuple[HttpResponse, dict[str, str]]:
-    """The answer, and the headers that the front adds to it."""
+    """Sends a request through the filter, and returns the response and the headers that
+    it added.
+    """
     exchange = Exchange()
     exchange.secure = secure
     front.handle(HttpRequest(method, path, headers=headers), exchange)
@@ -119,7 +121,8 @@ def test_origins(method: str, origins: tuple[str, ...], origin: str, allowed: st
         ("http://evil.example", "127.0.0.1:2379", False, False),
         ("null", "127.0.0.1:2379", False, False),  # a page in a sandbox, or from a file
         ("", "", False, False),
-        # The attacker's name leads here by now. With TLS the member's certificate tells.
+        # DNS rebinding: the attacker's name now resolves here. With TLS, the certificate prevents
+        # it.
         ("http://evil.example:2379", "evil.example:2379", False, False),
         ("https://other.example:2379", "other.example:2379", True, True),
     ],

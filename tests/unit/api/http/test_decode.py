@@ -1,4 +1,4 @@
-"""JSON to requests: input that etcd takes, and its errors for other input."""
+"""JSON decoding accepts the same input as etcd, and reports errors for the rest."""
 
 import json
 from base64 import b64encode
@@ -46,7 +46,7 @@ def complaint(text: str | bytes) -> str:
     ],
 )
 def test_what_is_taken(text: str, expected: dict[str, Any]) -> None:
-    """`tests/compat/test_gateway.py` has more, beside etcd."""
+    """`tests/compat/test_gateway.py` compares more cases with etcd."""
     assert read(text) == RangeRequest(**expected)
 
 
@@ -79,8 +79,9 @@ def test_bytes_that_are_no_text() -> None:
 
 
 def test_too_deep_is_refused() -> None:
-    """As deep as a transaction may be, its answer can be written. A deeper one was done, and its
-    client heard nothing.
+    """The response to the deepest accepted transaction must be encodable.
+
+    A deeper transaction used to be applied without its client getting a response.
     """
     assert complaint('{"no_such":' + "[" * 200_000) == "exceeded max depth"
     request, answer = '{"success":[{"request_put":{}}]}', TxnResponse()
@@ -172,5 +173,5 @@ def test_a_response_has_names_strings_and_base64() -> None:
 
 
 def test_a_million_values_are_refused_before_they_are_read() -> None:
-    """To read them would keep all other threads, and with them the event loop, from running."""
+    """Parsing them would hold the GIL, and so block the event loop."""
     assert "more than 50000 values" in complaint('{"no_such":[' + "{}," * 1_000_000 + "{}]}")

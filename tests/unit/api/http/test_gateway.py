@@ -1,4 +1,4 @@
-"""rusd/api/http/gateway.py: requests become calls of the service table, answers become JSON."""
+"""The JSON gateway translates HTTP requests into gRPC calls, and their results into JSON."""
 
 import asyncio
 import json
@@ -19,7 +19,7 @@ SECONDS = 20.0
 
 
 class Exchange:
-    """Keeps the answer."""
+    """An HTTP exchange that records the response."""
 
     remote = "10.0.0.1:4711"
 
@@ -55,7 +55,7 @@ class Exchange:
 
     @property
     def error(self) -> tuple[int, Any]:
-        """Status and content of an answer that is whole."""
+        """The status and the parsed JSON body of a non-streamed response."""
         assert self.response is not None
         assert self.response.content_type == "application/json"
         return self.response.status, json.loads(self.response.body)
@@ -66,7 +66,7 @@ class Exchange:
 
 
 class Services:
-    """A few of etcd's methods, answered as the test says."""
+    """A gateway in front of stubs for a few of etcd's methods."""
 
     def __init__(self) -> None:
         log = logging.getLogger("test")
@@ -132,7 +132,7 @@ async def test_a_timeout_ends_a_call_and_a_bad_one_is_told() -> None:
         assert exchange.error == (504, {"code": 4, "message": "context deadline exceeded"})
     assert services.events[-1] == "closed"
     ((connection, stream, _, _),) = services.held
-    connection.reply(stream, b"")  # too late: the call has been answered
+    connection.reply(stream, b"")  # too late: the call has already timed out
 
 
 async def test_large_json_is_read_and_written_beside_the_loop() -> None:

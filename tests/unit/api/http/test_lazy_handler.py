@@ -1,4 +1,4 @@
-"""rusd/api/http/lazy_handler.py: only requests to the gateway wait until it is loaded."""
+"""Loading a handler lazily delays only the requests for that handler."""
 
 import asyncio
 import threading
@@ -36,7 +36,7 @@ async def test_the_loop_goes_on_while_it_loads() -> None:
             late.handle(HttpRequest("POST", f"/v3/{number}"), exchange)
         await asyncio.sleep(0.02)
         assert not any(exchange.answered for exchange in exchanges)
-        exchanges[1].answered = True  # its client has gone
+        exchanges[1].answered = True  # its client has disconnected
         may_go_on.set()
         for exchange in (exchanges[0], exchanges[2]):
             await exchange.wait()
