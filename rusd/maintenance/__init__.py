@@ -1,1 +1,3 @@
-"""A member's own work: ends leases, compacts the history, cuts the log, compares the data."""
+"""Background maintenance of a member's data: compaction, defragmentation, the space quota, disk
+monitoring, corruption checks, and the checks of `rusd doctor`.
+"""

@@ -6,9 +6,10 @@ from rusd.pb.overview_pb2 import Archive, MembersResponse
 
 
 def cluster_archive(view: MembersResponse) -> Archive | None:
-    """Returns the most recent report; None if no member has an archive.
+    """Returns the cluster's most recent archive report; None if no member has an archive.
 
-    That is the leader's, which followers copy. Without it, it is the one with the newest point.
+    That is the leader's report, which followers copy. Without a leader, it is the report with the
+    newest restorable point.
     """
     members = [each for each in view.members if each.report.HasField("archive")]
     best = min(
@@ -30,14 +31,14 @@ def recovery_point_age(archive: Archive) -> float:
 
 
 def describe_recovery_point(age_s: float) -> str:
-    """Returns the recovery point objective for messages."""
+    """Describes the age of the newest restorable point, for messages. `age_s` may be inf."""
     if age_s == inf:
         return "no restorable point is known"
     return f"the newest restorable point is {format_span(age_s)} old"
 
 
 def format_span(seconds: float) -> str:
-    """Returns a duration in its largest fitting unit."""
+    """Formats a duration in days, hours, minutes or seconds, whichever fits best."""
     for unit, size in (("days", 86400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"

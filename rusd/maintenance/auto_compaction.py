@@ -1,4 +1,6 @@
-"""Automatic compaction: keeps the history of a period, or a number of revisions."""
+"""Automatic compaction (`--auto-compaction-mode`): retains the history of a period, or a number of
+revisions.
+"""
 
 import asyncio
 from collections import deque
@@ -19,28 +21,32 @@ _REVISION_INTERVAL: Final = 300.0
 
 
 class Policy(Protocol):
-    """Decides when to compact, and where."""
+    """Decides when to compact automatically, and at which revision. Times are in seconds."""
 
     interval: float
-    """Seconds between two calls of `due`."""
+    """Seconds between two calls of `due_revision`."""
 
     def due(self, now: float, revision: int, /) -> int:
-        """The revision to compact at now, or 0. `revision` is the keyspace's."""
+        """Returns the revision to compact at now, or 0. `revision` is the current revision."""
 
     def allowed(self, now: float, revision: int, /) -> int:
-        """The highest revision to compact at that the rule permits, due or not; or 0."""
+        """Returns the highest revision that the retention permits compacting at, even if no
+        compaction is due yet; 0 if there is none.
+        """
 
     def compacted(self, now: float, revision: int, /) -> None:
-        """Notes that a compaction that was due has succeeded."""
+        """Records that a compaction at `revision` has succeeded."""
 
 
 class Periodic:
-    """Keeps the history of the last period. Compacts one period after the start, then once a
-    period, or once an hour when the period is longer (--auto-compaction-mode=periodic).
+    """Retains the history of the last period (`--auto-compaction-mode=periodic`).
+
+    The first compaction is one period after the start. After that it compacts once per period, or
+    once per hour if the period is longer.
     """
 
     def __init__(self, period: float, now: float) -> None:
-        """Both in seconds."""
+        """`period` and `now`, the event loop's time, are in seconds."""
         self.interval = min(period, _HOUR) / 10
         self._period, self._pause = period, min(period, _HOUR)
         self._samples: deque[tuple[float, int]] = deque()
@@ -69,8 +75,8 @@ class Periodic:
 
 
 class Revisions:
-    """Keeps the last `retention` revisions (--auto-compaction-mode=revision). Compacts every five
-    minutes.
+    """Retains the last `retention` revisions (`--auto-compaction-mode=revision`), and compacts
+    every five minutes.
     """
 
     interval = _REVISION_INTERVAL
@@ -90,7 +96,9 @@ class Revisions:
 
 
 class AutoCompaction:
-    """Proposes the compactions that a policy calls for."""
+    """Proposes the compactions that a `CompactionPolicy` calls for, while this member is the
+    leader.
+    """
 
     def __init__(
         self, policy: Policy, pipeline: Pipeline, replica: Replica, keyspace: Keyspace, log: Logger
@@ -112,7 +120,7 @@ class AutoCompaction:
         self._periodic.stop()
 
     def check(self, now: float) -> None:
-        """Proposes a compaction if one is due and this member leads."""
+        """Proposes a compaction if one is due at loop time `now` and this member is the leader."""
         keyspace = self._keyspace
         target = self._policy.due(now, keyspace.revision)
         if not target:
@@ -123,7 +131,9 @@ class AutoCompaction:
         self._propose(now, target)
 
     def urge(self) -> None:
-        """Compacts now, as far as the policy permits it: the quota is near."""
+        """Compacts ahead of schedule, as far as the retention permits. Used near the
+        space quota.
+        """
         now, keyspace = self._loop.time(), self._keyspace
         target = self._policy.allowed(now, keyspace.revision)
         if target > keyspace.compacted and not self._is_under_way:
@@ -146,5 +156,5 @@ class AutoCompaction:
             self._policy.compacted(now, revision)
             self._log.info("completed auto compaction", revision=revision)
         else:
-            text = "failed auto compaction; it is tried again"
+            text = "failed auto compaction; will retry"
             self._log.warn(text, revision=revision, error=str(reason))

@@ -24,7 +24,7 @@ _KEEP_DATA: Final = "Do not delete any data directory: it may hold the only copy
 
 
 class Outcome(StrEnum):
-    """The result of one check."""
+    """The result of one `rusd doctor` check."""
 
     OK = "ok"
     PROBLEM = "problem"
@@ -33,14 +33,15 @@ class Outcome(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class Diagnosis:
-    """The results of all checks."""
+    """The results of all `rusd doctor` checks."""
 
     findings: Sequence[Finding]
-    """The most urgent first."""
+    """The problems found, the most urgent first."""
     incomplete: Mapping[Check, str]
     """The checks that lacked evidence, each with the reason."""
 
     def outcome(self, check: Check) -> Outcome:
+        """Returns whether a check passed, found a problem, or lacked evidence."""
         if any(each.check is check for each in self.findings):
             return Outcome.PROBLEM
         return Outcome.NOT_CHECKED if check in self.incomplete else Outcome.OK

@@ -1,4 +1,6 @@
-"""Carries out compactions in the background, a slice at a time."""
+"""Physical compaction: deletes compacted revisions from the backend in small batches, in the
+background.
+"""
 
 import asyncio
 from collections.abc import Callable, Iterator
@@ -12,9 +14,10 @@ from rusd.runtime.log import Logger
 
 
 class Compactor:
-    """Sweeps after every compaction, with a pause between slices.
+    """Runs the physical compaction (the sweep) after each logical one, with a pause between
+    batches.
 
-    A sweep that reads corrupt data reports it to `Keyspace.on_damage`. Sweeping is then suspended
+    A sweep that reads corrupt data reports it to `Keyspace.on_damage`, and sweeping is suspended
     until `restart`. The member keeps running, because its exit could cost the cluster its quorum.
     """
 
@@ -27,32 +30,34 @@ class Compactor:
         most: int = SLICE,
         environment: Environment = REAL,
     ) -> None:
-        """`pause` is in seconds, for each `most` events; a smaller slice has its part of it.
-        `on_failure` is called when the tables cannot be written: the member must stop.
+        """`pause_s` is the pause per `batch_limit` events; a smaller batch pauses proportionally
+        less.
+
+        `on_failure` is called when the backend cannot be written. The member must then stop.
         """
         self._on_failure, self._environment = on_failure, environment
         self._most = max(1, min(most, SLICE))
         self._keyspace, self._log = keyspace, log
         self._pause = pause / max(1, most)
-        """Seconds for each event."""
+        """Pause per swept event, in seconds."""
         self._loop = asyncio.get_running_loop()
         self._sweep: Iterator[int] | None = None
         self._waiting: list[tuple[Callable[[], None], Callable[[DamagedTableError], None]]] = []
         self._corruption: str | None = None
         """The text of the error that suspended sweeping."""
         self.on_swept: list[Callable[[], None]] = []
-        """Called after each compaction, when nothing is left to sweep."""
+        """Called when a physical compaction has finished and no other is pending."""
         self._is_stopped = False
         self._began = 0.0
         self.finished_at = 0.0
-        """When the last compaction was done, in seconds since the epoch; 0 for never."""
+        """When the last physical compaction finished, in Unix seconds; 0 if none has."""
         self.durations = Histogram(exponential(100, 2, 14))
-        """Milliseconds that compactions took, pauses included."""
+        """Durations of physical compactions in milliseconds, including pauses."""
         self.slices = Histogram(exponential(1, 2, 13))
-        """Milliseconds that a slice held the loop."""
+        """Milliseconds for which each batch blocked the event loop."""
 
     def start(self) -> None:
-        """Begins to sweep, unless a sweep is under way or nothing is left to sweep."""
+        """Starts a sweep, unless one is in progress or nothing is left to sweep."""
         if self._corruption is not None or self._is_stopped:
             return
         if self._sweep is None and self._keyspace.swept < self._keyspace.compacted:
@@ -65,7 +70,9 @@ class Compactor:
         self._is_stopped, self._sweep = True, None
 
     def restart(self) -> None:
-        """Gives up the present sweep and begins anew: the keyspace's content was exchanged."""
+        """Abandons the current sweep and starts over, after a snapshot has replaced the
+        keyspace.
+        """
         self._sweep = self._corruption = None
         self.start()
         if self._sweep is None:
@@ -74,8 +81,8 @@ class Compactor:
     def when_swept(
         self, call: Callable[[], None], fail: Callable[[DamagedTableError], None]
     ) -> None:
-        """Calls `call` when nothing is left to sweep, or `fail` when corruption has suspended
-        sweeping. Either may happen at once.
+        """Calls `on_done` when nothing is left to sweep, or `on_corrupt` when corruption has
+        suspended sweeping. Either may be called synchronously.
         """
         if self._keyspace.swept == self._keyspace.compacted:
             call()

@@ -1,8 +1,8 @@
-"""Compares the members' data, and raises an alarm about members whose data differ from the others'.
+"""Detects corruption by comparing the members' key-value hashes, and raises the CORRUPT alarm.
 
-Members compare the hash of the history up to a revision, which is the same on all members that
-applied the same log. The leader compares at intervals and raises the CORRUPT alarm, which stops all
-changes. With the feature gate InitialCorruptCheck, a member also compares before it serves.
+The hash of the history up to a revision is the same on all members that applied the same log. The
+leader compares hashes periodically and raises the CORRUPT alarm, which blocks all writes. With the
+feature gate InitialCorruptCheck, a member also compares before it serves clients.
 """
 
 import asyncio
@@ -30,23 +30,25 @@ from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.membership import Membership
 
 UNKNOWN: Final = 0
-"""The member's id in an alarm when no majority agrees, as in etcd."""
+"""The member ID in a CORRUPT alarm when no quorum agrees on a hash, as in etcd."""
 
 _REVISION: Final = struct.Struct(">q")
 _RESULT: Final = struct.Struct(">Iqq")
 _PATIENCE: Final = 600.0
-"""Longest wait for another member's hash, in seconds: ten million keys take half a minute."""
+"""Timeout for another member's hash. Hashing ten million keys takes half a minute."""
 
 _ATTEMPTS: Final = 3
-"""How often a starting member tries to compare: a compaction in between makes an attempt fail."""
+"""Attempts of the initial corruption check. A concurrent compaction makes an attempt fail."""
 
 
 class CorruptDataError(Exception):
-    """This member's data differ from those of the others."""
+    """The initial corruption check found that this member's data differs from its peers'."""
 
 
 class HashComparison:
-    """Compares this member with the others."""
+    """Compares this member's key-value hash with the other members', and serves their HASH
+    requests.
+    """
 
     def __init__(
         self,
@@ -68,7 +70,7 @@ class HashComparison:
         self._keyspace, self._membership = keyspace, membership
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
         self._compared = 0
-        """Revision of the compaction that was compared last."""
+        """The compaction revision that was checked last."""
         checks = (full_interval_s, self.compare), (compaction_interval_s, self.compare_compaction)
         self._tasks = [
             PeriodicTask(interval_s, partial(self._run_check, compare))
@@ -88,7 +90,10 @@ class HashComparison:
             task.stop()
 
     async def check_before_serving(self) -> None:
-        """Raises CorruptDataError when more of the others differ from this member than agree."""
+        """Runs the initial corruption check.
+
+        Raises HashMismatchWithPeersError if more peers differ from this member than agree with it.
+        """
         for _ in range(_ATTEMPTS):
             own = await self._hash(0)
             found = await self._hashes(own)
@@ -101,14 +106,16 @@ class HashComparison:
                         f" {own.revision}: {_shown({local_id: own.hash, **found})}"
                     )
                 return
-        self._log.warn("no other member could be compared with before serving")
+        self._log.warn("skipped the initial corruption check: no peer returned a comparable hash")
 
     async def compare(self) -> None:
-        """Compares all data, if this member leads."""
+        """Compares the hashes at the current revision, if this member is the leader."""
         await self._compare(0)
 
     async def compare_compaction(self) -> None:
-        """Compares the data up to the last compaction, once for each, if this member leads."""
+        """Compares the hashes at the last compaction revision, if this member is the leader and has
+        not checked that revision yet.
+        """
         compacted = self._keyspace.compacted
         if compacted > self._compared and await self._compare(compacted):
             self._compared = compacted
@@ -120,11 +127,11 @@ class HashComparison:
         except DamagedTableError as error:
             self._keyspace.on_damage(error)
         except KeyspaceError as error:
-            self._log.warn("members could not be compared", error=error)
+            self._log.warn("failed to run the corruption check", error=error)
 
     async def _compare(self, revision: int) -> bool:
-        """Compares the data up to a revision, 0 for all. Returns whether any other member could be
-        compared.
+        """Compares the hashes up to `revision` (0: the current one), and raises the CORRUPT alarm
+        on a mismatch. Returns whether any peer could be compared.
         """
         if not self._replica.in_charge or self._membership.is_alone:
             return False
@@ -135,15 +142,15 @@ class HashComparison:
         hashes[self._membership.local_id] = own.hash
         for member in corrupt(hashes, len(self._membership.members)):
             self._log.error(
-                "found data that differ between members",
+                "found a hash mismatch between members; raising the CORRUPT alarm",
                 **{"member-id": f"{member:x}", "revision": own.revision, "hashes": _shown(hashes)},
             )
             self._pipeline.raise_alarm(CORRUPT, member)
         return True
 
     async def _hashes(self, own: HashResult) -> dict[int, int]:
-        """Hashes of the other members that can be compared: those that answer, and have compacted
-        up to the same revision.
+        """Returns the comparable peers' hashes by member ID: of those that respond and have the
+        same compaction revision.
         """
         others = [member for member in self._membership.members if not self._is_local(member)]
         answers = await asyncio.gather(*[self._ask(member, own.revision) for member in others])
@@ -163,7 +170,7 @@ class HashComparison:
             return HashResult(*_RESULT.unpack(answer))
         except (PeerCallError, PeerUnreachableError, TimeoutError, struct.error) as error:
             self._log.info(
-                "a member could not be compared",
+                "failed to get a peer's hash for the corruption check",
                 **{"remote-peer-id": f"{member:x}", "error": str(error)},
             )
             return None
@@ -171,7 +178,8 @@ class HashComparison:
     async def _serve(self, _member: int, body: bytes) -> bytes:
         try:
             (revision,) = _REVISION.unpack(body)
-            # The asking member has applied this revision; after this wait, this member has, too.
+            # The requester has applied this revision. After a linearizable read, so has this
+            # member.
             await self._reads.confirm()
             return _RESULT.pack(*await self._hash(revision))
         except DamagedTableError as error:
@@ -181,7 +189,7 @@ class HashComparison:
             raise PeerCallError(str(error) or type(error).__name__) from None
 
     async def _hash(self, revision: int) -> HashResult:
-        """Hashes in slices, once nothing is left to sweep. Raises KeyspaceError."""
+        """Waits for physical compaction, then hashes in time slices. Raises KeyspaceError."""
         swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._compactor.when_swept(
             lambda: None if swept.done() else swept.set_result(None),
@@ -199,9 +207,10 @@ class HashComparison:
 
 
 def corrupt(hashes: Mapping[int, int], members: int) -> list[int]:
-    """Ids of the members with corrupt data, from the hashes by member. Data are corrupt when they
-    differ from the data that more than half of all `members` have. UNKNOWN alone when hashes differ
-    and no such majority agrees.
+    """Returns the IDs of the members whose hash differs from that of a quorum.
+
+    `hashes` is keyed by member ID, and `member_count` is the size of the cluster. The result is
+    `[UNKNOWN_MEMBER_ID]` if the hashes differ and no quorum agrees.
     """
     ((most, count), *others) = Counter(hashes.values()).most_common()
     if not others:

@@ -1,4 +1,6 @@
-"""Rewrites the database without what was deleted, beside normal work."""
+"""Online defragmentation: rewrites the database without its deleted data while the member keeps
+serving.
+"""
 
 import asyncio
 from concurrent.futures import Executor
@@ -10,7 +12,9 @@ from rusd.storage.engine import Engine
 
 
 class Defragmentation:
-    """One at a time, whoever wants it."""
+    """Runs at most one defragmentation (a full RocksDB compaction) at a time. Concurrent requests
+    share it.
+    """
 
     def __init__(self, engine: Engine, damage: Damage, background: Executor, log: Logger) -> None:
         self._engine, self._background, self._log = engine, background, log
@@ -18,23 +22,24 @@ class Defragmentation:
         self._under_way: asyncio.Future[None] | None = None
         self.is_stopped = False
         self.durations = Histogram(LONG_SECONDS)
-        """Seconds that each took."""
+        """Durations of successful defragmentations, in seconds."""
 
     @property
     def is_under_way(self) -> bool:
+        """Whether a defragmentation is in progress."""
         return self._under_way is not None
 
     def stop(self) -> None:
-        """Gives up the one that is under way. To be called when all changes are flushed."""
+        """Aborts the defragmentation in progress. Call it only after all writes are flushed."""
         self.is_stopped = True
         if self._under_way is not None:
             self._engine.interrupt()
 
     def start(self) -> "asyncio.Future[None]":
-        """Returns the one that is under way, or begins one.
+        """Starts a defragmentation unless one is in progress, and returns its future.
 
-        On data that is known to be corrupt, the result fails with an OSError at once: after RocksDB
-        has read a corrupt block in a compaction, it rejects all writes.
+        On data that is known to be corrupt, the future fails immediately with an OSError: after
+        RocksDB has read a corrupt block in a compaction, it rejects all writes.
         """
         if self._under_way is None and self._damage.found:
             rejected: asyncio.Future[None] = asyncio.get_running_loop().create_future()

@@ -14,7 +14,9 @@ from rusd.pb.rpc_pb2 import Member
 
 
 class Check(StrEnum):
-    """A check, in the order of the report. The values are stable IDs that scripts depend on."""
+    """The checks of `rusd doctor`, in report order. The values are stable IDs that scripts depend
+    on.
+    """
 
     ENDPOINTS = "endpoints"
     HISTORY = "history"
@@ -48,7 +50,7 @@ CLUSTER_CHECKS: Final = frozenset(
 
 
 class Severity(StrEnum):
-    """How urgent a finding is, the most urgent first."""
+    """The severity of a finding, from most to least urgent."""
 
     CRITICAL = "critical"
     """Data or availability is affected now."""
@@ -65,8 +67,8 @@ class Finding:
     message: str
     remedy: str
     member: str = ""
-    """The affected member's `display_name`; empty for the whole cluster. A `Source` leaves it
-    empty for its own member.
+    """The affected member's `display_name`; empty for the whole cluster. A `FindingSource` leaves
+    it empty for its own member.
     """
 
     def to_proto(self, reporter: str) -> pb.Finding:
@@ -88,7 +90,9 @@ class Finding:
 
 
 Source = Callable[[], Iterable[Finding]]
-"""Yields a member's current findings. Runs on the event loop for each status request."""
+"""A function that yields a member's current findings. It runs on the event loop for each status
+request.
+"""
 
 
 def display_name(member: Member) -> str:

@@ -1,8 +1,8 @@
-"""Keeps a member alive while its disk has no room for the log.
+"""Keeps a member running while the disk of its WAL is full.
 
-The log waits for room, and new writes are refused. No acknowledged write is lost, since a write is
-acknowledged only when it is in the log. Reads of applied data go on. Until there is room, the
-member shows the alarm NOSPACE to its own clients.
+The WAL writer waits for free space, and new writes are rejected. No acknowledged write is lost,
+because a write is acknowledged only when it is in the WAL. Applied data can still be read. Until
+there is space, the member reports a NOSPACE alarm to its own clients.
 """
 
 import asyncio
@@ -15,12 +15,12 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import DiskFullError
 
 _AGAIN: Final = 1.0
-"""Seconds until a leader that found no successor tries again."""
+"""Interval between attempts to transfer leadership."""
 
 
 class DiskSpace:
-    """Refuses writes while the log waits for room. A leader hands the lead to another member, so
-    that the members with room go on.
+    """Rejects writes while the WAL's disk is full. On the leader it also transfers leadership, so
+    that the members with free space keep serving.
     """
 
     def __init__(
@@ -31,6 +31,7 @@ class DiskSpace:
         replica.on_room.append(self._changed)
 
     def stop(self) -> None:
+        """Cancels any attempt to transfer leadership."""
         if self._leaving is not None:
             self._leaving.cancel()
 
@@ -38,20 +39,22 @@ class DiskSpace:
         self.stop()
         missing = self._replica.no_room
         if missing is None:
-            self._log.warn("the disk has room for the log again: writes go on")
+            self._log.warn("the WAL's disk has free space again; accepting writes")
             self._pipeline.accept()
             return
         self._log.error(
-            "the disk has no room for the log: writes wait for it, new ones are refused",
+            "the WAL's disk is full; pending writes wait and new writes are rejected",
             error=missing,
-            advice="make room on the disk; the member goes on by itself",
+            advice="free disk space; the member recovers automatically",
         )
         self._pipeline.refuse(DiskFullError)
         self._leaving = asyncio.get_running_loop().create_task(self._leave())
 
     async def _leave(self) -> None:
-        """Hands the lead to another member, which can write. Its log can be completed first: a
-        leader's entries reach the others without the leader's own disk.
+        """Transfers leadership whenever this member has it, until the task is cancelled.
+
+        The target can catch up first, because a leader replicates entries without writing them to
+        its own disk.
         """
         while True:
             if self._replica.is_leader and not self._replica.is_only_voter:

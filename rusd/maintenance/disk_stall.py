@@ -1,7 +1,8 @@
-"""Hands the lead over while this member's disk stands still.
+"""Transfers leadership away from a member whose WAL writes have stalled.
 
-The cluster needs a majority of disks, and not the leader's. But while that one stands still, each
-entry needs the disks of all others: one more slow disk would stop the cluster.
+Committing needs the disks of a quorum, which need not include the leader's. But while the leader's
+disk is stalled, each entry needs the disks of all other members, so one more slow disk would stop
+the cluster.
 """
 
 import asyncio
@@ -14,16 +15,16 @@ from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 
 _LOOK: Final = 0.2
-"""Seconds between two looks at the log's write."""
+"""Interval between checks of the WAL write in progress."""
 
 
 class SlowDisk:
-    """Looks at the write of the log that is under way, from `start` to `stop`."""
+    """Detects a stalled WAL write, and transfers leadership if this member is the leader."""
 
     def __init__(
         self, replica: Replica, transfer: Transfer, patience: float, acts: Acts, log: Logger
     ) -> None:
-        """`patience` is in seconds."""
+        """A WAL write counts as stalled after `stall_timeout_s` seconds."""
         self._replica, self._transfer, self._patience = replica, transfer, patience
         self._acts, self._log = acts, log
         self._loop = asyncio.get_running_loop()
@@ -32,9 +33,11 @@ class SlowDisk:
         self._is_slow = False
 
     def start(self) -> None:
+        """Starts polling the WAL writer."""
         self._periodic.start()
 
     def stop(self) -> None:
+        """Stops polling, and cancels a leader transfer in progress."""
         self._periodic.stop()
         if self._leaving is not None:
             self._leaving.cancel()
@@ -45,9 +48,12 @@ class SlowDisk:
         if is_slow != self._is_slow:
             self._is_slow = is_slow
             if is_slow:
-                self._acts.note("stalled", "the disk stands still: the others go on without it")
+                self._acts.note(
+                    "stalled",
+                    "WAL writes are stalled; the other members continue without this disk",
+                )
             else:
-                self._log.info("the log's disk works again")
+                self._log.info("WAL writes are no longer stalled")
         if (
             is_slow
             and replica.is_leader

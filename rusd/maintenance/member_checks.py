@@ -1,5 +1,6 @@
-"""The checks that a member runs on its own disk, data and flags. Each function is a `Source` once
-its arguments are bound.
+"""The `rusd doctor` checks that a member runs on its own disk, data and flags.
+
+Each function is a `FindingSource` once its arguments are bound.
 """
 
 from collections.abc import Callable, Iterable, Iterator

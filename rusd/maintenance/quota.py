@@ -1,4 +1,6 @@
-"""The space quota: raises the NOSPACE alarm when the data grows over it."""
+"""The space quota (`--quota-backend-bytes`): raises the NOSPACE alarm when the database
+exceeds it.
+"""
 
 import sys
 from collections.abc import Callable
@@ -12,19 +14,22 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import Alarms
 
 DEFAULT: Final = 2 << 30
+"""etcd's default for `--quota-backend-bytes`."""
 NEAR: Final = 0.8
-"""Part of the quota from which on the member makes room."""
+"""Fraction of the quota above which the member starts to reclaim space."""
 _ROOM: Final = 0.9
-"""Part of the quota below which the alarm ends."""
+"""Fraction of the quota below which the alarm is cleared."""
 _STRIDE: Final = 1 << 20
-"""Bytes of log after which the size is looked at again, at the latest."""
+"""Maximum bytes of applied log entries between two checks of the database size."""
 _LEAST_STRIDE: Final = 4 << 10
 _SHARE: Final = 4
-"""Near the quota, the size is looked at again when 1/_SHARE of the space left may be used up."""
+"""Near the quota, the size is checked after log entries of the remaining space divided by this."""
 
 
 class Quota:
-    """Watches the size of the data against a bound in bytes."""
+    """Checks the database size as entries are applied, and raises the NOSPACE alarm when it exceeds
+    the quota.
+    """
 
     def __init__(
         self,
@@ -36,25 +41,31 @@ class Quota:
         most: int,
         log: Logger,
     ) -> None:
-        """`most` is --quota-backend-bytes: 0 for the default, negative for no quota."""
+        """`db_size` returns bytes. `quota_bytes` is `--quota-backend-bytes`: 0 for the default,
+        negative for no quota.
+        """
         self._pipeline, self._replica, self.size, self._log = pipeline, replica, size, log
         self._alarms, self._counters = alarms, keyspace.counters
         self.most = sys.maxsize if most < 0 else most or DEFAULT
         self.raised = False
-        """Whether this member's alarm is the quota's, and not one that a client has raised."""
+        """Whether the quota, and not a client, raised this member's NOSPACE alarm."""
         self.on_near: list[Callable[[], None]] = []
-        """Called when the size is found to be near the quota, or over it."""
+        """Called whenever a check finds the database near or over the quota."""
         self._next = 0
-        """Bytes of log at which the size is looked at next; 0: at the next put."""
+        """The value of `Replica.applied_bytes` at which to check next; 0 means after the
+        next put.
+        """
         self._puts = self._counters.puts
 
     def check(self) -> None:
-        """To be called after each entry; usually one comparison. The data grows by about two bytes
-        for each byte of log, so the alarm comes a few puts late at most.
+        """Checks the database size if that is due. Call it after each applied entry.
+
+        It usually costs one comparison. The database grows by about two bytes per byte of log, so
+        the alarm is at most a few puts late.
         """
         if NOSPACE in self._alarms:
-            # After the alarm is cleared, the next put can raise it again; a compaction, which makes
-            # room, cannot.
+            # After the alarm is cleared, the next put can raise it again. A compaction, which frees
+            # space, cannot.
             self._next, self._puts = 0, self._counters.puts
         elif self._replica.applied_bytes >= self._next and (
             self._next or self._counters.puts != self._puts
@@ -69,16 +80,16 @@ class Quota:
                 self._raise_alarm(size)
 
     def excess(self) -> int:
-        """Bytes that must go before the alarm ends; 0 while there is none."""
+        """Returns the bytes to free before the NOSPACE alarm can be cleared; 0 without an alarm."""
         return max(0, self.size() - int(_ROOM * self.most)) if NOSPACE in self._alarms else 0
 
     def _raise_alarm(self, size: int) -> None:
         self._log.warn(
-            "raising an alarm: the quota is exceeded",
+            "database space exceeded; raising the NOSPACE alarm",
             size=size,
             quota=self.most,
-            advice="delete what is not needed, and compact: then the member gives the space back, "
-            "and ends the alarm. Or start with a larger quota",
+            advice="delete keys and compact; the member then defragments and clears the alarm. "
+            "Or restart with a larger --quota-backend-bytes",
         )
         self.raised = True
         self._pipeline.raise_alarm(NOSPACE, self._replica.id)

@@ -1,12 +1,12 @@
-"""Makes room when the quota is near, and ends the quota's alarm, so that nobody has to.
+"""Reclaims space near the quota and clears the NOSPACE alarm, without an operator.
 
-What a compaction has removed is given back at once where the database is small or the quota near: a
-defragmentation goes on beside normal work. When the quota is near, the history goes that the rule
-for automatic compactions lets go. No live key, and no history that a rule keeps, is ever removed.
+A compaction is followed by an online defragmentation if the database is small or near its quota.
+Near the quota, the member also compacts as far as the auto-compaction retention permits. It never
+removes a live key, or history that the retention keeps.
 
-Each member ends its own alarm. When a member is down, its alarm would go on to refuse all writes,
-although they do not reach it: the leader ends that alarm. A member that comes back over its quota
-raises the alarm again.
+Each member clears its own alarm. The alarm of a member that is down would keep blocking all writes,
+although they do not reach that member, so the leader clears it. A member that comes back over its
+quota raises the alarm again.
 """
 
 import asyncio
@@ -27,13 +27,13 @@ from rusd.statemachine.alarms import Alarms
 from rusd.storage.engine import SMALL
 
 _LOOK: Final = 0.5
-"""Seconds between two looks at the alarms."""
+"""Interval between checks of the NOSPACE alarms."""
 _PATIENCE: Final = 5.0
-"""Seconds after which a member that cannot be reached counts as down."""
+"""How long a member must be unreachable before the leader clears its alarm."""
 
 
 class Reclaiming:
-    """Follows the quota and the compactions of one member."""
+    """Compacts and defragments when the database nears its quota, then clears the NOSPACE alarm."""
 
     def __init__(
         self,
@@ -47,38 +47,44 @@ class Reclaiming:
         acts: Acts,
         log: Logger,
     ) -> None:
-        """`rule` says which history may go; None if the user has chosen none."""
+        """`auto_compactor` decides which history may be removed; None if auto-compaction is off."""
         self._quota, self._pipeline, self._replica = quota, pipeline, replica
         self._alarms, self._connections = alarms, connections
         self._defragmentation = defragmentation
         self._rule, self._acts, self._log = rule, acts, log
         self._advised = self._waits = False
         self._owes = True
-        """Whether files may still hold what a compaction has removed. True at the start: the last
-        process may have ended too early to give the space back."""
+        """Whether the files may still hold compacted data. Initially true, because the previous
+        process may have exited before it defragmented.
+        """
         self._periodic = PeriodicTask(_LOOK, self._look, run_at_start=True)
         self._ending: asyncio.Future[object] | None = None
-        """The proposal to end an alarm, until it is applied."""
+        """The last proposal to clear an alarm. It is done once it is applied."""
         quota.on_near.append(self._compact)
 
     def start(self) -> None:
-        """Begins to look at the alarms. To be called when all is applied that was committed before
-        the member's start: if it has an alarm then, its quota has raised it.
+        """Starts polling the alarms.
+
+        Call it once the member has applied everything that was committed before it started. An
+        alarm that it has at that point is attributed to its quota.
         """
         self._quota.raised |= self._has_alarm()
         self._periodic.start()
 
     def stop(self) -> None:
+        """Stops polling the alarms."""
         self._periodic.stop()
 
     def swept(self) -> None:
-        """To be called when a compaction has removed the old history from the tables."""
+        """Defragments if the database is small or near its quota. Call it after each physical
+        compaction.
+        """
         size, defragmentation = self._quota.size(), self._defragmentation
         self._owes = True
         if self._waits or not (size < SMALL or size > NEAR * self._quota.most):
             return
         self._owes = False
-        # One that is under way may have passed what was removed just now: another one follows it.
+        # A running defragmentation may have passed the data just removed, so another follows it.
         self._waits = defragmentation.is_under_way
         after = self._go_on if self._waits else partial(self._tell, size)
         defragmentation.start().add_done_callback(after)
@@ -89,24 +95,28 @@ class Reclaiming:
             self.swept()
 
     def _tell(self, before: int, done: "asyncio.Future[None]") -> None:
-        """Says how much space a defragmentation gave back, and what is still missing."""
+        """Logs how much space a defragmentation reclaimed, and how much must still be freed."""
         if self._defragmentation.is_stopped or done.exception() is not None:
             return
         size, most = self._quota.size(), self._quota.most
         if before > NEAR * most and size < 0.99 * before:
             freed = _mib(before - size)
-            self._acts.note("reclaimed", f"gave back {freed}: the quota was near", size=size)
+            self._acts.note(
+                "reclaimed", f"reclaimed {freed} by defragmenting near the quota", size=size
+            )
         excess = self._quota.excess()
         if excess:
             self._log.warn(
-                f"the quota's alarm stays until {_mib(excess)} more are free",
+                f"the NOSPACE alarm remains until {_mib(excess)} more are freed",
                 size=size,
                 quota=most,
-                advice="delete what is not needed, and compact; or start with a larger quota",
+                advice="delete keys and compact, or restart with a larger --quota-backend-bytes",
             )
 
     def _look(self) -> None:
-        """Ends alarms when there is room, one at a time."""
+        """While there is a NOSPACE alarm, reclaims space. Once enough is free, clears one alarm at
+        a time.
+        """
         if NOSPACE not in self._alarms:
             return
         self._compact()
@@ -118,18 +128,18 @@ class Reclaiming:
 
     def _end_alarms(self) -> None:
         if self._quota.raised and self._has_alarm():
-            self._end_alarm(self._replica.id, "there is room again")
+            self._end_alarm(self._replica.id, "the database is below its quota again")
             return
         for member, alarm in self._alarms.raised():
             is_lost = self._connections.has_lost(member, _PATIENCE)
             if alarm == NOSPACE and is_lost and self._replica.in_charge:
-                self._end_alarm(member, "that member is down, and the others have room")
+                self._end_alarm(member, "that member is down, and the leader is below its quota")
                 return
 
     def _end_alarm(self, member: int, reason: str) -> None:
         def tell(ended: "asyncio.Future[object]") -> None:
             if not ended.cancelled() and ended.result() is None:
-                text = f"ended the quota's alarm: {reason}"
+                text = f"cleared the NOSPACE alarm: {reason}"
                 self._acts.note("disarmed", text, **{"member-id": f"{member:x}"})
 
         self._ending = self._pipeline.end_alarm(NOSPACE, member)
@@ -139,15 +149,15 @@ class Reclaiming:
         return (self._replica.id, NOSPACE) in self._alarms.raised()
 
     def _compact(self) -> None:
-        """The quota is near, or exceeded."""
+        """Compacts as far as the retention permits, or warns once that auto-compaction is off."""
         if self._rule is not None:
             self._rule.urge()
         elif not self._advised:
             self._advised = True
             self._log.warn(
-                "the quota is near, and no rule says which history may go",
-                advice="--auto-compaction-retention=1h keeps an hour of it, and the member makes "
-                "room by itself; `rusd ctl du` shows what takes the space",
+                "the database is near its quota, and auto-compaction is off",
+                advice="set --auto-compaction-retention=1h to keep one hour of history and reclaim "
+                "space automatically; `rusd ctl du` shows what uses the space",
                 size=self._quota.size(),
                 quota=self._quota.most,
             )

@@ -1,7 +1,7 @@
-"""Relates revisions to the clock: about once a second, a member notes its revision with the time.
+"""Maps revisions to wall-clock time by sampling the current revision about once per second.
 
-The notes are in memory, and in a file of the member's directory. The file is not synced: after a
-power failure, the revisions of the last seconds have the time of the restart.
+The samples are kept in memory and in a file in the member's directory. The file is not fsynced:
+after a power failure, the revisions of the last seconds get the time of the restart.
 """
 
 import time
@@ -19,15 +19,17 @@ from rusd.runtime.tasks import PeriodicTask
 
 _INTERVAL: Final = 1.0
 _NOTE: Final = 16
-"""Bytes of a note in the file: revision and time."""
+"""Size of a sample in the file: revision and Unix time, as two 64-bit integers."""
 _MOST: Final = 1 << 16
-"""With more notes, old ones are dropped: enough for the history of ten years is left."""
+"""Above this count, old samples are thinned out. The rest still covers ten years of history."""
 _PRECISION: Final = 4096
-"""Two notes that are left are at most this part of their age apart: a day back, 21 seconds."""
+"""After thinning, neighbouring samples are at most their age divided by this apart: 21 seconds at
+an age of one day.
+"""
 
 
 class RevisionTimes:
-    """When revisions were made, in seconds since 1970."""
+    """An index from revisions to the time at which they were written, in Unix seconds."""
 
     def __init__(
         self,
@@ -36,34 +38,35 @@ class RevisionTimes:
         background: Executor,
         now: Callable[[], float] = time.time,
     ) -> None:
-        """Reads the notes from the file `path`, if there are any; writes them on `background`."""
+        """Loads the samples from `path` if it exists. New samples are written on `executor`."""
         self._path, self._keyspace, self._now = path, keyspace, now
         self._revisions, self._times = _read(path)
         self._background = background
         self._written = len(self._revisions)
-        """Number of notes in the file."""
+        """The number of samples in the file."""
         self._writing: Future[None] | None = None
         self._periodic = PeriodicTask(_INTERVAL, self.note, run_at_start=True)
         if not self._revisions:
             self.restart()
 
     def restart(self) -> None:
-        """Forgets all notes: the times of the revisions until now are not known."""
+        """Discards all samples, which makes the times of all existing revisions unknown."""
         self._revisions = array("q", (self._keyspace.revision,))
         self._times = array("q", (int(self._now()),))
         self._written = 0
 
     def start(self) -> None:
-        """Notes the revision once a second."""
+        """Starts sampling the revision once per second."""
         self._periodic.start()
 
     def stop(self) -> None:
+        """Stops sampling, after one last sample."""
         if self._periodic.is_running:
             self._periodic.stop()
             self.note()
 
     def note(self) -> None:
-        """Notes the revision and the time, if the revision is new."""
+        """Records the current revision with the current time, if the revision has changed."""
         revision = self._keyspace.revision
         if revision > self._revisions[-1]:
             self._revisions.append(revision)
@@ -74,7 +77,7 @@ class RevisionTimes:
             self._write()
 
     def _drop_old(self) -> None:
-        """Drops notes between those that the precision needs. Takes 10 ms, every few hours."""
+        """Drops the samples that the precision does not need. Takes 10 ms, every few hours."""
         now = following = self._times[-1]
         kept = [len(self._times) - 1]
         for at in range(len(self._times) - 2, 0, -1):
@@ -88,15 +91,15 @@ class RevisionTimes:
         self._written = 0
 
     def time_of(self, revision: int) -> int:
-        """When a revision was made; 0 if that is not known."""
+        """Returns the Unix time at which a revision was written; 0 if that is unknown."""
         at = bisect_left(self._revisions, revision)
         if at == len(self._revisions):
             return int(self._now())
         return self._times[at] if at else 0
 
     def between(self, after: int, last: int, number: int) -> list[tuple[int, int]]:
-        """At most so many revisions after one and up to another, evenly, each with the time since
-        when it was the latest.
+        """Returns up to `limit` evenly spaced samples with `after < revision <= last`, as pairs of
+        revision and Unix time.
         """
         start, end = (bisect_right(self._revisions, each) for each in (after, last))
         step = max(1, -(-(end - start) // number))
@@ -104,7 +107,11 @@ class RevisionTimes:
         return [(self._revisions[at], self._times[at]) for at in places]
 
     def revision_at(self, seconds: int) -> int:
-        """The latest revision at a time. Raises UnknownTimeError(first known time)."""
+        """Returns the revision that was current at a Unix time.
+
+        Raises UnknownTimeError, with the earliest known time, if `seconds` is before the first
+        sample.
+        """
         if seconds >= int(self._now()):
             return self._keyspace.revision
         at = bisect_right(self._times, seconds)
@@ -113,10 +120,10 @@ class RevisionTimes:
         return min(self._revisions[at - 1], self._keyspace.revision)
 
     def _write(self) -> None:
-        """Writes the new notes, or all of them after an error."""
+        """Appends the new samples to the file in the background, or rewrites it after an error."""
         if self._writing is not None:
             if not self._writing.done():
-                return  # the disk is slow: the next note takes these along
+                return  # the disk is slow; the next write includes these samples
             if self._writing.exception() is not None:
                 self._written = 0
         first, self._written = self._written, len(self._revisions)
@@ -127,7 +134,9 @@ class RevisionTimes:
 
 
 def _read(path: Path) -> "tuple[array[int], array[int]]":
-    """The revisions and times in a file; none if it is missing or damaged."""
+    """Returns the revisions and times in a sample file; both are empty if it is missing or
+    corrupt.
+    """
     data = path.read_bytes() if path.exists() else b""
     notes = array("q", data[: len(data) // _NOTE * _NOTE])
     revisions, times = notes[::2], notes[1::2]
@@ -137,7 +146,7 @@ def _read(path: Path) -> "tuple[array[int], array[int]]":
 
 
 def _save(path: Path, first: int, notes: bytes) -> None:
-    """Writes notes into the file, from number `first` on; from 0 on, the file is replaced."""
+    """Writes samples to the file, starting at sample number `first`. With 0, replaces the file."""
     if first:
         with path.open("r+b") as file:
             file.seek(_NOTE * first)

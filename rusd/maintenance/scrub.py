@@ -15,10 +15,11 @@ from rusd.storage.engine import Engine
 from rusd.storage.verification import verify_database
 
 _MIN_INTERVAL_S: Final = 60.0
-"""Delay of the first pass, and the shortest one between two periodic passes."""
+"""Delay before the first pass, and the minimum interval between periodic passes."""
 _INTERVAL_PER_DURATION: Final = 20
+"""The interval between periodic passes, as a multiple of the last pass's duration."""
 _SLICE_S: Final = 0.001
-"""CPU time between two pauses."""
+"""CPU time that the scrub thread uses between two pauses."""
 _PAUSE_PER_WORK: Final = 30
 """A periodic pass uses at most 3 % of a core, an urgent one at most half."""
 _URGENT_PAUSE_PER_WORK: Final = 1
@@ -27,12 +28,14 @@ _MAX_SLEEP_S: Final = 0.05
 
 
 class _CancelledPassError(Exception):
-    """The member stops, or a snapshot has replaced the database."""
+    """A scrub pass was cancelled because the member is stopping or a snapshot has replaced the
+    database.
+    """
 
 
 @dataclass(frozen=True, slots=True)
 class _Pass:
-    """The state of the member when a pass began."""
+    """The state of the member at the start of a scrub pass."""
 
     database: Path
     applied_index: int
@@ -63,9 +66,9 @@ class Scrubber:
         self._is_urgent = self._is_stopped = False
         self._slice_started_at = 0.0
         self._clean: tuple[_Pass, float] | None = None
-        """The last pass that found no corruption, and when it finished."""
+        """The last pass that found no corruption, and the monotonic time at which it finished."""
         self.completed_at = 0.0
-        """When that pass finished, in seconds since the epoch; 0 if there was none."""
+        """When the last clean pass finished, in Unix seconds; 0 if there was none."""
 
     def start(self) -> None:
         """Schedules the first periodic pass."""
@@ -78,7 +81,7 @@ class Scrubber:
         self._cancel_timer()
 
     async def close(self) -> None:
-        """Stops, and waits until the thread no longer uses the database."""
+        """Stops scrubbing, and waits until the scrub thread no longer uses the database."""
         self.stop()
         if self._running is not None:
             await asyncio.wait((self._running,))
@@ -87,14 +90,14 @@ class Scrubber:
     def request(self) -> None:
         """Starts an urgent pass, or makes the running pass urgent.
 
-        Does nothing while `damage.found` is true.
+        Does nothing if corruption has already been found.
         """
         if self._running is None:
             self._begin()
         self._is_urgent = self._running is not None
 
     def covers(self, index: int, max_age_s: float) -> bool:
-        """Whether the current database was verified up to log index `index`.
+        """Returns whether the current database was verified up to log index `index`.
 
         The pass must have finished at most `max_age_s` ago, with no corruption found since.
         """

@@ -1,7 +1,7 @@
 """Decides whether a process belongs to a cluster, and whether its data may be replaced.
 
 * At startup, `decision.decide` maps the data directory, the flags and the peers' replies to an
-  action. `startup.py` gathers these inputs and carries the action out.
+  action. `startup.py` gathers these inputs and executes the action.
 * While a member runs, `monitor.py` compares its history with those of disconnected members, and
   `conflicts.py` decides which side of a conflict stops.
 * `rejoin.py` replaces members that lost their data, `repair.py` those with corrupt data, and

@@ -15,12 +15,12 @@ from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
 
 _MEMBERSHIP_LAG_S: Final = 5.0
-"""A follower that lags behind its leader may have an outdated member list for a moment."""
+"""How long a follower that lags behind its leader may have an outdated member list."""
 
 
 @dataclass(frozen=True, slots=True)
 class View:
-    """What a running member knows about itself and the processes around it."""
+    """A running member's own state, and the results of probing the other processes."""
 
     own: pb.ProcessState
     peer_urls: Urls
@@ -29,9 +29,9 @@ class View:
     connected: frozenset[int]
     """IDs of the members that have passed the handshake."""
     replies: Sequence[Reply]
-    """From all other members, and from processes that have contacted this one."""
+    """The probe results of all other members, and of processes that have contacted this one."""
     leaderless_s: float = 0.0
-    """For how long this member has had no leader."""
+    """Seconds for which this member has had no leader."""
 
     @property
     def is_misplaced(self) -> bool:
@@ -40,7 +40,7 @@ class View:
 
 
 class Verdict(Enum):
-    """What the comparison of histories means for the local member."""
+    """The consequence of comparing histories, for the local member."""
 
     NO_CONFLICT = auto()
     PEER_CONFLICTS = auto()
@@ -52,13 +52,15 @@ class Verdict(Enum):
     MISPLACED = auto()
     """The data is another member's, so the cluster does not reach this process."""
     PEER_BLOCKED = auto()
-    """There is no leader, and another member waits to start, or reports the reason."""
+    """There is no leader, and another member is waiting to start or needs an operator."""
     STOP = auto()
     """This member's history cannot be the one that a quorum serves."""
 
 
 def assess(view: View) -> Verdict:
-    """Returns whether the local member may serve. One stray disk never stops an intact quorum."""
+    """Returns the verdict on whether the local member may serve. One stray disk never stops an
+    intact quorum.
+    """
     rivals = find_rivals(view)
     undecided = [reply for reply in rivals if not is_superseded(view.own, reply)]
     if not _has_quorum_without(view, undecided) or any(_claims(view, each) for each in undecided):
@@ -79,10 +81,10 @@ def assess(view: View) -> Verdict:
 
 
 def may_resume(view: View) -> bool:
-    """Whether a member that stopped because of a conflict may serve again automatically.
+    """Returns whether a member that stopped because of a conflict may serve again automatically.
 
-    That needs evidence: a quorum with a compatible history. The mere silence of the other side is
-    none, so a member that is its own quorum waits for the operator.
+    That needs evidence: a quorum with a compatible history. Silence from the other side is no
+    evidence, so a member that is its own quorum waits for the operator.
     """
     return (
         bool(view.own.position.epoch)
@@ -116,7 +118,9 @@ def _conflicts(reply: Reply) -> bool:
 
 
 def _excludes(view: View, reply: Reply) -> bool:
-    """Whether a serving member has everything that this one has, and does not list it."""
+    """Returns whether a serving peer has this member's whole history, but does not list it as a
+    member.
+    """
     is_listed = _lists_id(reply.state, view.own.member_id)
     return reply.state.has_leader and reply.comparison is Comparison.COVERS and not is_listed
 
@@ -126,13 +130,13 @@ def _lists_id(state: pb.ProcessState, member_id: int) -> bool:
 
 
 def _is_registered_at(state: pb.ProcessState, urls: Urls) -> bool:
-    """Whether a member's own list has no other peer URLs for it than `urls`."""
+    """Returns whether a member's own member list is consistent with it being at `urls`."""
     rows = (each for each in state.members if state.member_id == each.ID)
     return all(not set(urls).isdisjoint(urls_of(row.peerURLs)) for row in rows)
 
 
 def is_superseded(own: pb.ProcessState, reply: Reply) -> bool:
-    """Whether an operator has chosen the local history over the peer's."""
+    """Returns whether an operator has chosen the local history over the peer's."""
     return any(
         (entry.member_id, urls_of(entry.peer_urls)) == (reply.state.member_id, reply.urls)
         for entry in own.superseded
@@ -191,7 +195,7 @@ def _dataless(view: View) -> list[Reply]:
 
 
 def _lists_local_member(view: View, reply: Reply) -> bool:
-    """Whether the peer's cluster takes the local process for one of its members.
+    """Returns whether the peer's cluster takes the local process for one of its members.
 
     An unrelated cluster may still list a peer URL that was reused. Clients can confuse the two only
     if the client URL is the same as well.
@@ -208,7 +212,9 @@ def _lists_local_member(view: View, reply: Reply) -> bool:
 
 
 def _claims(view: View, rival: Reply) -> bool:
-    """Whether a serving cluster has the better claim to the clients of the local member."""
+    """Returns whether the local member must stop because a conflicting cluster is serving and has
+    the better claim to its clients.
+    """
     own, other = view.own, rival.state
     ours, theirs = len(_voters(own)), len(_voters(other))
     is_same_cluster = other.cluster_id == own.cluster_id
@@ -237,11 +243,11 @@ class Plan:
     """What `rusd conflict resolve` would do to make the local history the cluster's."""
 
     obstacle: str = ""
-    """Why it refuses; empty if it can proceed."""
+    """Why the conflict cannot be resolved on this member; empty if it can."""
     force_new_cluster: bool = False
     superseded: tuple[pb.Superseded, ...] = ()
     steps: tuple[str, ...] = ()
-    """The plan in words."""
+    """The steps as sentences, for the operator to confirm."""
 
 
 def plan_resolution(view: View) -> Plan:
@@ -268,7 +274,7 @@ def plan_resolution(view: View) -> Plan:
     if not force and not _has_live_quorum(view):
         return Plan(
             "a quorum for this history is possible, but too few of its members are running. Start "
-            "them; if they are lost for good, restart this member once with --force-new-cluster"
+            "them; if they are permanently lost, restart this member once with --force-new-cluster"
         )
     ahead = [
         each for each in _allies(view) if _is_ahead(each.state, own) and not each.state.is_corrupt
@@ -286,7 +292,7 @@ def plan_resolution(view: View) -> Plan:
 
 
 def _is_ahead(one: pb.ProcessState, other: pb.ProcessState) -> bool:
-    """Whether one log may have acknowledged entries that another one of that history lacks.
+    """Returns whether `one` may have acknowledged entries that `other`, of the same history, lacks.
 
     The commit index on disk lags, so the ends of the logs are compared, as in an election.
     """
@@ -332,7 +338,9 @@ class MemberHistory:
 
 
 def histories(view: View) -> list[MemberHistory]:
-    """Returns one row for the local member, and one for each process that concerns it."""
+    """Returns the rows of `rusd conflict show`: the local member, its peers, and any conflicting
+    process.
+    """
     rivals, allies = find_rivals(view), _allies(view)
     members = {urls_of(each.peerURLs): each.name for each in view.own.members}
     rows = [_row(view.own.name, view.own, "this member")]

@@ -1,6 +1,6 @@
 """The files through which `rusd conflict` talks to the member that owns a data directory.
 
-The client port cannot serve for this. A stopped member cannot authenticate anybody, because a login
+The client port cannot be used for this. A stopped member cannot authenticate users, because a login
 is a log entry, and the two histories may have different users. So the permission to choose a
 history is the permission to write to its data directory.
 """
@@ -16,22 +16,28 @@ from rusd.membership.conflicts import MemberHistory
 _REQUEST_FILE: Final = "CONFLICT.request"
 _RESPONSE_FILE: Final = "CONFLICT.response"
 _MAX_REQUEST_AGE_S: Final = 30.0
-"""An older request was left by a command that was killed, and must not resolve a later conflict."""
+"""Older requests are ignored: a killed command left them, and they must not resolve a later
+conflict.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """Requests the member's view of a conflict, and optionally its resolution."""
+    """A request from `rusd conflict` for the member's view of a conflict, and optionally for its
+    resolution.
+    """
 
     time: float
-    """Seconds since 1970. The response repeats it."""
+    """When the request was made, in Unix seconds. The response repeats it as an ID."""
     confirmed_steps: tuple[str, ...] | None = None
     """The plan that the operator has confirmed. It is carried out only if it is still the same."""
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """The member's view of a conflict."""
+    """The member's response to `rusd conflict`: the histories that it sees, and its resolution
+    plan.
+    """
 
     time: float
     histories: tuple[MemberHistory, ...]
@@ -43,7 +49,7 @@ class Response:
 
 
 def send_request(data: Path, request: Request) -> None:
-    """Leaves a request for the member. Raises OSError."""
+    """Writes a request file into the data directory for the member to pick up. Raises OSError."""
     _write(data / _REQUEST_FILE, request)
 
 
@@ -53,7 +59,7 @@ def withdraw_request(data: Path) -> None:
 
 
 def take_request(data: Path, now: float) -> Request | None:
-    """Removes and returns the pending request, if it is valid. `now` is in seconds since 1970."""
+    """Removes and returns the pending request, if it is valid. `now` is in Unix seconds."""
     with suppress(OSError, ValueError, KeyError, TypeError):
         stored = _take(data / _REQUEST_FILE)
         steps = stored["confirmed_steps"]
@@ -63,7 +69,7 @@ def take_request(data: Path, now: float) -> Request | None:
 
 
 def send_response(data: Path, response: Response) -> None:
-    """Leaves a response for the command. Raises OSError."""
+    """Writes a response file into the data directory for the command to pick up. Raises OSError."""
     _write(data / _RESPONSE_FILE, response)
 
 

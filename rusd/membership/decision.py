@@ -14,6 +14,8 @@
 
 A member that lost data never resumes its old member ID: it may have voted, or acknowledged
 entries, and would no longer know. Data is quarantined only after the cluster has granted a slot.
+
+A slot is the row in the cluster's member list that has this process's peer URLs.
 """
 
 from collections.abc import Iterable, Sequence
@@ -42,54 +44,58 @@ _SEE_CORRUPTION: Final = "the data was left in place; replace this member: see d
 
 @dataclass(frozen=True, slots=True)
 class Resume:
-    """Open the data directory and continue as the member that it describes."""
+    """Startup action: open the data directory and continue as the member that it describes."""
 
 
 @dataclass(frozen=True, slots=True)
 class Bootstrap:
-    """Start as an initial member of a new cluster."""
+    """Startup action: start as an initial member of a new cluster."""
 
     identity: Identity
 
 
 @dataclass(frozen=True, slots=True)
 class Join:
-    """Quarantine any data, take a slot in a running cluster, and wait for a snapshot."""
+    """Startup action: quarantine any data, take a slot in a running cluster, and wait for a
+    snapshot.
+    """
 
     identity: Identity
 
 
 @dataclass(frozen=True, slots=True)
 class Rejoin:
-    """Request a slot from a member, and decide again with its response."""
+    """Startup action: send a rejoin request to `target`, and decide again with its response."""
 
     target: Reply
 
 
 @dataclass(frozen=True, slots=True)
 class AddMember:
-    """Add this member as a learner through the client API of the cluster that `via` describes."""
+    """Startup action: add this member as a learner through the client API of the cluster that `via`
+    describes.
+    """
 
     via: Reply
 
 
 @dataclass(frozen=True, slots=True)
 class MarkStale:
-    """Treat the data as an old copy, and decide again."""
+    """Startup action: treat the data as an outdated copy, and decide again."""
 
 
 @dataclass(frozen=True, slots=True)
 class Wait:
-    """Probe the peers again."""
+    """Startup action: wait, then probe the peers again."""
 
     reason: str
     needs_attention: bool = False
-    """Whether data is at stake, so that clients and monitoring are told the reason."""
+    """Whether data is at risk. If so, clients and health checks are given the reason."""
 
 
 @dataclass(frozen=True, slots=True)
 class Refuse:
-    """Exit with an error, and leave the data directory as it is."""
+    """Startup action: exit with an error, and leave the data directory unchanged."""
 
     reason: str
 
@@ -134,7 +140,7 @@ def initial_peers(config: Config) -> list[Urls]:
 
 
 def must_check_join(local: Local, config: Config) -> bool:
-    """Whether `--join` names a cluster that the existing data is not known to belong to."""
+    """Returns whether `--join` names a cluster that the existing data is not known to belong to."""
     summary = local.summary
     given = {url.text for url in config.join}
     own = {*summary.own_urls, *(url.text for url in config.advertise_client_urls)}
@@ -196,13 +202,13 @@ def _decide_restored(
 
 
 def _has_unused_slot(local: Local, reply: Reply) -> bool:
-    """Whether the peer lists the local member as one that has never been started."""
+    """Returns whether the peer lists the local member as one that has never been started."""
     own = local.summary.member_id
     return any(own == each.ID and not each.clientURLs for each in reply.state.members)
 
 
 def _decide_replacement(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
-    """Replaces data that cannot be used. Invariant: no good copy is discarded."""
+    """Decides for stale, corrupt or superseded data. Invariant: no good copy is discarded."""
     problem = local.error or "this member's data is an old copy"
     targets = [reply for reply in replies if reply.is_running]
     if local.disk is Disk.SUPERSEDED:
@@ -297,7 +303,9 @@ def _decide_empty(local: Local, config: Config, replies: Sequence[Reply], elapse
 
 
 def _is_own_cluster(config: Config, reply: Reply) -> bool:
-    """Whether a running member may belong to the cluster of this process, which has no data."""
+    """Returns whether a running peer may belong to the cluster of this process, which has
+    no data.
+    """
     initial, is_listed = initial_peers(config), reply.slot is not None or reply.has_listed
     is_new = config.initial_cluster_state == "new"
     has_same_id = reply.state.cluster_id == founder(config).cluster_id
@@ -316,9 +324,10 @@ def _await_initial(
     elapsed: float,
     what: str,
 ) -> Wait | None:
-    """Returns why a new cluster cannot start yet. `ready` have the same initial data as this one.
+    """Returns a `Wait` if a new cluster cannot be bootstrapped yet, and otherwise None.
 
-    A member that does not respond may have the only copy of an existing cluster's data.
+    `ready` are the peers with the same initial data as this process. A member that does not respond
+    may have the only copy of an existing cluster's data.
     """
     silent = [each for each in replies if each.phase is None and each.urls not in initial]
     if silent:
@@ -389,7 +398,7 @@ def _decide_beside_cluster(
 def _join_bootstrap(
     config: Config, replies: Sequence[Reply], running: Sequence[Reply]
 ) -> Action | None:
-    """Decides for an initial member that comes after others have bootstrapped the empty cluster.
+    """Decides for an initial member that starts after the others have bootstrapped the cluster.
 
     Returns None if only a quorum can tell whether this member was started before.
     """
@@ -411,12 +420,14 @@ def _join_bootstrap(
 
 
 def _is_awaited(slot: Member) -> bool:
-    """Whether a slot was never started, and was created by a bootstrap or by an operator."""
+    """Returns whether a slot was never started, and was created by a bootstrap or by an
+    operator.
+    """
     return not slot.clientURLs and not is_generated(slot)
 
 
 def is_generated(slot: Member) -> bool:
-    """Whether the cluster has created a slot automatically, for a rejoin or for `--join`."""
+    """Returns whether the cluster created a slot automatically, for a rejoin or for `--join`."""
     return origin_of(slot.ID, slot.peerURLs) is not None
 
 
@@ -460,7 +471,9 @@ def _may_grant_later(reply: Reply) -> bool:
 
 
 def _cannot_grant(reply: Reply) -> bool:
-    """Whether a member runs 0.1.0, or with `--auto-rejoin=false`."""
+    """Returns whether a peer will never grant a rejoin: it runs 0.1.0, or has
+    `--auto-rejoin=false`.
+    """
     return reply.outcome is Outcome.LISTED or _has_code([reply], pb.DISABLED)
 
 

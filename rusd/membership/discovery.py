@@ -1,9 +1,10 @@
-"""Finds all members of a new cluster, in place of `--initial-cluster`: in DNS or at a discovery
-service.
+"""Discovers the initial members of a new cluster through DNS SRV records or a discovery service,
+instead of `--initial-cluster`.
 
-The service is any etcd or rusd, and its keys are etcd's. Below `/_etcd/registry/<token>/`, the key
-`_config/size` has the number of members. Each member writes a key `members/<its id>`, with its name
-and peer URLs in the syntax of `--initial-cluster`. The first `size` of these keys are the cluster.
+The service is any etcd or rusd cluster, and uses etcd's key layout. Below
+`/_etcd/registry/<token>/`, the key `_config/size` holds the number of members. Each member writes
+the key `members/<its ID>`, with its name and peer URLs in the syntax of `--initial-cluster`. The
+first `size` of these keys form the cluster.
 """
 
 import asyncio
@@ -29,14 +30,17 @@ if TYPE_CHECKING:
 
 _DNS_SECONDS: Final = 5.0
 _POLL_SECONDS: Final = 0.25
-"""Pause between two looks at the members that have registered."""
+"""Interval between reads of the registered members."""
 _RETRY_SECONDS: Final = 1.0
-"""Pause after the discovery service could not be asked."""
+"""Delay after a failed request to the discovery service."""
 
 
 async def discovered(config: Config, log: Logger) -> Config:
-    """Replaces the initial cluster by the one that the flags for discovery lead to, if any is set,
-    when all members have registered. Raises ConfigError and BootstrapError.
+    """Returns `config` with the initial cluster found by discovery, or unchanged if no discovery
+    flag is set.
+
+    With a discovery service, it waits until all members have registered. Raises ConfigError and
+    BootstrapError.
     """
     if config.discovery_srv:
         found = await asyncio.to_thread(_named_in_dns, config)
@@ -44,14 +48,16 @@ async def discovered(config: Config, log: Logger) -> Config:
         return config._replace(initial_cluster=found)
     if config.discovery_token:
         found = await _registered(config, log)
-        token = config.discovery_token  # as in etcd: the members' ids depend on it
+        token = config.discovery_token  # as in etcd: the member IDs depend on it
         return config._replace(initial_cluster=found, initial_cluster_token=token)
     return config
 
 
 def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
-    """The members in the domain's SRV records. The local one is at its advertised URLs; the others
-    have their URLs as names until they start.
+    """Returns the members in the domain's SRV records. Raises ConfigError.
+
+    The local member is identified by its advertised peer URLs. The others are named after their
+    URLs until they start.
     """
     try:
         found = look_up(
@@ -82,7 +88,9 @@ def _not_in_dns(reason: str) -> ConfigError:
 
 
 async def _registered(config: Config, log: Logger) -> tuple[InitialMember, ...]:
-    """Registers the local member, and returns all when they have registered too."""
+    """Registers the local member at the discovery service, and returns all members once they have
+    registered.
+    """
     if config.initial_cluster_state == "existing":
         raise ConfigError(
             "--discovery-token: discovery URL should not be set when joining existing initial "
@@ -110,7 +118,7 @@ async def _register(
                 log.info("registered at the discovery service", key=key, value=value)
                 continue
         except ClientError as error:
-            log.warn("the discovery service cannot be asked; trying again", error=error)
+            log.warn("failed to query the discovery service; retrying", error=error)
             await asyncio.sleep(_RETRY_SECONDS)
             continue
         if len(first) == size:
@@ -123,7 +131,7 @@ async def _register(
 
 
 def _initial_cluster(values: Iterable[str]) -> tuple[InitialMember, ...]:
-    """Reads what each member has written."""
+    """Parses the values that the members have registered. Raises BootstrapError."""
     members: list[InitialMember] = []
     for value in values:
         try:
@@ -132,7 +140,7 @@ def _initial_cluster(values: Iterable[str]) -> tuple[InitialMember, ...]:
             raise _refusal("discovery: invalid peer URL") from None
     names = [member.name for member in members]
     if len(set(names)) < len(names):  # etcd's members start then, and panic
-        raise _refusal(f"each member needs a --name of its own: {', '.join(names)}")
+        raise _refusal(f"each member needs a unique --name: {', '.join(names)}")
     return tuple(members)
 
 
@@ -141,7 +149,9 @@ def _refusal(reason: str) -> BootstrapError:
 
 
 class _Registry:
-    """The cluster's keys at the discovery service. Calls block, and raise ClientError."""
+    """A blocking client for one cluster's keys at the discovery service. Its methods raise
+    ClientError.
+    """
 
     def __init__(self, config: Config) -> None:
         self._prefix = f"/_etcd/registry/{config.discovery_token}/"
@@ -152,7 +162,10 @@ class _Registry:
         self._client.close()
 
     def read(self) -> tuple[int, dict[str, str]]:
-        """The size, and the members in order of creation. Raises BootstrapError without a size."""
+        """Returns the cluster size, and the registered members in order of creation.
+
+        Raises BootstrapError if the size is missing or invalid, or if authentication fails.
+        """
         try:
             size_item = self._client.get(f"{self._prefix}_config/size")
         except ClientError as error:

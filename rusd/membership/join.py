@@ -157,7 +157,9 @@ class JoinClient:
         return name, password
 
     def _is_etcd_peer_url(self, url: Url) -> bool:
-        """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Blocks."""
+        """Returns whether `url` serves etcd's HTTP peer API, which rusd does not have. Does
+        blocking I/O.
+        """
         # Imported here, because it slows every start down.
         from http.client import HTTPConnection, HTTPException, HTTPSConnection
 
@@ -180,7 +182,9 @@ class JoinClient:
             return False
 
     def _options(self, url: Url) -> Options:
-        """Uses this member's certificate and CAs: those for its clients, or else for its peers."""
+        """Returns client options with this member's certificate and CAs: those of its client port,
+        or else those of its peer port.
+        """
         config = self._config
         host = f"[{url.host}]" if ":" in url.host else url.host
         return Options(

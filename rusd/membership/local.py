@@ -1,4 +1,4 @@
-"""The state of the local data directory, as the startup decision needs it."""
+"""Inspects the local data directory for the startup decision, and maintains the identity file."""
 
 import asyncio
 import json
@@ -30,7 +30,7 @@ from rusd.storage.wal_dir import is_foreign_log
 
 
 class Disk(Enum):
-    """What the data directory contains."""
+    """The state of the data directory at startup."""
 
     EMPTY = auto()
     QUARANTINED = auto()
@@ -56,9 +56,9 @@ class Summary:
     position: Position = field(default_factory=Position)
     own_urls: Urls = ()
     peers: tuple[Urls, ...] = ()
-    """The other members."""
+    """The peer URLs of each other member."""
     client_urls: tuple[str, ...] = ()
-    """Of the other members."""
+    """The client URLs of the other members."""
     ever_had_peers: bool = False
     revision: int = 0
 
@@ -79,24 +79,24 @@ class Summary:
 
 @dataclass(frozen=True, slots=True)
 class Local:
-    """The local input of the startup decision."""
+    """The state of the local data directory, as input to the startup decision."""
 
     disk: Disk
     summary: Summary = field(default_factory=Summary)
     error: str = ""
-    """What is corrupt."""
+    """The error that shows the corruption, if the data is corrupt."""
     blocking_quarantine: Path | None = None
     """An earlier quarantine directory that forbids another quarantine of corrupt data."""
 
 
 @dataclass(frozen=True, slots=True)
 class Restart:
-    """Why a member is closed and opened again within its process."""
+    """A request to close a member and open it again within the same process, with the reason."""
 
     disk: Disk | None = None
-    """What the member found out about its data; None to inspect the directory again."""
+    """The state that the member found its data in; None to inspect the directory again."""
     summary: Summary | None = None
-    """None if the member could not be opened."""
+    """The summary of the member's data; None if the member could not be opened."""
     error: str = ""
     resume: bool = False
     """Clears a fail-stop: the conflict is over, or an operator has chosen this history."""
@@ -135,7 +135,7 @@ def summarize(membership: Membership, position: Position, revision: int) -> Summ
 def inspect(config: Config, restart: Restart, now: float) -> Local:
     """Determines the state of the data directory without changing it.
 
-    `now` is in seconds since 1970. The caller holds the directory's lock. Raises OSError, and
+    `now` is in Unix seconds. The caller holds the directory's lock. Raises OSError, and
     BootstrapError if --wal-dir has the WAL of another database.
     """
     data = Path(config.data_dir)
@@ -204,7 +204,7 @@ def _read_tables(data: Path) -> Summary | None:
 
 
 def _has_voted_or_logged(log: Path) -> bool:
-    """Whether the log has more than a bootstrap or a restore writes."""
+    """Returns whether the WAL contains more than a bootstrap or a restore writes."""
     return any(entries or state.term > FIRST.term for entries, state in read_intact(log))
 
 
@@ -256,7 +256,7 @@ class IdentityFile:
         self._thread.submit(self._write, self._summary())
 
     async def close(self) -> None:
-        """Waits for the pending writes, which must end before the directory is unlocked."""
+        """Waits for the pending writes, which must finish before the directory is unlocked."""
         await asyncio.get_running_loop().run_in_executor(self._thread, lambda: None)
         self._thread.shutdown(wait=False)
 

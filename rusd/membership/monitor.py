@@ -1,4 +1,4 @@
-"""Compares a running member's history with those of the processes around it, and acts on it.
+"""Compares a running member's history with those of other processes, and acts on conflicts.
 
 The handshake and the Raft core keep conflicting histories apart, so a conflict shows as a member
 that does not connect. The monitor then probes all members, and does what `conflicts.py` decides.
@@ -79,7 +79,7 @@ _PROBLEMS: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Health:
-    """The parts of a member whose state a probe reports."""
+    """The components from which a probe reports the integrity and age of a member's data."""
 
     damage: Damage
     scrubber: Scrubber
@@ -116,18 +116,18 @@ class HistoryMonitor:
         """A handshake from before the current incarnation may have been with another history."""
         self._periodic = PeriodicTask(min(_MAX_POLL_S, config.election_timeout / 2), self._poll)
         self._view: View | None = None
-        """The result of the last probes; None while all is well."""
+        """The result of the last round of probes; None while no probes are needed."""
         self.verdict = Verdict.NO_CONFLICT
         self.blocked = asyncio.Event()
         """Set once this member cannot serve until an operator acts."""
         peers.serve(Method.PROBE, self._serve_probe, public=True)
 
     def start(self) -> None:
-        """Starts monitoring."""
+        """Starts polling for signs of a history conflict."""
         self._periodic.start()
 
     def stop(self) -> None:
-        """Stops monitoring."""
+        """Stops polling, and cancels the probes in flight."""
         self._periodic.stop()
 
     def summary(self) -> Summary:
@@ -136,7 +136,7 @@ class HistoryMonitor:
         return replace(summary, own_urls=summary.own_urls or self._advertised)
 
     def is_invited(self, urls: Urls) -> bool:
-        """Whether an operator's resolution lets a process at `urls` join."""
+        """Returns whether an operator's conflict resolution lets a process at `urls` join."""
         return any(urls_of(entry.peer_urls) == urls for entry in self._current_superseded())
 
     @property
@@ -261,7 +261,9 @@ class HistoryMonitor:
             self._compared_incarnation = view.own.position.incarnation
 
     def _may_replace(self, view: View) -> bool:
-        """Whether a serving member provably has everything that this one has committed."""
+        """Returns whether this member's data may be replaced, because a serving member provably has
+        everything that this one has committed.
+        """
         return (
             self._config.auto_rejoin
             and self.summary().is_identified
@@ -312,7 +314,8 @@ class HistoryMonitor:
             )
 
     async def explain_removal(self) -> bool:
-        """Handles the news that this member was removed. Returns False if it should just exit.
+        """Handles a report that this member was removed from the cluster. Returns False if it
+        should exit.
 
         Only members with the same history can remove it. If they have given its URLs to a
         replacement, its data is an old or corrupt copy, and the member rejoins.

@@ -16,7 +16,9 @@ from rusd.raft.history import Position, Relation
 Urls = tuple[str, ...]
 """The peer URLs of one member, sorted."""
 Ask = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
-"""`rusd.peers.bootstrap_client.ask`, with this member's certificate."""
+"""Sends one RPC to a process's peer URLs without being a member: `rusd.peers.bootstrap_client.ask`,
+bound to this member's certificate.
+"""
 
 PROBE_TIMEOUT_S: Final = 2.0
 MAX_PROBED: Final = 32
@@ -24,7 +26,7 @@ MAX_PROBED: Final = 32
 
 
 class Outcome(Enum):
-    """How a probe ended."""
+    """The result of probing a peer URL."""
 
     RESPONDED = auto()
     LISTED = auto()
@@ -56,7 +58,7 @@ class Reply:
     state: pb.ProcessState = field(default_factory=pb.ProcessState)
     comparison: Comparison = Comparison.UNKNOWN
     error: str = ""
-    """Why there is no state, for the log."""
+    """Why the probe returned no state, for the log."""
     slot: Member | None = None
     """At startup: the member that the peer lists at the local peer URLs."""
     has_listed: bool = False
@@ -81,12 +83,12 @@ class Reply:
 
 
 def urls_of(texts: Iterable[str]) -> Urls:
-    """Returns peer URLs in the form that identifies a member."""
+    """Returns peer URLs as a sorted tuple, the form by which members are compared."""
     return tuple(sorted(texts))
 
 
 def listed(urls: Urls, members: MemberListResponse) -> Reply:
-    """Returns the reply of a process of which only the member list is known."""
+    """Returns the probe result for a process of which only the member list is known."""
     header = members.header
     state = pb.ProcessState(
         phase=pb.RUNNING,

@@ -37,7 +37,9 @@ def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) 
 
 
 class Promoter:
-    """On the leader: promotes learners, and clears the alarms of removed members."""
+    """Promotes automatically added learners, and clears the alarms of removed members. Acts only on
+    the leader, or on a follower whose leader runs 0.1.0.
+    """
 
     def __init__(
         self,
@@ -89,6 +91,6 @@ class Promoter:
                 return  # it lags, or the leader has changed: the next poll tries again
             self._acts.note(
                 "promoted",
-                f"{learner.name} has caught up, and has a vote",
+                f"{learner.name} has caught up and was promoted to a voter",
                 **{"member-id": f"{learner.ID:x}"},
             )

@@ -1,4 +1,4 @@
-"""Tells the cluster this member's name and client URLs, when they have changed."""
+"""Publishes this member's name and client URLs to the cluster, if they have changed."""
 
 import asyncio
 from collections.abc import Sequence
@@ -13,15 +13,16 @@ from rusd.statemachine.entry import Kind
 from rusd.statemachine.membership import Membership
 
 _AGAIN: Final = 0.1
-"""Seconds until a refused proposal is tried again."""
+"""Delay before a rejected proposal is retried."""
 
 
 async def publish(
     pipeline: Pipeline, replica: Replica, membership: Membership, name: str, urls: Sequence[str]
 ) -> None:
-    """Returns when the cluster knows this member's name and client URLs. Waits for a leader, and in
-    a joining member for the cluster's members; tries again as long as it takes. Raises
-    DivergedError.
+    """Proposes this member's name and client URLs, and returns once they are applied.
+
+    It waits for a leader and, on a joining member, for the member list. It retries without limit.
+    Raises DivergedError.
     """
     changed = asyncio.Event()
     replica.on_conf_change.append(changed.set)
@@ -33,7 +34,7 @@ async def publish(
                 raise DivergedError
             known = membership.members.get(membership.local_id)
             if known is not None:
-                # The change may also arrive within a snapshot: then the proposal gets no answer.
+                # The change may also arrive in a snapshot. The proposal then gets no response.
                 if (known.name, list(known.clientURLs)) == (name, list(urls)):
                     return
                 if proposal is None or proposal.failure.done():

@@ -1,5 +1,7 @@
-"""Changes the members of a running cluster, at the request of any. It has the checks of
---strict-reconfig-check and of learners' logs; the membership makes its own.
+"""Runtime reconfiguration: adds, removes, updates and promotes members, through any member.
+
+This module has the checks of `--strict-reconfig-check` and of a learner's progress. `Membership`
+validates each change again when it is applied.
 """
 
 import asyncio
@@ -34,12 +36,14 @@ HEALTH_INTERVAL: Final = 5.0
 """Seconds for which a member must have been connected to count as healthy."""
 
 _READY: Final = 0.9
-"""Part of the leader's log that a learner must have to be promoted."""
+"""Fraction of the leader's log that a learner must have replicated to be promoted."""
 
 JOINS: Final = b"rusd-joins"
-"""Metadata of a call MemberAdd: nobody will promote the member."""
+"""The gRPC metadata key that marks a MemberAdd call of `--join`, whose learner is promoted
+automatically.
+"""
 _JOINING: Final = 2
-"""Most learners at a time that nobody has to promote: two get their votes one after the other."""
+"""Maximum number of joining learners at a time. They are promoted in pairs, one after the other."""
 
 _DEAD_LEARNER_S: Final = 15.0
 """A joining learner that is unreachable for this long gives up its slot to one that waits."""
@@ -48,7 +52,9 @@ _ID: Final = struct.Struct(">Q")
 
 
 class _NotLeaderError(errors.ReconfigurationError):
-    """Only the leader can tell whether a learner is ready."""
+    """A promotion reached a member that is not the leader, and so cannot tell whether the learner
+    is ready.
+    """
 
 
 _BY_NAME: Final[dict[str, type[Exception]]] = {
@@ -61,12 +67,16 @@ _BY_NAME: Final[dict[str, type[Exception]]] = {
         errors.TimedOutError,
     )
 }
-"""Errors that a leader may answer to the call PROMOTE, by name."""
+"""The errors of the PROMOTE peer RPC. Their class names are sent to peers, so they must not
+change.
+"""
 
 
 class Reconfiguration:
-    """Changes members. Each change returns the new list of members, by ascending id. It raises a
-    ReconfigurationError, a MembershipError, or an error of the pipeline.
+    """Proposes membership changes, one at a time.
+
+    Each change returns the new member list in ID order. It raises ReconfigurationError,
+    MembershipError, or the error of a failed proposal.
     """
 
     def __init__(
@@ -81,27 +91,30 @@ class Reconfiguration:
         time: Callable[[], float] = REAL.time,
         random: Random = REAL.random,
     ) -> None:
-        """Registers the methods MEMBERS and PROMOTE. `timeout` is in seconds; `strict` is
-        --strict-reconfig-check; `time` returns seconds since 1970.
+        """Registers the MEMBERS and PROMOTE peer RPCs.
+
+        `timeout` is in seconds, `strict` is `--strict-reconfig-check`, and `time` returns Unix
+        seconds.
         """
         self._pipeline, self._replica, self._peers = pipeline, replica, peers
         self._membership, self._loop = membership, asyncio.get_running_loop()
         self._timeout, self._time, self._random = timeout, time, random
         self._strict, self._max_learners = strict, max_learners
-        # Raft takes one change at a time, and would drop a second one.
+        # Raft accepts one configuration change at a time, and would drop a second one.
         self._turn = asyncio.Lock()
         self._unreachable_since: dict[int, float] = {}
         """By joining learner: loop time of the first rejected join at which it was unreachable."""
         self.promoted = 0
-        """Learners that this member, as leader, has made voters."""
+        """The number of learners that this member has promoted as the leader."""
         peers.serve(Method.MEMBERS, self._serve_members, public=True)
         peers.serve(Method.PROMOTE, self._serve_promote)
 
     def members(self) -> list[Member]:
-        """All members by ascending id, after the last entry that this member has applied."""
+        """Returns all members in ID order, as of the last entry that this member has applied."""
         return sorted(self._membership.members.values(), key=lambda member: member.ID)
 
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> tuple[Member, list[Member]]:
+        """Adds a voter or a learner. Returns the new member and the new member list."""
         urls = _normal(peer_urls)
         if self._strict:
             if not is_learner and not _enough_started([*self._voters(), Member()], joining=True):
@@ -112,6 +125,7 @@ class Reconfiguration:
         return member, members
 
     async def remove(self, id_: int) -> list[Member]:
+        """Removes a member. Returns the new member list."""
         if self._strict:
             self._check_removal(id_)
         try:
@@ -120,7 +134,9 @@ class Reconfiguration:
             raise errors.NotEnoughStartedError from None
 
     async def join(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
-        """Adds a learner that nobody has to promote. Returns it, and all members."""
+        """Adds a learner that will be promoted automatically. Returns it and the new
+        member list.
+        """
         urls, membership = _normal(peer_urls), self._membership
         if self._strict:
             self._check_addition()
@@ -149,7 +165,9 @@ class Reconfiguration:
         raise TooManyLearnersError
 
     def is_healthy(self, id_: int) -> bool:
-        """Whether a member is connected and, if this one is the leader, replicates its log."""
+        """Returns whether a member is connected and, if this member is the leader, has caught up
+        with its log.
+        """
         replica = self._replica
         if id_ == replica.id:
             return True
@@ -163,8 +181,10 @@ class Reconfiguration:
         return progress[id_].match >= _READY * progress[self._replica.id].match
 
     async def replace(self, lost: Member) -> list[Member]:
-        """Removes a member that has lost its data, and adds a learner at the same URLs. After a
-        failure in between, `lost` is one of the membership's vacant members.
+        """Removes a member that has lost its data, and adds a learner with the same peer URLs.
+
+        If it fails between the two steps, `lost` is in `Membership.vacant`, and a retry continues
+        from there.
         """
         membership, urls = self._membership, list(lost.peerURLs)
         origin = membership.origin(lost) if lost.isLearner else Origin.REPLACES
@@ -179,7 +199,7 @@ class Reconfiguration:
         )
 
     async def update(self, id_: int, peer_urls: Sequence[str]) -> list[Member]:
-        """Gives a member other peer URLs."""
+        """Changes a member's peer URLs. Returns the new member list."""
         try:
             urls = _normal(peer_urls)
         except errors.BadPeerUrlsError:
@@ -190,7 +210,9 @@ class Reconfiguration:
         return await self._change(Action.UPDATE, Member(ID=id_, peerURLs=urls))
 
     async def promote(self, id_: int) -> list[Member]:
-        """Makes a learner a voter. The leader does this, also when it changes meanwhile."""
+        """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the
+        leader changes.
+        """
         return await by_leader(
             self._replica,
             self._timeout,
@@ -236,17 +258,19 @@ class Reconfiguration:
             id_ = member_id(urls, "", now)
             if id_ not in membership.members and id_ not in membership.removed:
                 return id_
-            # A member with these URLs was added within this second: take another id, do not refuse.
+            # A member with these URLs was added in the same second: use another ID.
             now += 1
 
-    # The checks that --strict-reconfig-check asks for.
+    # The checks of --strict-reconfig-check.
 
     def _voters(self) -> list[Member]:
         return self._membership.voters
 
     def _check_addition(self) -> None:
-        """The connected voters must be a quorum also with the new member: so a cluster of four or
-        more can add a replacement first. As in etcd, this holds for learners too.
+        """Raises UnhealthyError unless the connected voters are a quorum of the enlarged cluster.
+
+        So a cluster of four or more can add a replacement before it removes a failed member. As in
+        etcd, the check also applies to adding a learner.
         """
         voters = self._voters()
         quorum = (len(voters) + 1) // 2 + 1
@@ -266,7 +290,9 @@ class Reconfiguration:
             raise errors.UnhealthyError
 
     def _connected(self, members: Iterable[Member]) -> int:
-        """How many of the members have been connected for `HEALTH_INTERVAL`, or are this one."""
+        """Counts the members that have been connected for `HEALTH_INTERVAL_S`, including
+        this one.
+        """
         moment = self._loop.time() - HEALTH_INTERVAL
         return sum(
             self._replica.id == member.ID
@@ -296,7 +322,9 @@ class Reconfiguration:
 
 
 def _enough_started(voters: Sequence[Member], *, joining: bool = False) -> bool:
-    """Whether a quorum of the future voters has been started: a started one has a name."""
+    """Returns whether a quorum of the future voters has been started. A started member has
+    a name.
+    """
     started = sum(bool(voter.name) for voter in voters)
     if joining and started == 1 and len(voters) == 2:
         return True  # otherwise a cluster of one could never grow
@@ -304,7 +332,7 @@ def _enough_started(voters: Sequence[Member], *, joining: bool = False) -> bool:
 
 
 def _normal(urls: Sequence[str]) -> list[str]:
-    """The URLs in normal form and order. Raises BadPeerUrlsError."""
+    """Returns the URLs normalized and sorted. Raises BadPeerUrlsError."""
     try:
         normal = sorted(parse_url(url).text for url in urls)
     except ValueError:

@@ -39,7 +39,9 @@ RETRYABLE: Final = (
 
 
 class RejoinServer:
-    """Serves REJOIN."""
+    """Serves the REJOIN peer RPC, with which a process that lost its data asks for a new
+    member ID.
+    """
 
     def __init__(
         self,
@@ -110,7 +112,9 @@ class RejoinServer:
         return pb.RejoinResponse(code=pb.GRANTED, members=members)
 
     async def _confirm_quorum(self) -> bool:
-        """Does a linearizable read, after which the local member list is the current one."""
+        """Performs a linearizable read, so that the local member list is current. Returns False
+        without a quorum.
+        """
         if not self._replica.leader:
             return False
         try:

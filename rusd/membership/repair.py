@@ -38,7 +38,9 @@ _REPLACE_TIMEOUT_S: Final = 20.0
 
 
 class CorruptionRepair:
-    """Both sides of the replacement: the corrupt member's requests, and the leader's REPLACE."""
+    """Replaces a corrupt member. It requests the replacement on that member, and serves the REPLACE
+    peer RPC on the leader.
+    """
 
     def __init__(
         self,
@@ -67,11 +69,11 @@ class CorruptionRepair:
         peers.serve(Method.REPLACE, self._serve_replace)
 
     def start(self) -> None:
-        """Starts watching for corruption."""
+        """Starts polling for detected corruption."""
         self._periodic.start()
 
     def stop(self) -> None:
-        """Stops watching."""
+        """Stops polling, and cancels a repair step in progress."""
         self._periodic.stop()
 
     # The corrupt member.

@@ -68,7 +68,9 @@ async def _ignore(_: object) -> None:
 
 @dataclass(frozen=True, slots=True)
 class StartupHooks:
-    """Connects a starting process with its ports. The simulator needs neither."""
+    """Callbacks through which the startup procedure uses the process's listeners. The simulator
+    needs neither.
+    """
 
     listen: Callable[[Peers], Awaitable[None]] = _ignore
     """Listens at the peer URLs. Raises OSError."""
@@ -77,7 +79,9 @@ class StartupHooks:
 
 
 class Startup:
-    """The startup of one process. The caller holds the lock of the data directory."""
+    """Determines how a process starts: resume, bootstrap, join or rejoin. The caller holds the data
+    directory's lock.
+    """
 
     def __init__(
         self,
@@ -183,7 +187,9 @@ class Startup:
                 self._targets[urls] = None
 
     def _on_contact(self, urls: Iterable[str]) -> None:
-        """A member with data has dialed this process, so it expects a member here."""
+        """Adds a probe target when a member with data dials this process: it expects a
+        member here.
+        """
         if self._local.disk not in (Disk.ACTIVE, Disk.SUPERSEDED):
             self._add_targets([urls_of(urls)])
 
@@ -201,8 +207,10 @@ class Startup:
         return replies
 
     def _may_follow(self, reply: Reply) -> bool:
-        """Whether the members that a reply lists are of interest. A superseded member contacts
-        only the chosen history: its former peers would grant it a slot in the rejected one.
+        """Returns whether to probe the members that a peer lists.
+
+        A superseded member contacts only the chosen history: its former peers would grant it a slot
+        in the rejected one.
         """
         return self._local.disk is not Disk.SUPERSEDED and (
             reply.comparison is not Comparison.CONFLICTS or not self._local.summary.cluster_id
@@ -232,7 +240,9 @@ class Startup:
         return replace(reply, slot=slot, has_listed=reply.urls in self._listed_by)
 
     def _becomes_superseded(self, replies: Sequence[Reply]) -> bool:
-        """Obeys an operator who has chosen a peer's history while this process was waiting."""
+        """Marks the local data as superseded if an operator has chosen a peer's history while this
+        process was waiting. Returns whether it did.
+        """
         summary = self._local.summary
         found = find_superseded(replies, summary.member_id, summary.compare)
         if found is None or self._local.disk not in (Disk.RESTORED, Disk.STALE, Disk.CORRUPT):

@@ -1,11 +1,11 @@
-"""Finalizes an upgrade: raises the cluster's feature level to what all members know (see
-`rusd.runtime.feature_levels`).
+"""Finalizes an upgrade: raises the cluster's feature level to the highest that all members support
+(see `rusd.runtime.feature_levels`).
 
-The leader does it by itself, when all members have known a higher level for a while. Until then,
-the release before can be started again on each member's data.
+The leader does this automatically once all members have supported a higher level for
+`--upgrade-finalize`. Until then, each member can be rolled back to the previous version.
 
-First each member gives its data directory the new level's format, so that no older program opens it
-any more. Then an entry of the log raises the level. So an older program never meets that entry.
+First each member marks its data directory with the new level's format, so that older versions
+refuse to open it. Then a log entry raises the level. So an older version never sees that entry.
 """
 
 import asyncio
@@ -29,17 +29,17 @@ from rusd.statemachine.membership import Membership
 from rusd.storage.format_version import raise_format
 
 _LOOK: Final = 1.0
-"""Seconds between two looks at the members."""
+"""Interval between checks of the members' feature levels."""
 _PATIENCE: Final = 10.0
-"""Seconds that each member has to prepare its directory."""
+"""Timeout for each member to mark its data directory."""
 
 
 class FinalizationError(Exception):
-    """The level cannot be raised now; the text says what has to be done before."""
+    """The upgrade cannot be finalized now. The message says what must happen first."""
 
 
 class Finalization:
-    """One member's part in it."""
+    """Raises the cluster's feature level after an upgrade, and serves the PREPARE peer RPC."""
 
     def __init__(
         self,
@@ -54,8 +54,10 @@ class Finalization:
         run: Callable[[Callable[[], None]], "asyncio.Future[None]"],
         log: Logger,
     ) -> None:
-        """`known` is the highest level that this member's program knows. `wait` is in seconds; with
-        0, only `finalize` raises the level. `run` runs a function on a thread.
+        """`supported_level` is the highest feature level of this version.
+
+        `delay_s` is `--upgrade-finalize`; with 0, only `finalize` raises the level. `run_blocking`
+        runs a function on a thread.
         """
         self._data, self.known, self._wait = data, known, wait
         self._pipeline, self._replica, self._peers = pipeline, replica, peers
@@ -63,19 +65,23 @@ class Finalization:
         self._run, self._log = run, log
         self._loop = asyncio.get_running_loop()
         self._able_since: float | None = None
-        """Loop time since which this member leads, and all members know a higher level."""
+        """Loop time since which this member has been the leader and all members have supported a
+        higher level.
+        """
         self._task: asyncio.Task[None] | None = None
         self._periodic = PeriodicTask(_LOOK, self._poll_until_finalized, run_at_start=True)
         peers.serve(Method.PREPARE, self._prepare)
         replica.on_lead.append(self._look)
 
     def start(self) -> None:
-        """Begins to look, until the level is the highest that this member knows."""
+        """Starts polling the members' levels, until the cluster is at this member's
+        highest level.
+        """
         if self._level.number < self.known:
             self._periodic.start()
 
     def stop(self) -> None:
-        """Ends an attempt that is under way."""
+        """Disables automatic finalization, and cancels an attempt in progress."""
         self._periodic.stop()
         self._wait = 0.0
         if self._task is not None:
@@ -83,7 +89,9 @@ class Finalization:
 
     @property
     def left(self) -> float | None:
-        """Seconds until this member, as the leader, raises the level; None while it does not."""
+        """Seconds until this member, as the leader, finalizes the upgrade; None if no countdown is
+        running.
+        """
         if self._able_since is None or not self._wait:
             return None
         return max(0.0, self._able_since + self._wait - self._loop.time())
@@ -107,29 +115,30 @@ class Finalization:
         try:
             await self.finalize()
         except FinalizationError as error:
-            self._log.warn("the upgrade is not finalized yet", reason=str(error))
+            self._log.warn("failed to finalize the upgrade; will retry", reason=str(error))
 
     def _others(self) -> list[int]:
         return [member for member in self._membership.members if member != self._replica.id]
 
     def _attainable(self) -> int:
-        """The highest level that all members know; 0 while one cannot be reached."""
+        """Returns the highest level that all members support; 0 while a member is unreachable."""
         known = [self._peers.level_of(member) or 0 for member in self._others()]
         return min([self.known, *known])
 
     async def finalize(self) -> int:
-        """Raises the level to the highest that all members know, and returns it. Raises
-        FinalizationError.
+        """Raises the feature level to the highest that all members support, and returns it.
+
+        Raises FinalizationError.
         """
         number = self._attainable()
         if not number:
-            raise FinalizationError("not all members can be reached")
+            raise FinalizationError("not all members are reachable")
         if number <= self._level.number:
             if number < self.known:
                 members = self._membership.members
                 older = [each for each in self._others() if self._peers.level_of(each) == number]
                 names = ", ".join(members[each].name for each in older)
-                raise FinalizationError(f"{names} must be upgraded before")
+                raise FinalizationError(f"{names} must be upgraded first")
             return self._level.number
         others = self._others()
         body = bytes((number,))
@@ -140,19 +149,21 @@ class Finalization:
                 *[self._peers.call(each, Method.PREPARE, body, _PATIENCE) for each in others],
             )
         except (PeerCallError, PeerUnreachableError, TimeoutError, OSError) as error:
-            reason = str(error) or "a member did not answer in time"
+            reason = str(error) or "a member did not respond in time"
             raise FinalizationError(f"not all members are prepared: {reason}") from None
         if self._others() != others:
-            raise FinalizationError("the members have changed meanwhile: try again")
+            raise FinalizationError("the membership changed during finalization; try again")
         proposal = Proposal()
         self._pipeline.propose(Kind.LEVEL, body, number, proposal, 0)
         status = await proposal.failure
         if status is not None:
-            raise FinalizationError(f"the cluster did not take it: {status}")
+            raise FinalizationError(f"the proposal to raise the feature level failed: {status}")
         return self._level.number
 
     async def _prepare(self, _member: int, body: bytes) -> bytes:
-        """Gives the data directory the format of a level, on disk. Raises PeerCallError."""
+        """Durably marks the data directory with the format of the level in `body`. Raises
+        PeerCallError.
+        """
         (number,) = body
         if number > self.known:
             raise PeerCallError(f"level {number} needs {release_for(number)}")

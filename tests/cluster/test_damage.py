@@ -155,7 +155,7 @@ def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_ot
         ask(leader, rpc.CompactionRequest(revision=revision), rpc.CompactionResponse, 30)
         wait_for(lambda: "to quarantine" in damaged.log, 60, "the corrupt member is replaced")
         wait_for(
-            lambda: any("has a vote" in member.log for member in cluster.members),
+            lambda: any("was promoted to a voter" in member.log for member in cluster.members),
             60,
             "its way back",
         )
@@ -180,7 +180,7 @@ def test_a_disk_that_damages_again_is_named_that_day_and_repaired_later(tmp_path
             damaged.launch()
 
         def has_come_back(times: int) -> bool:
-            return sum(member.log.count("has a vote") for member in others) == times
+            return sum(member.log.count("was promoted to a voter") for member in others) == times
 
         damage_log()
         wait_for(lambda: has_come_back(1), 60, "its way back")

@@ -36,7 +36,7 @@ def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_pa
         shutil.rmtree(leader.data_dir)
         shutil.move(old, leader.data_dir)
         leader.launch()
-        wait_for(lambda: "has caught up, and has a vote" in successor.log, 30, "its way back")
+        wait_for(lambda: "was promoted to a voter" in successor.log, 30, "its way back")
         leader.wait_ready()
         answer = ask(leader, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
         assert [kv.value for kv in answer.kvs] == [b"new"]
@@ -120,7 +120,7 @@ def test_a_member_that_is_forced_into_a_cluster_of_its_own_harms_no_other(tmp_pa
         forced.kill()
         shutil.rmtree(forced.data_dir)
         forced.launch()
-        vote = "has caught up, and has a vote"
+        vote = "was promoted to a voter"
         wait_for(lambda: any(vote in each.log for each in others), 30, "its way back")
         forced.wait_ready()
         answer = ask(forced, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)

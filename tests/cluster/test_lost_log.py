@@ -25,7 +25,11 @@ def test_a_member_whose_log_is_lost_comes_back_by_itself(tmp_path: Path) -> None
         lost.kill()
         shutil.rmtree(lost.folder / "log-disk")
         lost.launch()
-        wait_for(lambda: any("has a vote" in each.log for each in others), 30, "its way back")
+        wait_for(
+            lambda: any("was promoted to a voter" in each.log for each in others),
+            30,
+            "its way back",
+        )
         assert _value(lost.wait_ready()) == b"v"
 
 

@@ -103,7 +103,7 @@ def test_the_first_to_register_are_the_cluster(server: Member) -> None:
         ("three", "", "discovery: size key is bad"),
         ("0", "", "discovery: size key is bad"),
         ("2", "m2", "discovery: invalid peer URL"),
-        ("2", "m1=http://127.0.0.1:2", "each member needs a --name of its own: m1, m1"),
+        ("2", "m1=http://127.0.0.1:2", "each member needs a unique --name: m1, m1"),
     ],
 )
 def test_a_registry_that_makes_no_cluster_is_refused(

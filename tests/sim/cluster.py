@@ -74,7 +74,7 @@ _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
 """Limits, and what they are in place of thousands. So the log has several files, a delete takes
 steps, and a member that was away for a while needs a snapshot."""
 
-_EXPECTED: Final = ("the disk has no room for the log",)
+_EXPECTED: Final = ("the WAL's disk is full",)
 """Beginnings of errors that a member may log."""
 _DIVERGED: Final = "member's data is not the cluster's"
 """In the errors of one that has old data, and of its leader."""

@@ -122,7 +122,7 @@ class SimulatedLog(Logger):
         shown = " ".join(
             f"{name}={str(value)[:300]}" for name, value in fields.items() if name not in _VARYING
         )
-        if not msg.startswith("gave back"):  # whether it says so depends on some bytes, too
+        if not msg.startswith("reclaimed "):  # whether it says so depends on some bytes, too
             self._take(level, _SIZE.sub("some bytes", f"{msg} {shown}".strip()))
 
     def of(self, machine: Machine) -> SimulatedLog:

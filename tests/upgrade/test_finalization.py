@@ -70,7 +70,7 @@ def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
         restart(second, rusd_command())
         lead(cluster, first)
         wait_for(lambda: "starts when the upgrade is finalized" in first.log, SECONDS, "a reason")
-        assert "m3 must be upgraded before" in upgrade(first, "finalize")
+        assert "m3 must be upgraded first" in upgrade(first, "finalize")
         restart(third, rusd_command())
         assert {format_of(member) for member in cluster.members} == {before}
         assert not archive.exists()

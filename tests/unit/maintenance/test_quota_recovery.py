@@ -123,7 +123,7 @@ async def test_the_log_says_how_much_must_go_for_the_alarm_to_end(tmp_path: Path
             await member.ask(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))
         assert await overwritten(member, 100) == NO_SPACE
         await member.ask(CompactionRequest(revision=member.keyspace.revision))
-        await until(lambda: "alarm stays until 0.1 MiB more are free" in log.read_text(), "told")
+        await until(lambda: "alarm remains until 0.1 MiB more are freed" in log.read_text(), "told")
         await member.ask(DeleteRangeRequest(key=b"1", range_end=b"2"))
         await member.ask(CompactionRequest(revision=member.keyspace.revision))
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
