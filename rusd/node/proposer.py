@@ -370,8 +370,7 @@ class Pipeline:
         if batch is None:
             work = self._applier.work(entry.term, entry.index, data)
         else:
-            requests = self._applier.understood(batch.requests)
-            work = Work(entry.term, entry.index, requests)
+            work = Work(entry.term, entry.index, batch.requests)
             work.data = data
         steps = self._applier.apply(work)
         try:

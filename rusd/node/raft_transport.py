@@ -1,12 +1,10 @@
 """A member's way to the others. It tells whether this member is, and was, connected to them."""
 
-from collections.abc import Callable, Collection, Sequence
 from typing import Final
 
 from rusd.node.replica import Replica
 from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.transport import Peers
-from rusd.raft.message import Message
 
 _BACKOFF: Final = 1.0, 1.6, 1.2
 """How clients with gRPC reconnect: they wait for a second, then each time 1.6 times as long, and up
@@ -18,21 +16,12 @@ class Connections:
 
     def __init__(self, replica: Replica, peers: Peers, snapshots: SnapshotSender) -> None:
         self._replica, self._peers = replica, peers
-        self.send: Callable[[Sequence[Message]], None] = peers.send
+        self.send = peers.send
         self.send_snapshot = snapshots.send
         self._lost: dict[int, float] = {}
         """Since when each lost member is gone."""
         self._found: dict[int, float] = {}
         """When the clients of each member that was lost and came back have found it again."""
-
-    def hold_back(self, kinds: Collection[int]) -> None:
-        """Sets the kinds of messages that are not sent: others might not know them."""
-        send = self._peers.send
-
-        def send_others(messages: Sequence[Message], /) -> None:
-            send([message for message in messages if message.kind not in kinds])
-
-        self.send = send_others if kinds else send
 
     def disconnect(self, member: int) -> None:
         """Closes the connections with a member whose history has forked since the handshake."""

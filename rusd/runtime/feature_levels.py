@@ -5,10 +5,9 @@ its own, `LEVEL`. What has come with a higher level than the cluster's is not wr
 release never meets it, and can be started again on the same data. The level is raised, by an entry
 of the log, when all members know the higher one (`rusd.membership.upgrade_finalizer`).
 
-`SINCE` has a line for all that is new since the first release. The line is enough for entries, for
-fields of clients' requests and for messages between members: below its level an entry is refused, a
-field has no meaning, and a message is not sent. Code that writes anything else of which an older
-release knows nothing, such as rows of another form, asks `Level.has` first.
+`SINCE` has a line for all that is new since the first release. The line is enough for a new entry
+kind: the proposer rejects it below its level. Code that adds anything else, such as a request
+field, a peer message or a row, must check the cluster's level first (`Level.has`).
 """
 
 from collections.abc import Mapping

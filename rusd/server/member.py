@@ -61,10 +61,8 @@ from rusd.peers.protocol import Purpose
 from rusd.peers.transport import Peers
 from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import Config as RaftConfig
-from rusd.raft.message import MessageKind
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
-from rusd.runtime.feature_levels import later_than
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import BackgroundJob
 from rusd.statemachine.lessor import Lessor
@@ -666,7 +664,6 @@ class Member:
             self.raw.apply_unwritten()
         if self.level.has("raft entry EPOCH"):
             self.raw.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
-        self.connections.hold_back([MessageKind[name] for name in later_than(level, "message")])
 
     def _look_whether_removed(self) -> None:
         # Until the other members know of the removal, they may need this member's vote to elect a

@@ -17,8 +17,6 @@ from itertools import islice
 from time import monotonic
 from typing import Any, Final, TypeVar
 
-from google.protobuf.message import Message
-
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthStore, Identity
 from rusd.mvcc import incremental_txn, txn
@@ -130,17 +128,6 @@ PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
 }
 
 
-_MADE_BY: Final[dict[int, type[Message]]] = {
-    Kind.PUT: PutRequest,
-    Kind.TXN: TxnRequest,
-    **{
-        kind: made
-        for kind, parse in PARSE.items()
-        if isinstance(made := getattr(parse, "__self__", None), type) and issubclass(made, Message)
-    },
-}
-"""Requests that the log has as clients sent them, also with fields that no member knew then."""
-
 Handler = Callable[[Any], Result]
 
 OnDefect = Callable[[Exception, int, bytes], None]
@@ -229,21 +216,9 @@ class Applier:
         requests: list[Request] = [
             (kind, message, PARSE[kind](message), None, 0) for kind, message in decode(data)
         ]
-        work = Work(term, position, self.understood(requests), self.keyspace.log_extent.requests)
+        work = Work(term, position, requests, self.keyspace.log_extent.requests)
         work.data = data
         return work
-
-    def understood(self, requests: list[Request]) -> list[Request]:
-        """Requests as the cluster's feature level understands them."""
-        if not self.level.later_fields:
-            return requests
-        understood: list[Request] = []
-        for kind, message, request, caller, tag in requests:
-            made = _MADE_BY.get(kind)
-            if made is not None:
-                request = PARSE[kind](self.level.understood(made, message))
-            understood.append((kind, message, request, caller, tag))
-        return understood
 
     def apply(self, work: Work) -> Steps[None]:
         """Applies an entry. Yields only during a request that takes long, which is rare."""

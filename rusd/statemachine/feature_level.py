@@ -1,11 +1,8 @@
 """The cluster's feature level (`rusd.runtime.feature_levels`), as its replicated state has it."""
 
 from collections.abc import Callable
-from typing import Any, Final
+from typing import Final
 
-from google.protobuf.message import Message
-
-from rusd.pb.fields import is_repeated
 from rusd.runtime import feature_levels
 from rusd.statemachine.entry import Kind
 
@@ -30,30 +27,12 @@ class Level:
             Kind[name] for name in feature_levels.later_than(number, "entry")
         )
         """Entries that must not be proposed yet."""
-        self.later_fields = feature_levels.later_than(number, "field")
-        """Fields of requests that have no meaning yet."""
         for follow_up in self.on_change:
             follow_up()
 
     def has(self, name: str) -> bool:
         """Whether a part of `rusd.runtime.feature_levels.SINCE` may be written."""
         return feature_levels.SINCE[name] <= self.number
-
-    def understood(self, made: type[Message], message: bytes) -> bytes:
-        """A message of a class as this level understands it: without the later fields. All members
-        apply a request alike, also those that know the fields, and after a restart on an older log.
-        """
-        request = made.FromString(message)
-        self._clear(request)
-        return request.SerializeToString()
-
-    def _clear(self, message: Any) -> None:
-        for field, value in message.ListFields():
-            if field.full_name in self.later_fields:
-                message.ClearField(field.name)
-            elif field.message_type is not None:
-                for each in value if is_repeated(field) else (value,):
-                    self._clear(each)
 
 
 def level_row(number: int) -> tuple[bytes, bytes]:

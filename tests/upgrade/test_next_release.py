@@ -1,9 +1,10 @@
 """What a developer of the next release may do: each kind of change, with and without its line in
 `rusd/runtime/feature_levels.py`.
 
-The next release is made of today's sources by replacing some of their text. With the line, members
-of both work together, and the change takes effect when the upgrade is finalized. Without it, a test
-names what is missing.
+The next release is made of today's sources by replacing some of their text. Without the line, a
+test names what is missing. For a new entry kind the line is enough: members of both releases work
+together, and the entry is rejected until the upgrade is finalized. A new field or message needs its
+own check.
 """
 
 import shutil
@@ -152,11 +153,8 @@ def value(member: Member) -> bytes:
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("kind", CHANGES)
-def test_a_change_with_its_line_is_not_noticed_until_it_is_finalized(
-    tmp_path: Path, kind: str
-) -> None:
-    change = CHANGES[kind]
+def test_new_entry_kind_is_gated_until_upgrade_is_finalized(tmp_path: Path) -> None:
+    change = CHANGES["entry"]
     upgraded = next_release(tmp_path / "next", change, f'    "{change.line}": {LEVEL + 1},\n')
     with running_cluster(rusd_command(), tmp_path) as cluster:
         for member in cluster.members:
@@ -172,7 +170,7 @@ def test_a_change_with_its_line_is_not_noticed_until_it_is_finalized(
         subprocess.run(command, check=True)
         put_everywhere(cluster)
         await_agreement(cluster)
-        assert value(cluster.members[0]) == (b"valuetag" if kind == "field" else b"value")
+        assert value(cluster.members[0]) == b"value"
 
 
 @pytest.mark.parametrize("kind", CHANGES)
