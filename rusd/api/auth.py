@@ -24,7 +24,7 @@ from rusd.auth.simple_tokens import Login, digest, new_secret
 from rusd.auth.store import Identity
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.linearizable_read import Reads
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
@@ -66,7 +66,7 @@ class AuthService:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         keyspace: Keyspace,
         reads: Reads,
         authority: Authority,

@@ -32,7 +32,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import Slices, read_range, stream_range
 from rusd.mvcc.txn import PlainPut, Plan, read_only_txn
 from rusd.node.linearizable_read import Reads
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import (
@@ -70,7 +70,7 @@ class KV:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         reads: Reads,

@@ -17,7 +17,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.lease_expiry import LeaseExpiry
 from rusd.node.lease_renewal import Renewals, time_to_live
 from rusd.node.linearizable_read import Reads
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import (
@@ -50,7 +50,7 @@ class LeaseService:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         reads: Reads,

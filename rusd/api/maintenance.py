@@ -19,7 +19,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import reason
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
@@ -41,7 +41,7 @@ class Maintenance:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,

@@ -9,7 +9,7 @@ from typing import Final, Protocol
 
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.proposal import Proposal
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CompactionRequest
 from rusd.runtime.log import Logger
@@ -101,7 +101,7 @@ class AutoCompaction:
     """
 
     def __init__(
-        self, policy: Policy, pipeline: Pipeline, replica: Replica, keyspace: Keyspace, log: Logger
+        self, policy: Policy, pipeline: Proposer, replica: Replica, keyspace: Keyspace, log: Logger
     ) -> None:
         self._policy, self._pipeline, self._log = policy, pipeline, log
         self._replica, self._keyspace = replica, keyspace

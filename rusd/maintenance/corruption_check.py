@@ -19,7 +19,7 @@ from rusd.mvcc.hashing import HashResult, hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.errors import DivergedError
 from rusd.node.linearizable_read import UNCONFIRMED, Reads
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -52,7 +52,7 @@ class HashComparison:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,

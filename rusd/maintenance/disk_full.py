@@ -9,7 +9,7 @@ import asyncio
 from typing import Final
 
 from rusd.node.leader_transfer import Transfer
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import DiskFullError
@@ -24,7 +24,7 @@ class DiskSpace:
     """
 
     def __init__(
-        self, pipeline: Pipeline, replica: Replica, transfer: Transfer, log: Logger
+        self, pipeline: Proposer, replica: Replica, transfer: Transfer, log: Logger
     ) -> None:
         self._pipeline, self._replica, self._transfer, self._log = pipeline, replica, transfer, log
         self._leaving: asyncio.Task[None] | None = None

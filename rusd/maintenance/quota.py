@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
@@ -33,7 +33,7 @@ class Quota:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         alarms: Alarms,

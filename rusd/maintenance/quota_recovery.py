@@ -16,7 +16,7 @@ from typing import Final
 from rusd.maintenance.auto_compaction import AutoCompaction
 from rusd.maintenance.defrag import Defragmentation
 from rusd.maintenance.quota import NEAR, Quota
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.raft_transport import Connections
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
@@ -38,7 +38,7 @@ class Reclaiming:
     def __init__(
         self,
         quota: Quota,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         alarms: Alarms,
         connections: Connections,

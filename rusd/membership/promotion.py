@@ -6,7 +6,7 @@ from typing import Final
 
 from rusd.membership.reconfiguration import Reconfiguration
 from rusd.membership.rejoin import RETRYABLE
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
@@ -44,7 +44,7 @@ class Promoter:
     def __init__(
         self,
         reconfiguration: Reconfiguration,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         membership: Membership,
         alarms: Alarms,
         replica: Replica,

@@ -6,7 +6,7 @@ from typing import Final
 
 from rusd.node.errors import DivergedError
 from rusd.node.proposal import Proposal
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.statemachine.entry import Kind
@@ -17,7 +17,7 @@ _AGAIN: Final = 0.1
 
 
 async def publish(
-    pipeline: Pipeline, replica: Replica, membership: Membership, name: str, urls: Sequence[str]
+    pipeline: Proposer, replica: Replica, membership: Membership, name: str, urls: Sequence[str]
 ) -> None:
     """Proposes this member's name and client URLs, and returns once they are applied.
 

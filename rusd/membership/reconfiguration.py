@@ -14,7 +14,7 @@ from rusd.config.url import parse_url
 from rusd.node import errors
 from rusd.node.environment import REAL
 from rusd.node.leader_forward import by_leader
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -81,7 +81,7 @@ class Reconfiguration:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         membership: Membership,
         peers: Peers,

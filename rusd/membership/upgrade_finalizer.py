@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.node.proposal import Proposal
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import Method
@@ -46,7 +46,7 @@ class Finalization:
         data: Path,
         known: int,
         wait: float,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         membership: Membership,
         level: Level,

@@ -9,7 +9,7 @@ from typing import Final
 
 from rusd.node.errors import DivergedError
 from rusd.node.linearizable_read import Reads
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.storage.quarantine import keep_divergence
@@ -27,7 +27,7 @@ _ADVICE_ON_CONFLICT: Final = (
 
 
 def report_divergence(
-    pipeline: Pipeline, reads: Reads, local_id: int, data: Path, log: Logger, divergence: Divergence
+    pipeline: Proposer, reads: Reads, local_id: int, data: Path, log: Logger, divergence: Divergence
 ) -> None:
     """Logs that this member, or one that it leads, has diverged.
 

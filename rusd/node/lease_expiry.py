@@ -14,7 +14,8 @@ from itertools import islice
 from math import inf
 from typing import Any, Final
 
-from rusd.node.proposer import Pipeline
+from rusd.node.proposal import MEMBER_CALLER
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseCheckpoint, LeaseCheckpointRequest
 from rusd.statemachine.entry import Kind
@@ -45,7 +46,7 @@ class LeaseExpiry:
 
     def __init__(
         self,
-        pipeline: Pipeline,
+        pipeline: Proposer,
         replica: Replica,
         membership: Membership,
         lessor: Lessor,
@@ -118,7 +119,7 @@ class LeaseExpiry:
                 self._lessor.defer_expiry(outage_s)
             # Also during an outage: on a starved machine every tick is late.
             for expiry in self._lessor.expired(_LOOKED_AT):
-                self._pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
+                self._pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
             if not is_blocked:
                 self._go_round()
         self._blocked_since = min(self._due, self._blocked_since) if is_blocked else inf
@@ -148,7 +149,7 @@ class LeaseExpiry:
             checkpoints = [
                 LeaseCheckpoint(ID=lease.id, remaining_TTL=left) for lease, left in batch
             ]
-            if self._propose_checkpoints(checkpoints, None, 0):
+            if self._propose_checkpoints(checkpoints, MEMBER_CALLER, 0):
                 for lease, _ in batch:
                     lease.reductions += 1
 

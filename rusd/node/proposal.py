@@ -6,6 +6,22 @@ from typing import Final
 from rusd.statemachine.entry import MEMBER
 
 
+class _IgnoringCaller:
+    """A caller that acts as the member itself and ignores the outcome of its requests."""
+
+    identity: Final = MEMBER
+
+    def reply(self, _tag: int, _message: bytes, /) -> None:
+        pass
+
+    def fail(self, _tag: int, _status: object, /) -> None:
+        pass
+
+
+MEMBER_CALLER: Final = _IgnoringCaller()
+"""The caller of requests that a member proposes on its own behalf without waiting for them."""
+
+
 class Proposal:
     """The caller of such a request."""
 

@@ -1,23 +1,21 @@
-"""Turns requests into log entries, and applied entries into answers.
+"""Batches write requests and proposes each batch as one Raft log entry.
 
-Requests that arrive while an entry is on its way form the next batch. A batch is one log entry, one
-sync, one write to the tables; a follower sends it to the leader. A request is answered only when
-its entry is committed, and applied on this member. A batch is never sent twice, so it is applied at
-most once. When a new term shows that a batch is lost, its requests go into a new one.
+Requests that arrive while an entry is in flight form the next batch. A batch costs one WAL fsync
+and one write to the backend; a follower forwards it to the leader. `EntryApplier` responds to a
+request once its entry is committed and applied on this member.
+
+A request is applied at most once. It is proposed again only when an entry of a later term proves
+that its batch can no longer commit. See `rusd.node.replica` for the other durability invariants.
 """
 
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 from itertools import accumulate, compress
+from random import Random
 from typing import Any, Final, NamedTuple
 
-from rusd.auth.store import Identity
-from rusd.config.go_literals import format_duration
-from rusd.mvcc.bulk_delete import Steps
-from rusd.mvcc.metadata import Logged
-from rusd.node.after_entry import AfterEntryHooks
-from rusd.node.environment import REAL, Environment
+from rusd.auth.store import AuthStore, Identity
 from rusd.node.errors import (
     ConnectionLostError,
     LaterLevelError,
@@ -26,24 +24,23 @@ from rusd.node.errors import (
     StoppedError,
     TimedOutError,
 )
-from rusd.node.proposal import Proposal
+from rusd.node.pending import UNCERTAIN_TERM, PendingConfChange, PendingProposals, ProposedBatch
+from rusd.node.proposal import MEMBER_CALLER, Proposal
 from rusd.node.raft_transport import Connections
 from rusd.node.replica import Replica
-from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
-from rusd.raft.confchange import ConfChange, ConfChangeError
-from rusd.raft.history import decode_epoch
+from rusd.raft.confchange import ConfChangeError
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
-from rusd.runtime.histogram import REQUEST_SECONDS, SIZES, Histogram, exponential
+from rusd.runtime.histogram import SIZES, Histogram
 from rusd.runtime.log import Logger
-from rusd.statemachine.apply import Applier, DefectError, Request, Work, without_frames
-from rusd.statemachine.entry import MEMBER, Kind, batch_of, encode, encode_identity
-from rusd.statemachine.epochs import epoch_row
-from rusd.statemachine.membership import MemberChange
+from rusd.statemachine.apply import without_frames
+from rusd.statemachine.entry import MEMBER, EntryRequest, Kind, batch_of, encode, encode_identity
+from rusd.statemachine.feature_level import Level
+from rusd.statemachine.membership import MemberChange, Membership
 from rusd.wire.grpc import Status
 
 
-class PipelineLimits(NamedTuple):
+class ProposalLimits(NamedTuple):
     waiting_requests: int = 200_000
     waiting_bytes: int = 256 << 20
     entry_requests: int = 1500
@@ -63,69 +60,49 @@ class PipelineLimits(NamedTuple):
     """Most batches on their way at a time."""
 
 
-class _Batch(NamedTuple):
-    """Requests that are on their way together."""
+class Proposer:
+    """Queues write requests, proposes them in batches, and fails those that time out.
 
-    requests: list[Request]
-    started: float
-    """When the first of them arrived."""
-    sent: float
-    size: int
-    """Bytes of the entry's data."""
-    term: int
-    """The Raft term in which the batch was sent. `_UNCERTAIN` if a snapshot may have its changes:
-    then it is not sent again.
+    It never applies an entry. The replica calls `before_apply` and `on_snapshot_installed`, and
+    neither of them runs the replica.
     """
 
-
-_UNCERTAIN: Final = 1 << 63
-
-
-class Pipeline:
     def __init__(
         self,
-        applier: Applier,
         replica: Replica,
+        pending: PendingProposals,
         connections: Connections,
-        headers: Headers,
+        auth: AuthStore,
+        level: Level,
+        membership: Membership,
+        applied_term: int,
         status_of: Callable[[Exception], Status],
         log: Logger,
-        limits: PipelineLimits,
-        environment: Environment = REAL,
+        limits: ProposalLimits,
+        random: Random,
     ) -> None:
-        self._applier, self._replica = applier, replica
-        self._connections, self._headers, self._status_of = connections, headers, status_of
-        self._auth, self._level = applier.rights.store, applier.level
-        self._log, self.limits = log, limits
+        """`applied_term` is the term of the last applied entry. `status_of` maps an error to the
+        gRPC status that its caller receives.
+        """
+        self._replica, self._pending, self._connections = replica, pending, connections
+        self._auth, self._level, self._membership = auth, level, membership
+        self._status_of, self._log, self.limits = status_of, log, limits
         self._loop = asyncio.get_running_loop()
-        self._now = environment.now
-        self.after_entry = AfterEntryHooks()
-        """Called in this order after every entry, when its callers are answered."""
-        self.on_epoch: list[Callable[[], None]] = []
-        """Called when an EPOCH entry is applied."""
         self.batches = Histogram(SIZES)
         """Requests in the entries that this member proposed."""
-        self.applying = Histogram(_APPLYING)
-        """Seconds that it took to apply each of these entries."""
-        self.write_latency = Histogram(REQUEST_SECONDS)
-        """Seconds from the arrival of each entry's oldest request until the entry was applied."""
-        self.slow_applies = 0
-        """How many of these entries took longer than `PipelineLimits.slow_apply`."""
         self.failures = 0
         """Requests that timed out or were refused."""
-        self._waiting: list[Request] = []
+        self._waiting: list[EntryRequest] = []
         self._waiting_bytes = 0
         self._oldest = 0.0
         self._looks: list[tuple[float, int]] = []
         """Checkpoints: a time, and how many requests waited then. The first N requests in
         `_waiting` are at least as old as the checkpoint with N."""
         self._flush_scheduled = False
-        self._pending: dict[int, _Batch] = {}
-        self._changes: dict[int, _Change] = {}
         # Random: batches from before a restart may still be in the log, and need other numbers.
-        self._sequence = environment.random.getrandbits(62)
+        self._sequence = random.getrandbits(62)
         self._sent = 0.0
-        self._applied_term = applier.keyspace.log_extent.term
+        self._applied_term = applied_term
         self._refusal: type[Exception] = OverloadedError
         """The error for a request that finds no room in `_waiting`."""
         self._most_waiting = limits.waiting_requests
@@ -133,8 +110,7 @@ class Pipeline:
         """The error for all requests, when no more are taken."""
         self._idle = asyncio.Event()
         self._idle.set()
-        self._long: list[Request] | None = None
-        """This member's requests in an entry that is applied in steps; None without one."""
+        replica.on_applied_index.append(self._check_idle)
         replica.on_leader_change.append(self._leader_changed)
         replica.on_failure.append(lambda _: self._idle.set())
         self._loop.call_later(_LOOK, self._look)
@@ -147,7 +123,7 @@ class Pipeline:
     @property
     def under_way(self) -> tuple[int, int]:
         """How many batches are on their way, and their requests."""
-        batches = self._pending.values()
+        batches = self._pending.batches.values()
         return len(batches), sum(len(batch.requests) for batch in batches)
 
     # Taking requests.
@@ -168,13 +144,13 @@ class Pipeline:
         if len(waiting) >= self._most_waiting or self._waiting_bytes > self.limits.waiting_bytes:
             return self._refuse(caller, tag, self._refusal())
         self._waiting_bytes += len(message)
-        waiting.append((kind, message, request, caller, tag))
+        waiting.append(EntryRequest(kind, message, request, caller, tag))
         return True
 
     def raise_alarm(self, alarm: AlarmType, member: int) -> None:
         """Proposes an alarm about a member. All members act on it once it is applied."""
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member, alarm=alarm)
-        self.propose(Kind.ALARM, request.SerializeToString(), request, None, 0)
+        self.propose(Kind.ALARM, request.SerializeToString(), request, MEMBER_CALLER, 0)
 
     def end_alarm(self, alarm: AlarmType, member: int) -> "asyncio.Future[object]":
         """Proposes the end of an alarm about a member. Returns the `failure` of a `Proposal`."""
@@ -185,15 +161,14 @@ class Pipeline:
 
     def _refuse(self, caller: Any, tag: int, error: Exception) -> bool:
         self.failures += 1
-        if caller is not None:
-            caller.fail(tag, self._status_of(error))
+        caller.fail(tag, self._status_of(error))
         return False
 
     def refuse(self, refusal: type[Exception]) -> None:
         """Refuses new and waiting requests until `accept` is called. Batches already sent go on."""
         self._refusal, self._most_waiting = refusal, 0
-        for _, _, _, caller, tag in self._keep([_is_checkpoint(each) for each in self._waiting]):
-            self._refuse(caller, tag, refusal())
+        for request in self._keep([_is_checkpoint(each) for each in self._waiting]):
+            self._refuse(request.caller, request.tag, refusal())
         self._check_idle()
 
     def accept(self) -> None:
@@ -208,26 +183,43 @@ class Pipeline:
             raise self._ended
         self._sequence += 1
         done: asyncio.Future[None] = self._loop.create_future()
-        waiting = _Change(change.conf_change(self._replica.id, self._sequence), done)
-        self._changes[self._sequence] = waiting
+        waiting = PendingConfChange(change.conf_change(self._replica.id, self._sequence), done)
+        self._pending.conf_changes[self._sequence] = waiting
         self._idle.clear()
-        waiting.send(self._replica)
+        self._propose_conf_change(waiting)
         try:
             async with asyncio.timeout(self.limits.request_timeout):
                 await done
         except ConfChangeError:
-            self._applier.membership.check(change)
+            self._membership.check(change)
             raise
         except TimeoutError:
             raise TimedOutError from None
         finally:
-            self._changes = {
-                number: each for number, each in self._changes.items() if each is not waiting
+            self._pending.conf_changes = {
+                number: each
+                for number, each in self._pending.conf_changes.items()
+                if each is not waiting
             }
             self._check_idle()
             # An error refers to this frame. If the frame referred back to the error, only the
             # garbage collector would free them.
             del done, waiting
+
+    def _propose_conf_change(self, waiter: PendingConfChange) -> None:
+        """Proposes a membership change, unless that is done already or no leader accepts it yet."""
+        replica = self._replica
+        if waiter.is_proposed or not replica.leader:
+            return
+        try:
+            replica.raw.propose_conf_change(waiter.change)
+        except ProposalDroppedError:
+            return
+        except ConfChangeError as error:
+            if not waiter.done.done():
+                waiter.done.set_exception(without_frames(error))
+        waiter.is_proposed = True
+        replica.run()
 
     async def idle(self) -> None:
         """Waits until the pipeline is empty. Raises the replica's failure, if it has failed."""
@@ -248,55 +240,62 @@ class Pipeline:
         """Fails all requests, also later ones. Batches already sent may still be applied."""
         self._ended = self._ended or reason
         waiting, self._waiting, self._waiting_bytes, self._looks = self._waiting, [], 0, []
-        pending, self._pending = self._pending, {}
+        pending, self._pending.batches = self._pending.batches, {}
         for requests in (waiting, *(batch.requests for batch in pending.values())):
-            for _, _, _, caller, tag in requests:
-                self._refuse(caller, tag, reason())
-        for change in self._changes.values():
+            for request in requests:
+                self._refuse(request.caller, request.tag, reason())
+        for change in self._pending.conf_changes.values():
             if not change.done.done():
                 change.done.set_exception(reason())
         self._check_idle()
 
-    # Proposing and applying batches.
+    # Proposing batches.
 
     def _flush(self) -> None:
         self._flush_scheduled = False
         self.flush()
 
     def flush(self) -> None:
-        """Sends the waiting requests as a batch, if the batches on their way allow one more.
-        `propose` schedules this; a caller without more requests calls it at once.
+        """Proposes the queued requests as a batch now, if the in-flight limits allow it.
+
+        `propose` schedules a flush. A caller that has no more requests may flush at once.
         """
+        if self._propose_next_batch():
+            self._replica.run()
+
+    def _propose_next_batch(self) -> bool:
+        """Passes a batch to the Raft core if one is due, and returns whether it did."""
         if self._level.later_kinds:
             self._refuse_later()
         if not self._waiting:
-            return
-        replica = self._replica
-        if self._pending:
-            if replica.busy or (len(self._pending) >= self.limits.batches and self._is_crowded()):
-                return
+            return False
+        replica, in_flight = self._replica, len(self._pending.batches)
+        if in_flight:
+            if replica.busy or (in_flight >= self.limits.batches and self._is_crowded()):
+                return False
             wait = self._sent + self.limits.next_batch - self._loop.time()
             if wait > 0:
                 if not self._flush_scheduled:
                     self._flush_scheduled = True
                     self._loop.call_later(wait, self._flush)
-                return
-        # A batch for a leader out of reach would be lost: the requests wait for the next leader.
+                return False
+        # A batch for an unreachable leader would be lost, so the requests wait for the next leader.
         if replica.is_leader or (replica.leader and self._connections.is_reachable(replica.leader)):
-            self._send(replica)
+            return self._send(replica)
+        return False
 
     def _is_crowded(self) -> bool:
         """Whether the batches on their way have reached a limit. Old ones may be lost with their
         leader: they do not count towards the number of batches, but their memory does count.
         """
         limits, since = self.limits, self._loop.time() - _LOST
-        batches = self._pending.values()
+        batches = self._pending.batches.values()
         return (
-            sum(batch.sent > since for batch in batches) >= limits.batches
-            or sum(batch.size for batch in batches) > limits.waiting_bytes
+            sum(batch.proposed_at > since for batch in batches) >= limits.batches
+            or sum(batch.size_bytes for batch in batches) > limits.waiting_bytes
         )
 
-    def _send(self, replica: Replica) -> None:
+    def _send(self, replica: Replica) -> bool:
         """Makes a batch of the waiting requests, and proposes it."""
         limits = self.limits
         waiting, size, looks, oldest = self._waiting, self._waiting_bytes, self._looks, self._oldest
@@ -310,31 +309,33 @@ class Pipeline:
         self._sequence += 1
         data = encode(batch, replica.id, self._sequence)
         now = self._loop.time()
-        self._pending[self._sequence] = _Batch(batch, oldest, now, len(data), replica.raw.term)
+        self._pending.batches[self._sequence] = ProposedBatch(
+            batch, oldest, now, len(data), replica.raw.term
+        )
         try:
             replica.raw.propose((data,))
         except ProposalDroppedError:
             # The leader is handing over, or has too much uncommitted data: try again later.
-            del self._pending[self._sequence]
+            del self._pending.batches[self._sequence]
             self._waiting, self._waiting_bytes, self._looks = waiting, size, looks
             self._oldest = oldest
-            return
+            return False
         self._sent = now
         self.batches.observe(len(batch))
-        replica.run()
+        return True
 
     def _refuse_later(self) -> None:
         """Refuses the waiting requests that the cluster's feature level does not have yet."""
         later = self._level.later_kinds
-        for _, _, _, caller, tag in self._keep([each[0] not in later for each in self._waiting]):
-            self._refuse(caller, tag, LaterLevelError())
+        for request in self._keep([each.kind not in later for each in self._waiting]):
+            self._refuse(request.caller, request.tag, LaterLevelError())
 
-    def _split(self) -> list[Request]:
+    def _split(self) -> list[EntryRequest]:
         """Takes as many of the waiting requests as fit into one entry."""
         size = taken = 0
         most = min(len(self._waiting), self.limits.entry_requests)
         while taken < most and size < self.limits.entry_bytes:
-            size += len(self._waiting[taken][1])
+            size += len(self._waiting[taken].message)
             taken += 1
         batch, self._waiting = self._waiting[:taken], self._waiting[taken:]
         self._waiting_bytes -= size
@@ -343,162 +344,60 @@ class Pipeline:
         self._looks = [(seen, count - taken) for seen, count in self._looks if count > taken]
         return batch
 
-    def apply(self, entry: Entry) -> Steps[None] | None:
-        """Applies an entry. Returns the steps that are left, if it takes long."""
-        begun = self._now()
-        data = entry.data
+    # Called by the replica.
+
+    def before_apply(self, entry: Entry) -> bool:
+        """Prepares for a committed entry that is about to be applied.
+
+        1. At the first entry of a term, requeues the batches that can no longer commit.
+        2. Makes the entry's batch, if this member proposed it, the current batch.
+        3. Proposes the next batch, so that its fsync overlaps with applying this entry.
+
+        Returns whether it proposed a batch, which the replica must then write and send.
+        """
         if entry.term > self._applied_term:
             self._applied_term = entry.term
             self._take_back()
         if entry.kind == EntryKind.CONF_CHANGE:
-            self._apply_change(entry)
-            return None
-        logged, keyspace = self._replica.raw.persisted_index, self._applier.keyspace
-        if entry.index > logged:
-            keyspace.note_logged(Logged(logged, entry.term))
-        elif keyspace.content.logged is not None:
-            keyspace.note_logged(None)
-        if entry.kind == EntryKind.EPOCH:
-            keyspace.set_state(*epoch_row(decode_epoch(entry.index, data)))
-            data = b""  # it has no requests
-            for callback in self.on_epoch:
-                callback()
-        origin, sequence = batch_of(data)
-        batch = self._pending.pop(sequence, None) if origin == self._replica.id else None
-        # The next entry is on its way to the disk while this one is applied.
-        self.flush()
-        if batch is None:
-            work = self._applier.work(entry.term, entry.index, data)
-        else:
-            work = Work(entry.term, entry.index, batch.requests)
-            work.data = data
-        steps = self._applier.apply(work)
-        try:
-            next(steps)
-        except StopIteration:
-            self._finish_entry(work, batch, begun)
-            return None
-        self._long = [] if batch is None else batch.requests
-        return self._take_steps(steps, work, batch, begun)
+            return False
+        # The data of an EPOCH entry is random, and must not be mistaken for a batch header.
+        origin, sequence = batch_of(entry.data if entry.kind == EntryKind.NORMAL else b"")
+        self._pending.begin_entry(sequence if origin == self._replica.id else None)
+        return self._propose_next_batch()
 
     def _take_back(self) -> None:
         """Lets the requests wait again that were lost with the leader of an earlier term. At the
         first entry of a term, no entry of earlier terms is yet to be committed.
         """
-        again: list[Request] = []
+        again: list[EntryRequest] = []
         looks: list[tuple[float, int]] = []
-        for number, batch in list(self._pending.items()):
+        for number, batch in list(self._pending.batches.items()):
             if batch.term < self._applied_term:
-                del self._pending[number]
+                del self._pending.batches[number]
                 again += [each for each in batch.requests if _may_be_repeated(each)]
-                looks.append((batch.started, len(again)))
+                looks.append((batch.arrived_at, len(again)))
         if again:
             self._log.info("proposing again what was lost with a leader", requests=len(again))
             self._looks = looks + [(at, count + len(again)) for at, count in self._looks]
             self._waiting = again + self._waiting
-            self._waiting_bytes += sum(len(request[1]) for request in again)
+            self._waiting_bytes += sum(len(request.message) for request in again)
             self._loop.call_soon(self.flush)
 
-    def _take_steps(
-        self, steps: Steps[None], work: Work, batch: _Batch | None, begun: float
-    ) -> Steps[None]:
-        yield from steps
-        self._long = None
-        self._finish_entry(work, batch, begun)
+    def on_snapshot_installed(self) -> None:
+        """Keeps the in-flight batches from being proposed again: the snapshot may contain them.
 
-    def interrupt(self) -> None:
-        """A snapshot replaces the keyspace, and may have the changes of the batches under way."""
-        for number, batch in self._pending.items():
-            self._pending[number] = batch._replace(term=_UNCERTAIN)
-        unanswered, self._long = self._long or [], None
-        self._time_out(unanswered, self._loop.time())
-
-    def _finish_entry(self, work: Work, batch: _Batch | None, begun: float) -> None:
-        """Answers the requests of an applied entry, and calls `after_entry`."""
-        applied = self._now()
-        if batch is not None:
-            self._answer(work)
-        self._follow_up()
-        if batch is None:
-            return
-        limits, started = self.limits, batch.started
-        self.applying.observe(applied - begun)
-        self.write_latency.observe(applied - started)
-        self.slow_applies += applied - begun > limits.slow_apply
-        if applied - begun > limits.slow_apply or applied - started > limits.slow_request:
-            self._log_slow(batch.requests, begun - started, applied - begun)
-
-    def _answer(self, work: Work) -> None:
-        headers = self._headers
-        for caller, tag, revision, body in work.results:
-            if caller is not None:
-                try:
-                    caller.reply(tag, headers.at(revision, body))
-                except Exception as error:
-                    self._unanswered(caller, tag, error)
-        for caller, tag, refusal in work.failures:
-            if caller is not None:
-                try:
-                    caller.fail(tag, self._status_of(refusal))
-                except Exception as error:
-                    self._unanswered(caller, tag, error)
-
-    def _unanswered(self, caller: Any, tag: int, error: Exception) -> None:
-        """Tells a caller that its answer could not be made. The request itself was applied."""
-        self._applier.on_defect(error, Kind.BATCH, b"")
-        with suppress(Exception):
-            caller.fail(tag, self._status_of(DefectError()))
-
-    def _apply_change(self, entry: Entry) -> None:
-        """Applies a configuration change; one that the membership refuses changes nothing."""
-        change = ConfChange.decode(entry.data)
-        of_members = MemberChange.of(change)
-        origin = sequence = 0
-        refusal: Exception | None = None
-        if of_members is not None:
-            origin, sequence, wanted = of_members
-            refusal = self._applier.change_members(wanted)
-        conf_state = self._replica.raw.apply_conf_change(None if refusal else change)
-        self._applier.set_conf_state(conf_state)
-        self._applier.finish(entry.term, entry.index, entry.data)
-        self._replica.conf_changed()
-        waiting = self._changes.pop(sequence, None) if origin == self._replica.id else None
-        if waiting is not None and not waiting.done.done():
-            if refusal is None:
-                waiting.done.set_result(None)
-            else:
-                waiting.done.set_exception(refusal)
-        self._follow_up()
-
-    def _follow_up(self) -> None:
-        for follow_up in self.after_entry.callbacks:
-            follow_up()
-        self._check_idle()
+        The callers of a partly applied entry get a timeout error, since its results are lost.
+        """
+        batches = self._pending.batches
+        for number, batch in batches.items():
+            batches[number] = batch._replace(term=UNCERTAIN_TERM)
+        interrupted = self._pending.end_entry()
+        if interrupted is not None:
+            self._time_out(interrupted.requests, self._loop.time())
 
     def _check_idle(self) -> None:
-        failed = self._replica.failure is not None
-        if failed or not (
-            self._pending or self._waiting or self._changes or self._long is not None
-        ):
+        if self._replica.failure is not None or (not self._waiting and self._pending.is_empty):
             self._idle.set()
-
-    def _log_slow(self, batch: list[Request], waited: float, applying: float) -> None:
-        """Logs the largest requests of a batch that took long: to apply, or in all."""
-        limits = self.limits
-        expected, message = limits.slow_request, "request stats"
-        if applying > limits.slow_apply:
-            expected, message = limits.slow_apply, "apply request took too long"
-        largest = sorted(batch, key=lambda request: len(request[1]), reverse=True)
-        for request in largest[:_SLOW_SHOWN]:
-            self._log.warn(
-                message,
-                took=format_duration(waited + applying),
-                expected_duration=format_duration(expected),
-                waiting_and_syncing=format_duration(waited),
-                applying_the_batch=format_duration(applying),
-                request=_describe(request),
-                requests_in_batch=len(batch),
-            )
 
     # Time-outs, and changes of the leader.
 
@@ -510,12 +409,12 @@ class Pipeline:
             self._keep(kept)
         self._loop.call_soon(self.flush)
 
-    def _keep(self, kept: list[bool]) -> list[Request]:
+    def _keep(self, kept: list[bool]) -> list[EntryRequest]:
         """Removes the waiting requests that are not to be kept, and returns them."""
         waiting, counts = self._waiting, list(accumulate(kept, initial=0))
         self._looks = [(at, counts[count]) for at, count in self._looks if counts[count]]
         self._waiting = list(compress(waiting, kept))
-        self._waiting_bytes = sum(len(request[1]) for request in self._waiting)
+        self._waiting_bytes = sum(len(request.message) for request in self._waiting)
         return [request for request, keep in zip(waiting, kept, strict=True) if not keep]
 
     def _look(self) -> None:
@@ -523,10 +422,12 @@ class Pipeline:
         self._loop.call_later(_LOOK, self._look)
         now = self._loop.time()
         overdue = now - self.limits.request_timeout
-        late = [number for number, batch in self._pending.items() if batch.started < overdue]
+        late = [
+            number for number, batch in self._pending.batches.items() if batch.arrived_at < overdue
+        ]
         for number in late:
-            batch = self._pending.pop(number)
-            self._time_out(batch.requests, batch.started)
+            batch = self._pending.batches.pop(number)
+            self._time_out(batch.requests, batch.arrived_at)
         seen = max((count for at, count in self._looks if at < overdue), default=0)
         if seen:
             # Waiting checkpoints of leases never time out: the lessor counts them as pending until
@@ -535,88 +436,56 @@ class Pipeline:
             self._time_out(self._keep(kept + [True] * (len(self._waiting) - seen)), overdue)
         if self._waiting:
             self._looks.append((now, len(self._waiting)))
-        for change in self._changes.values():
-            change.send(self._replica)
+        for change in self._pending.conf_changes.values():
+            self._propose_conf_change(change)
         self.flush()
         self._check_idle()
 
-    def _time_out(self, requests: list[Request], started: float) -> None:
+    def _time_out(self, requests: list[EntryRequest], started: float) -> None:
         error: TimedOutError = TimedOutError()
         if started < self._replica.leader_since:
             error = LeaderLostError()
         elif not self._connections.since(started):
             error = ConnectionLostError()
         self.failures += len(requests)
-        for _, _, _, caller, tag in requests:
-            if caller is not None:
-                caller.fail(tag, self._status_of(error))
+        for request in requests:
+            request.caller.fail(request.tag, self._status_of(error))
 
 
-class _Change:
-    """A change of the members. It waits for a leader, and is then sent once."""
-
-    def __init__(self, change: ConfChange, done: "asyncio.Future[None]") -> None:
-        self.done = done
-        self._change, self._sent = change, False
-
-    def send(self, replica: Replica) -> None:
-        if self._sent or not replica.leader:
-            return
-        try:
-            replica.raw.propose_conf_change(self._change)
-        except ProposalDroppedError:
-            return
-        except ConfChangeError as error:
-            if not self.done.done():
-                self.done.set_exception(without_frames(error))
-        self._sent = True
-        replica.run()
-
-
-_APPLYING: Final = exponential(0.0001, 2, 16)
 _LOOK: Final = 0.25
 """Seconds between two looks for requests that are overdue or have to be tried again."""
 
 _LOST: Final = 0.5
 """Seconds after which a batch that is not applied may be lost."""
 
-_SLOW_SHOWN: Final = 5
 
-
-def _identified(batch: list[Request]) -> list[Request]:
+def _identified(batch: list[EntryRequest]) -> list[EntryRequest]:
     """The batch with an IDENTITY before each request whose caller differs from the one before."""
-    identified: list[Request] = []
+    identified: list[EntryRequest] = []
     last: Identity | None = MEMBER
     noted = b""
     for request in batch:
-        caller = request[3]
         # A request accepted before auth was enabled carries no identity: treat it as anonymous.
-        identity = MEMBER if caller is None else getattr(caller, "identity", None)
+        identity = getattr(request.caller, "identity", None)
         if identity is not last or not noted:
             last, message = identity, encode_identity(identity)
             if message != noted:
                 noted = message
-                identified.append((Kind.IDENTITY, message, identity, None, 0))
+                identified.append(EntryRequest(Kind.IDENTITY, message, identity, MEMBER_CALLER))
         identified.append(request)
     return identified
 
 
-def _leaders_alone(request: Request) -> bool:
+def _leaders_alone(request: EntryRequest) -> bool:
     """Whether a request follows from the leader's clock: then only that leader may propose it."""
-    return request[0] == Kind.LEASE_EXPIRE or _is_checkpoint(request)
+    return request.kind == Kind.LEASE_EXPIRE or _is_checkpoint(request)
 
 
-def _may_be_repeated(request: Request) -> bool:
+def _may_be_repeated(request: EntryRequest) -> bool:
     """Whether a request may go to another leader. An IDENTITY is made anew for each batch."""
-    return request[0] != Kind.IDENTITY and not _leaders_alone(request)
+    return request.kind != Kind.IDENTITY and not _leaders_alone(request)
 
 
-def _is_checkpoint(request: Request) -> bool:
+def _is_checkpoint(request: EntryRequest) -> bool:
     """Whether a request is a leader's own checkpoint of leases; that of a renewal has a caller."""
-    return request[0] == Kind.LEASE_CHECKPOINT and request[3] is None
-
-
-def _describe(request: Request) -> str:
-    kind, message, parsed, _, _ = request
-    key = getattr(parsed, "key", b"")
-    return f"{Kind(kind).name.lower()} key:{key!r} size:{len(message)}"
+    return request.kind == Kind.LEASE_CHECKPOINT and request.caller is MEMBER_CALLER

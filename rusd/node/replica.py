@@ -1,6 +1,31 @@
-"""Drives the Raft core of one member, and decides the order in which data reaches the disk and the
-others. A promise is sent after the sync of the data that it promises; an entry is applied when it
-is committed and in this member's own log.
+"""Drives one member's Raft core: writes the WAL, sends messages and applies committed entries.
+
+The path of a write:
+
+1. `Proposer` passes a batch of requests to the Raft core as one entry.
+2. `Replica` takes a `Ready` from the core. It sends the leader's appends at once, and in parallel
+   has `WalWriter` append the entries to the WAL and fsync it (Raft thesis, section 10.2.1).
+3. After the fsync, it reports the `Ready` as durable and sends the acknowledgements and votes.
+4. The leader commits the entry once a quorum has fsynced it.
+5. `Replica` passes the committed entry to `EntryApplier`, which responds to the clients.
+
+Durability invariants:
+
+* A vote or an acknowledgement of entries is sent only after the fsync of the state that it reports,
+  and of all earlier writes. The leader counts its own log towards a quorum only up to its last
+  fsync. So a committed entry is durable on a quorum.
+* Only committed entries are applied, one at a time and in log order. A client gets its response
+  only after its entry is applied.
+* An applied entry is not necessarily in *this* member's WAL. From feature level 2, a member applies
+  an entry that a quorum has fsynced even if its own disk lags behind (`RawNode.apply_unwritten`).
+  The backend then records how far the WAL was durable, so that recovery can tell this state from a
+  WAL that lost data. At level 1 an entry is applied only after the local fsync.
+* Backend writes are not fsynced. The WAL is truncated only up to entries whose changes the backend
+  has flushed (`rusd.node.log_truncation`), and a restart applies the remaining entries again.
+* While a snapshot is being installed, no other `Ready` is processed and no entry is applied. Reads
+  must wait on `Replica.applied_index`, because the core's applied index is ahead during that time.
+* If a WAL write, the Raft core or the state machine fails, the replica stops permanently. Only a
+  full disk is retried.
 """
 
 import asyncio
@@ -44,14 +69,21 @@ _SLICE: Final = 0.005
 """Seconds of applying entries after which the event loop's other work gets a turn."""
 
 
+class ProposalSource(Protocol):
+    """The replica's view of `Proposer`. No method may call `Replica.run`."""
+
+    def before_apply(self, entry: Entry, /) -> bool:
+        """Called before an entry is applied. Returns whether it proposed a new entry."""
+
+    def on_snapshot_installed(self) -> None:
+        """Called when a snapshot replaces the state machine, possibly in the middle of an entry."""
+
+
 class StateMachine(Protocol):
-    """Applies committed entries; `Pipeline` does."""
+    """The replica's view of `EntryApplier`."""
 
     def apply(self, entry: Entry, /) -> Steps[None] | None:
-        """Returns the steps that are left, if it takes long."""
-
-    def interrupt(self) -> None:
-        """Called when a snapshot takes the place of entries, also of one that is being applied."""
+        """Applies a committed entry. Returns the remaining steps of a large entry, or None."""
 
 
 class Network(Protocol):
@@ -77,11 +109,11 @@ class Replica:
         log: Logger,
         tick: float,
         on_failure: Callable[[Exception], None],
-        connect: "Callable[[Replica], tuple[StateMachine, Network]]",
+        connect: "Callable[[Replica], tuple[ProposalSource, StateMachine, Network]]",
         environment: Environment = REAL,
     ) -> None:
         """`tick` is in seconds; with 0 the caller ticks the core. `on_failure` is called once, when
-        the member must stop. `connect` makes the state machine and the network.
+        the member must stop. `connect` makes the proposer, the state machine and the network.
         """
         self.raw, self.log = raw, log
         self.loop = asyncio.get_running_loop()
@@ -139,7 +171,7 @@ class Replica:
         self._delayed_since = 0.0
         self._delay_timer = False
         self._staged: Staged | None = None
-        self._running = self._applying = self._installing = False
+        self._running = self._run_requested = self._installing = False
         self._next_slice_scheduled = False
         self._seen: tuple[int, int, int] = (0, NOBODY, Role.FOLLOWER)
         self._stopped = False
@@ -147,7 +179,7 @@ class Replica:
         self._next_tick = self.loop.time() + tick
         if tick:
             self._timer = self.loop.call_at(self._next_tick, self._tick)
-        self._machine, self._network = connect(self)
+        self._proposer, self._machine, self._network = connect(self)
 
     # State.
 
@@ -324,10 +356,31 @@ class Replica:
     # Work that the core asks for.
 
     def run(self) -> None:
-        """Does everything that the core asks for, then applies committed entries."""
-        if self._running or self._installing or self._stopped:
+        """Processes the Raft core's output and applies committed entries until both are exhausted.
+
+        Call it after giving the core any input. It never recurses: if a callback calls it, it
+        returns at once and the outer call does the work. Applying continues in a later event loop
+        iteration after `_APPLY_SLICE_S` seconds, or when an entry is large.
+        """
+        self._run_requested = True
+        if self._running:
             return
         self._running = True
+        try:
+            while self._run_requested:
+                self._run_requested = False
+                self._process_ready()
+                if self._can_apply():
+                    self._apply_committed()
+                    # Applying can unblock the core: more committed entries, or a held snapshot.
+                    self._run_requested = True
+        finally:
+            self._running = False
+
+    def _process_ready(self) -> None:
+        """Handles every `Ready` of the core and reports state changes. Applies no entry."""
+        if self._installing or self._stopped:
+            return
         raw = self.raw
         try:
             while raw.has_ready() and not self._installing:
@@ -335,8 +388,6 @@ class Replica:
         except Exception as error:
             self.fail(error)
             return
-        finally:
-            self._running = False
         for member in raw.take_conflicts():
             self._network.disconnect(member)
         if raw.diverged:
@@ -344,8 +395,6 @@ class Replica:
         if (raw.term, raw.leader, raw.role) != self._seen:
             self._note_leader()
             self._note_only_voter()
-        if self._committed and not self._next_slice_scheduled:
-            self._apply_committed()
         if self._staged is not None and not (self._installing or raw.holds_snapshot):
             # The core did not take the snapshot.
             self._staged.discard()
@@ -459,7 +508,7 @@ class Replica:
     def _installed(self, ready: Ready, staged: Staged) -> None:
         try:
             self._interrupt()
-            self._machine.interrupt()
+            self._proposer.on_snapshot_installed()
             staged.swap()
             self._staged, self._installing = None, False
             self.applied_index = staged.snapshot.index
@@ -469,19 +518,25 @@ class Replica:
         except Exception as error:
             self.fail(error)
 
+    def _can_apply(self) -> bool:
+        is_paused = self._stopped or self._next_slice_scheduled or self._long is not None
+        return bool(self._committed) and not is_paused
+
     def _apply_committed(self) -> None:
-        """Applies committed entries, in slices of `_SLICE` seconds."""
-        if self._applying or self._stopped or self._long is not None:
-            return
-        self._applying = True
-        committed, apply = self._committed, self._machine.apply
+        """The apply loop: applies committed entries in order, for up to `_APPLY_SLICE_S`
+        seconds.
+        """
+        committed, proposer, machine = self._committed, self._proposer, self._machine
         until = self._now() + _SLICE
         applied = None
         try:
             while committed and not self._stopped:
                 entry = committed.popleft()
                 self.applied_bytes += len(entry.data)
-                steps = apply(entry)
+                if proposer.before_apply(entry):
+                    # The next entry goes to the disk and the peers while this one is applied.
+                    self._process_ready()
+                steps = machine.apply(entry)
                 if steps is not None:
                     self._long = self.loop.create_task(self._take_steps(entry, steps))
                     break
@@ -496,9 +551,6 @@ class Replica:
             # The error of a single request does not come here: it is that request's answer. After
             # this one the state machine would differ from the log, or watchers would miss events.
             self.fail(error)
-        finally:
-            self._applying = False
-        self.run()
 
     def _note_applied(self, entry: Entry) -> None:
         self.applied_index = entry.index
@@ -520,7 +572,7 @@ class Replica:
             self._note_applied(entry)
         except Exception as error:
             self.fail(error)
-        self._apply_committed()
+        self.run()
 
     def _interrupt(self) -> None:
         if self._long is not None:
@@ -529,7 +581,7 @@ class Replica:
 
     def _apply_next_slice(self) -> None:
         self._next_slice_scheduled = False
-        self._apply_committed()
+        self.run()
 
     def conf_changed(self) -> None:
         """Called when the core has another configuration."""

@@ -107,7 +107,9 @@ class Ports:
         self._exposition.register(CallMetrics(server, paths, server.turn.timer).families())
         if has_console:
             requests = request_families(
-                member.pipeline.write_latency, member.reads.read_latency, server.turn.tally.failed
+                member.entry_applier.write_latency,
+                member.reads.read_latency,
+                server.turn.tally.failed,
             )
             recent.start([*self._exposition.families, *requests])
         self._monitoring = Server((), Http(monitored).handle, _limits(config), server.log)
@@ -117,6 +119,7 @@ class Ports:
         return [
             *member_families(
                 member.pipeline,
+                member.entry_applier,
                 member.replica,
                 member.applier,
                 member.membership,

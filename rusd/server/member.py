@@ -40,6 +40,7 @@ from rusd.membership.upgrade_finalizer import Finalization
 from rusd.mvcc.watch import Watchers
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.divergence import report_divergence
+from rusd.node.entry_applier import EntryApplier
 from rusd.node.environment import REAL, Environment
 from rusd.node.error_reporter import Damage
 from rusd.node.errors import DivergedError
@@ -48,7 +49,8 @@ from rusd.node.lease_expiry import LeaseExpiry
 from rusd.node.lease_renewal import Renewals
 from rusd.node.linearizable_read import Reads
 from rusd.node.log_truncation import Truncation
-from rusd.node.proposer import Pipeline, PipelineLimits
+from rusd.node.pending import PendingProposals
+from rusd.node.proposer import ProposalLimits, Proposer
 from rusd.node.raft_transport import Connections
 from rusd.node.recovery import Recovered, recover
 from rusd.node.remediation_log import Acts
@@ -107,7 +109,7 @@ class Member:
         status_of: Callable[[Exception], Status],
         dial: "Dialing | None" = None,
         environment: Environment = REAL,
-        limits: PipelineLimits | None = None,
+        limits: ProposalLimits | None = None,
         hooks: StartupHooks | None = None,
         restart: Restart | None = None,
     ) -> Self:
@@ -198,7 +200,7 @@ class Member:
         ends: Ends,
         status_of: Callable[[Exception], Status],
         environment: Environment,
-        limits: PipelineLimits,
+        limits: ProposalLimits,
         engine: Engine,
         wal: Wal,
         recovered: Recovered,
@@ -239,14 +241,36 @@ class Member:
         self.raw = raw = RawNode(self._raft(), persisted)
         self.headers = headers = Headers(membership.cluster_id, membership.local_id, raw.term)
 
-        def connected(replica: Replica) -> tuple[Pipeline, Connections]:
-            """Makes the state machine and the network, which also call the replica."""
+        def connected(replica: Replica) -> tuple[Proposer, EntryApplier, Connections]:
+            """Creates the parts that the replica calls and that need the replica themselves."""
             self.peers, self.snapshot_sender = self._reach_others(replica)
             self.connections = Connections(replica, self.peers, self.snapshot_sender)
-            self.pipeline = Pipeline(
-                applier, replica, self.connections, headers, status_of, log, limits, environment
+            pending = PendingProposals()
+            self.pipeline = Proposer(
+                replica,
+                pending,
+                self.connections,
+                applier.rights.store,
+                applier.level,
+                membership,
+                keyspace.log_extent.term,
+                status_of,
+                log,
+                limits,
+                environment.random,
             )
-            return self.pipeline, self.connections
+            self.entry_applier = EntryApplier(
+                applier,
+                raw,
+                pending,
+                replica.conf_changed,
+                headers,
+                status_of,
+                log,
+                limits,
+                environment.now,
+            )
+            return self.pipeline, self.entry_applier, self.connections
 
         tick = config.heartbeat_interval if environment.ticks else 0
         self.replica = replica = Replica(raw, wal, log, tick, ends.failed, connected, environment)
@@ -304,9 +328,10 @@ class Member:
             lambda _: self.times.restart(),
             self.watchers.catch_up,
         ]
-        pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.truncation.check)
-        pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota.check)
-        pipeline.after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
+        after_entry = self.entry_applier.after_entry
+        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.truncation.check)
+        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota.check)
+        after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
         self._opened = opened.pop_all()
 
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:
@@ -450,7 +475,7 @@ class Member:
         self._identity_file = IdentityFile(
             config, monitor.summary, environment.executor(1, "identity"), log
         )
-        self.pipeline.on_epoch.append(self._identity_file.update)
+        self.entry_applier.on_epoch.append(self._identity_file.update)
         replica.on_conf_change.append(self._identity_file.update)
         return [self.finalization, monitor, promoter, repair]
 
@@ -712,8 +737,8 @@ def _dialing(environment: Environment, config: Config, dial: "Dialing | None") -
     )
 
 
-def _limits(config: Config) -> PipelineLimits:
-    return PipelineLimits(
+def _limits(config: Config) -> ProposalLimits:
+    return ProposalLimits(
         request_timeout=5.0 + 2 * config.election_timeout,  # as in etcd
         slow_apply=config.warning_apply_duration,
         slow_request=config.warning_unary_request_duration,

@@ -48,7 +48,7 @@ class Services:
         dispatcher = Turn((), standard_logger(log, "rusd.wire"), tracer, timer)
         self.loopback = Loopback(dispatcher, {})
         """Makes calls to these services from within the process, once a `Server` has it."""
-        pipeline.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
+        member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         reads.on_answered.append(dispatcher.flush)
         self.identities = identities = Identities(
             member.rights, member.authority, replica, dispatcher.add
@@ -98,7 +98,7 @@ class Services:
             headers,
             config.quota_backend_bytes,
         )
-        sampler = Sampler(dispatcher, pipeline.after_entry, keyspace)
+        sampler = Sampler(dispatcher, member.entry_applier.after_entry, keyspace)
         self.insight = Insight(
             sampler, replica, keyspace, reads, member.times, self.watch, headers, identities
         )

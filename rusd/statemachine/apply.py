@@ -52,7 +52,7 @@ from rusd.statemachine.alarms import AlarmError, Alarms, CorruptError
 from rusd.statemachine.apply_auth import ADMIN_KINDS, Authority
 from rusd.statemachine.archive import ArchiveRows, Update
 from rusd.statemachine.authorizer import Rights
-from rusd.statemachine.entry import MEMBER, Kind, decode, decode_identity
+from rusd.statemachine.entry import MEMBER, EntryRequest, Kind, decode, decode_identity
 from rusd.statemachine.feature_level import Level, level_row
 from rusd.statemachine.lessor import Expiry, Lease, LeaseError, Lessor
 from rusd.statemachine.membership import MemberChange, Membership, MembershipError, Rows
@@ -67,12 +67,6 @@ class DefectError(Exception):
 
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
-
-Request = tuple[int, bytes, Any, Any, int]
-"""A request on its way: kind, message as the client sent it, parsed message, caller, tag.
-
-While auth is on, the rights of the caller's `identity` are checked: an Identity, None or MEMBER. A
-caller without this attribute is anonymous. A request with the caller None is the member's own."""
 
 
 def without_frames(error: ErrorT) -> ErrorT:
@@ -89,10 +83,12 @@ class Work:
 
     __slots__ = ("data", "done", "failures", "position", "requests", "results", "term")
 
-    def __init__(self, term: int, position: int, requests: list[Request], done: int = 0) -> None:
+    def __init__(
+        self, term: int, position: int, requests: list[EntryRequest], data: bytes, done: int = 0
+    ) -> None:
         """`done` requests are in the tables already: the member stopped within the entry."""
         self.term, self.position, self.requests, self.done = term, position, requests, done
-        self.data = b""
+        self.data = data
         """The entry's data, for the journal's checksum."""
         self.results: list[tuple[Any, int, int, bytes]] = []
         """Caller, tag, revision for the answer's header, and the answer's body."""
@@ -213,12 +209,10 @@ class Applier:
 
     def work(self, term: int, position: int, data: bytes) -> Work:
         """The work of an entry that another member proposed, or this one before a restart."""
-        requests: list[Request] = [
-            (kind, message, PARSE[kind](message), None, 0) for kind, message in decode(data)
+        requests = [
+            EntryRequest(kind, message, PARSE[kind](message)) for kind, message in decode(data)
         ]
-        work = Work(term, position, requests, self.keyspace.log_extent.requests)
-        work.data = data
-        return work
+        return Work(term, position, requests, data, self.keyspace.log_extent.requests)
 
     def apply(self, work: Work) -> Steps[None]:
         """Applies an entry. Yields only during a request that takes long, which is rare."""
@@ -230,7 +224,7 @@ class Applier:
             # With the earlier requests written, the long one can read the tables, and be undone
             # alone.
             self._write(work.position, number)
-            caller, tag = requests[number][3:]
+            caller, tag = requests[number].caller, requests[number].tag
             try:
                 revision, body = yield from long
             except REFUSALS as error:
@@ -251,10 +245,11 @@ class Applier:
         """Returns the steps of a request that takes long, or None at the end of the entry."""
         handlers, results, failures = self.handlers, work.results, work.failures
         number = work.done - 1
-        for kind, _, request, caller, tag in islice(work.requests, work.done, None):
+        for request in islice(work.requests, work.done, None):
             number += 1
+            caller, tag = request.caller, request.tag
             try:
-                revision, body = handlers[kind](request)
+                revision, body = handlers[request.kind](request.parsed)
             except REFUSALS as error:
                 failures.append((caller, tag, without_frames(error)))
             except NotAtOnceError as long:
@@ -275,30 +270,30 @@ class Applier:
         self.keyspace.undo()
         self.writers.reload()
         done = self.keyspace.log_extent.requests
-        if not _KEYS_ALONE.issuperset(request[0] for request in requests[done : number + 1]):
+        if not _KEYS_ALONE.issuperset(request.kind for request in requests[done : number + 1]):
             self._reload()
         self._identify(requests[:done])
-        for kind, _, request, _, _ in requests[done:number]:
+        for request in requests[done:number]:
             with suppress(*REFUSALS):
-                self.handlers[kind](request)
+                self.handlers[request.kind](request.parsed)
         # The requests after a failed IDENTITY are its user's, not those of the user before.
         self._identify(requests[number : number + 1])
         # Written now, so that the entry's next failure does not carry out these requests again.
         self._write(work.position, number + 1)
         if isinstance(error, AnswerTooLargeError):
             return without_frames(error)
-        self._count(error, *requests[number][:2])
+        self._count(error, requests[number].kind, requests[number].message)
         return DefectError()
 
     def _count(self, error: Exception, kind: int, message: bytes) -> None:
         self.defects += 1
         self.on_defect(error, kind, message)
 
-    def _identify(self, requests: Iterable[Request]) -> None:
+    def _identify(self, requests: Iterable[EntryRequest]) -> None:
         """Sets `caller` from the IDENTITY requests among those that are not carried out again."""
-        for kind, _, identity, _, _ in requests:
-            if kind == Kind.IDENTITY:
-                self.caller = identity
+        for request in requests:
+            if request.kind == Kind.IDENTITY:
+                self.caller = request.parsed
 
     def _write(self, position: int, requests: int) -> None:
         self.at(position, requests)

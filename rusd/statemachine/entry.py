@@ -1,7 +1,7 @@
 """The format of a log entry: the requests of one batch, as the clients sent them."""
 
 import struct
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from enum import IntEnum
 from typing import Any, Final
 
@@ -59,18 +59,41 @@ class Kind(IntEnum):
     """Changes the archive's settings or its timeline (`rusd.statemachine.archive.Update`)."""
 
 
+class EntryRequest:
+    """One request of a log entry, from its proposal until it is applied.
+
+    It is not a dataclass or a NamedTuple, because their constructors are interpreted even in a
+    compiled module: 703 ns for a NamedTuple against 92 ns for this (decision 0055).
+    """
+
+    __slots__ = ("caller", "kind", "message", "parsed", "tag")
+
+    def __init__(
+        self, kind: int, message: bytes, parsed: Any = None, caller: Any = None, tag: int = 0
+    ) -> None:
+        self.kind = kind
+        """The request's `RequestKind`."""
+        self.message = message
+        """The serialized request as the client sent it. Only this and `kind` go into the log."""
+        self.parsed = parsed
+        """`message` as `rusd.statemachine.apply.PARSERS` parses it."""
+        self.caller = caller
+        """Receives the outcome through `reply(tag, message)` or `fail(tag, status)`; None in a
+        request that was decoded from the log. While auth is enabled, the permissions of the
+        caller's `identity` are checked. A caller without that attribute is anonymous."""
+        self.tag = tag
+        """Identifies the request to its caller, for example by its HTTP/2 stream ID."""
+
+
 _KINDS: Final = [bytes((kind,)) for kind in range(256)]
 
 
-def encode(requests: Iterable[tuple[Any, ...]], origin: int, sequence: int) -> bytes:
-    """Entry data of one member's batch: requests in order, of which each begins with its kind and
-    its serialized message.
-    """
+def encode(requests: list[EntryRequest], origin: int, sequence: int) -> bytes:
+    """Returns the entry data for a batch that the member `origin` proposes as number `sequence`."""
     parts: list[bytes] = [_BATCH.pack(Kind.BATCH, _BATCH_SIZE, origin, sequence)]
     for request in requests:
-        kind: int = request[0]
-        message: bytes = request[1]
-        parts += (_KINDS[kind], len(message).to_bytes(4, "little"), message)
+        message = request.message
+        parts += (_KINDS[request.kind], len(message).to_bytes(4, "little"), message)
     return b"".join(parts)
 
 

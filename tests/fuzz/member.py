@@ -19,6 +19,7 @@ from rusd.api import errors
 from rusd.auth.simple_tokens import SimpleTokens
 from rusd.mvcc.hashing import hash_history
 from rusd.node.environment import Environment
+from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
@@ -129,8 +130,8 @@ class Served:
             lambda error: self._faults.append(f"damage: {error}")
         )
         # Others apply the log from its start: nothing of it is dropped.
-        member.pipeline.after_entry.unsubscribe(member.truncation.check)
-        member.pipeline.after_entry.unsubscribe(member.quota.check)
+        member.entry_applier.after_entry.unsubscribe(member.truncation.check)
+        member.entry_applier.after_entry.unsubscribe(member.quota.check)
         # Time passes only in `pass_time`.
         member.leases.stop()
         applier.authority.activate_tokens(
@@ -211,7 +212,7 @@ class Served:
         member.clock.now += seconds
         member.leases.stop()
         for expiry in member.lessor.expired(1000):
-            member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
+            member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await member.pipeline.idle()
 
     async def rest(self) -> None:

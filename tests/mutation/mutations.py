@@ -810,7 +810,7 @@ MUTATIONS: Final = {
     ),
     "applied-twice": Mutation(
         "node/proposer.py",
-        "self._pending[number] = batch._replace(term=_UNCERTAIN)",
+        "batches[number] = batch._replace(term=UNCERTAIN_TERM)",
         "pass",
         ("tests/unit/node/test_forwarding.py",),
     ),

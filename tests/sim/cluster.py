@@ -406,7 +406,7 @@ class Cluster:
                 self._is_unidentified = True
                 self._empty_when_stopped(simulated, member.replica.id)
         self._seen[simulated.name] = max(1, member.keyspace.compacted)
-        member.pipeline.after_entry.subscribe(
+        member.entry_applier.after_entry.subscribe(
             AfterEntryPhase.OBSERVE, partial(self.observe, simulated)
         )
         self.observe(simulated)

@@ -15,7 +15,7 @@ from rusd.node.lease_expiry import LeaseExpiry
 from rusd.node.lease_renewal import Renewals
 from rusd.node.linearizable_read import Reads
 from rusd.node.log_truncation import Truncation
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.staging import Staging
@@ -41,22 +41,22 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "reads-during-snapshot-install",
     ),
     "propose-batches-of-the-present-term-again": Mutation(
-        Pipeline._take_back,
+        Proposer._take_back,
         "batch.term < self._applied_term",
         "batch.term <= self._applied_term",
         "crashes-under-load",
     ),
     "propose-again-what-a-snapshot-may-hold": Mutation(
-        Pipeline.interrupt,
-        "self._pending[number] = batch._replace(term=_UNCERTAIN)",
+        Proposer.on_snapshot_installed,
+        "batches[number] = batch._replace(term=UNCERTAIN_TERM)",
         "pass",
         "failover-after-snapshot",
     ),
     "keep-expiries-of-an-earlier-leader": Mutation(
-        Pipeline._leader_changed, "not _leaders_alone(request)", "True", "failover-as-leases-expire"
+        Proposer._leader_changed, "not _leaders_alone(request)", "True", "failover-as-leases-expire"
     ),
     "apply-behind-a-long-entry": Mutation(
-        Replica._apply_committed, " or self._long is not None", "", "crashes-under-load"
+        Replica._can_apply, " or self._long is not None", "", "crashes-under-load"
     ),
     "say-done-before-the-sync": Mutation(
         LogWriter._run,

@@ -86,7 +86,7 @@ class Judge:
         copy.undurable.clear()
         copy.is_unreadable = not _is_readable(member)
         require(copy.is_flipped or not copy.is_unreadable, simulated, "opens corrupt data")
-        member.pipeline.after_entry.subscribe(
+        member.entry_applier.after_entry.subscribe(
             AfterEntryPhase.OBSERVE, lambda: self._observe(simulated, member)
         )
         member.snapshot_receiver.on_swap.insert(0, lambda _: self._installed(simulated, member))

@@ -51,7 +51,7 @@ from rusd.pb.rpc_pb2 import (
 from rusd.statemachine import apply
 from rusd.statemachine.alarms import NoSpaceError
 from rusd.statemachine.apply import Applier, DefectError, Handler
-from rusd.statemachine.entry import Kind, encode, encode_identity
+from rusd.statemachine.entry import EntryRequest, Kind, encode, encode_identity
 from rusd.statemachine.lessor import ROW_PREFIX, Expiry, Lessor
 from rusd.statemachine.membership import Membership
 from rusd.storage.engine import Engine
@@ -101,9 +101,10 @@ class StateMachine:
         self, position: int, requests: list[tuple[int, bytes]], defect: "Defect | None" = None
     ) -> list[Exception]:
         """Applies an entry whose last request but one has the defect. Returns the errors."""
-        work = self.applier.work(1, position, encode(requests, 1, position))
+        batch = [EntryRequest(kind, message) for kind, message in requests]
+        work = self.applier.work(1, position, encode(batch, 1, position))
         if defect is not None:
-            kind, _, defective, _, _ = work.requests[-2]
+            kind, defective = work.requests[-2].kind, work.requests[-2].parsed
             handle = self.applier.handlers[kind]
             self.applier.handlers[kind] = lambda request: (
                 defect.meet(handle, request) if request is defective else handle(request)

@@ -13,6 +13,7 @@ from rusd.api.errors import status_of
 from rusd.config import Config, load
 from rusd.mvcc.backend import Tables
 from rusd.node.environment import REAL, Environment
+from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
@@ -126,7 +127,7 @@ class Running(Member):
         self.submit(kind, request, caller, 1)
         return await caller.answer()
 
-    def submit(self, kind: int, request: Any, caller: Any = None, tag: int = 0) -> bool:
+    def submit(self, kind: int, request: Any, caller: Any = MEMBER_CALLER, tag: int = 0) -> bool:
         """Proposes a request. Returns False when it is refused at once."""
         message = request.SerializeToString()
         return self.pipeline.propose(kind, message, request, caller, tag)

@@ -21,7 +21,7 @@ import uvloop
 from rusd.membership.startup import Startup, StartupHooks
 from rusd.node.environment import Environment
 from rusd.node.identity import Identity
-from rusd.node.proposer import PipelineLimits
+from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
 from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError
@@ -159,7 +159,7 @@ class Member(Running):
 class Trio:
     """Three members, and the network between them."""
 
-    def __init__(self, limits: PipelineLimits) -> None:
+    def __init__(self, limits: ProposalLimits) -> None:
         self._limits = limits
         self.members: dict[int, Member] = {}
         self.rows = {
@@ -329,7 +329,7 @@ class Trio:
 
 
 async def _start(
-    trio: Trio, id_: int, directory: Path, limits: PipelineLimits, level: int
+    trio: Trio, id_: int, directory: Path, limits: ProposalLimits, level: int
 ) -> Member:
     local = trio.rows[id_]
     others = tuple(row for row in trio.rows.values() if row is not local)
@@ -374,11 +374,11 @@ async def joined(leader: Member, member: Member) -> None:
 
 
 @asynccontextmanager
-async def three(directory: Path, limits: PipelineLimits | None = None) -> AsyncIterator[Trio]:
+async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncIterator[Trio]:
     """Three members that are connected; member 1 leads. Time-outs are long unless `limits` says
     otherwise.
     """
-    limits = limits or PipelineLimits(request_timeout=SECONDS)
+    limits = limits or ProposalLimits(request_timeout=SECONDS)
     trio = Trio(limits)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_stop_all, trio)
@@ -401,7 +401,7 @@ async def three(directory: Path, limits: PipelineLimits | None = None) -> AsyncI
 class Stage:
     """Three members that several tests use one after the other."""
 
-    def __init__(self, directory: Path, limits: PipelineLimits | None = None) -> None:
+    def __init__(self, directory: Path, limits: ProposalLimits | None = None) -> None:
         self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
         self._members = three(directory, limits)
         self._unhandled: list[dict[str, Any]] = []

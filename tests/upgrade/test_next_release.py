@@ -53,7 +53,7 @@ CHANGES: Final = {
                 "rusd/node/lease_expiry.py",
                 "        self._go_round()\n",
                 "        self._go_round()\n"
-                "        self._pipeline.propose(Kind.TAG, b'x', b'x', None, 0)\n",
+                "        self._pipeline.propose(Kind.TAG, b'x', b'x', MEMBER_CALLER, 0)\n",
             ),
         ),
         "entry TAG",

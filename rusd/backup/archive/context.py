@@ -15,7 +15,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
 from rusd.node.linearizable_read import Reads
 from rusd.node.proposal import Proposal
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
@@ -55,7 +55,7 @@ class Context:
     rows: ArchiveRows
     """The archive's replicated state."""
     engine: Engine
-    pipeline: Pipeline
+    pipeline: Proposer
     replica: Replica
     reads: Reads
     times: CommitTimes

@@ -9,8 +9,9 @@ from rusd.maintenance.quota import DEFAULT
 from rusd.membership.conflicts import Verdict
 from rusd.membership.monitor import HistoryMonitor
 from rusd.membership.reconfiguration import Reconfiguration
+from rusd.node.entry_applier import EntryApplier
 from rusd.node.linearizable_read import Reads
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
@@ -25,7 +26,8 @@ _STAGE: Final = "ALPHA"
 
 
 def member_families(
-    pipeline: Pipeline,
+    pipeline: Proposer,
+    entry_applier: EntryApplier,
     replica: Replica,
     applier: Applier,
     membership: Membership,
@@ -95,7 +97,7 @@ def member_families(
             lambda: {(name, _STAGE): name in features for name in MEANINGFUL},
             ("name", "stage"),
         ),
-        *_proposals(pipeline, replica, applier),
+        *_proposals(pipeline, entry_applier, replica, applier),
         *_reads(reads),
         gauge(
             "rusd_log_waits_for_disk_space",
@@ -150,7 +152,9 @@ def _identity(replica: Replica, level: Level) -> list[Family]:
     ]
 
 
-def _proposals(pipeline: Pipeline, replica: Replica, applier: Applier) -> list[Family]:
+def _proposals(
+    pipeline: Proposer, entry_applier: EntryApplier, replica: Replica, applier: Applier
+) -> list[Family]:
     return [
         gauge(
             "etcd_server_proposals_committed_total",
@@ -175,12 +179,12 @@ def _proposals(pipeline: Pipeline, replica: Replica, applier: Applier) -> list[F
         counter(
             "etcd_server_slow_apply_total",
             "Entries that took longer to apply than --warning-apply-duration.",
-            lambda: pipeline.slow_applies,
+            lambda: entry_applier.slow_applies,
         ),
         histogram(
             "rusd_apply_duration_seconds",
             "Time to apply an entry of this member's own requests.",
-            lambda: pipeline.applying,
+            lambda: entry_applier.apply_durations,
         ),
         histogram(
             "rusd_batch_requests",

@@ -53,6 +53,7 @@ class Looks:
         self.get = partial(get, member)
         families = member_families(
             member.pipeline,
+            member.entry_applier,
             member.replica,
             member.applier,
             member.membership,

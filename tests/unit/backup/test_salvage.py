@@ -27,7 +27,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import User
 from rusd.raft.message import Entry, HardState
 from rusd.runtime.log import Logger
-from rusd.statemachine.entry import Kind, encode
+from rusd.statemachine.entry import EntryRequest, Kind, encode
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import current, lock_directory
 from rusd.storage.engine import Engine
@@ -66,7 +66,9 @@ class Source:
             last = self.index + len(requests) - uncommitted
             for kind, request in requests:
                 self.index += 1
-                entry = Entry(1, self.index, encode([(kind, request.SerializeToString())], 0, 0))
+                entry = Entry(
+                    1, self.index, encode([EntryRequest(kind, request.SerializeToString())], 0, 0)
+                )
                 wal.append([entry], HardState(1, 0, min(self.index, last)))
 
     def files(self) -> dict[Path, bytes]:
@@ -116,7 +118,9 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
         keyspace = applier.keyspace
 
         def apply(kind: int, *requests: Message) -> None:
-            data = encode([(kind, request.SerializeToString()) for request in requests], 0, 0)
+            data = encode(
+                [EntryRequest(kind, request.SerializeToString()) for request in requests], 0, 0
+            )
             entry = Entry(1, keyspace.log_extent.position + 1, data)
             wal.write([entry], HardState(1, 0, entry.index))
             applier.replay(1, entry.index, data)

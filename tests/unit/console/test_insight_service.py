@@ -131,7 +131,7 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
     """While no client asks, nothing is looked at."""
     async with running(tmp_path) as member:
         insight, turn, client = member.services.insight, sampled(member), Recorder()
-        applied = member.pipeline.after_entry.callbacks.copy()
+        applied = member.entry_applier.after_entry.callbacks.copy()
         caller, began = Recorder(), monotonic()
         insight.sampler.begin()
         puts = [
@@ -151,7 +151,7 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
         assert loads[b"/1/"].read_bytes == pytest.approx(15_000 * 140, rel=0.3)
         assert loads[b"/0/"].writes == pytest.approx(3700, rel=0.4)
         assert loads[b"/0/"].written_bytes == loads[b"/0/"].writes * puts[1].ByteSize()
-        assert (turn.observers, member.pipeline.after_entry.callbacks) == ([], applied)
+        assert (turn.observers, member.entry_applier.after_entry.callbacks) == ([], applied)
 
 
 def sampled(member: Running) -> Turn:

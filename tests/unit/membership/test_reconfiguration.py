@@ -16,7 +16,7 @@ from rusd.node.errors import (
     TimedOutError,
     UnhealthyError,
 )
-from rusd.node.proposer import Pipeline
+from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.errors import PeerCallError
@@ -58,7 +58,7 @@ class Cluster:
         self.turn = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
         self.reconfiguration = Reconfiguration(
-            cast(Pipeline, SimpleNamespace(change=self._change)),
+            cast(Proposer, SimpleNamespace(change=self._change)),
             cast(Replica, self.replica),
             self.membership,
             cast(Peers, self),

@@ -7,7 +7,7 @@ import pytest
 
 from rusd.api import errors
 from rusd.node import proposer as pipeline
-from rusd.node.proposer import PipelineLimits
+from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder, until
 from tests.unit.trio import Trio, revision, three
@@ -101,7 +101,7 @@ async def test_write_during_leader_transfer_resumes_afterwards(trio: Trio) -> No
 
 
 async def test_timed_out_writes_are_applied_at_most_once(tmp_path: Path) -> None:
-    async with three(tmp_path, PipelineLimits(request_timeout=0.3)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout=0.3)) as trio:
         caller = Recorder()
         trio.lose(MessageKind.APPEND, 2)
         trio[2].put(caller, 1, b"committed")

@@ -6,6 +6,7 @@ from pathlib import Path
 
 from rusd.api import errors
 from rusd.node.lease_expiry import TICK
+from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.lessor import MAX_DEFERRAL_S, Lease
@@ -29,7 +30,7 @@ async def test_an_expiry_does_not_hit_a_later_lease_of_the_same_id(tmp_path: Pat
         # A client's revocation and new grant are in the log before the expiry.
         member.submit(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
         member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=10))
-        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
+        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await member.pipeline.idle()
         assert 1 in member.lessor
     async with running(tmp_path) as member:

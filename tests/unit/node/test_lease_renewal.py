@@ -4,7 +4,7 @@ import asyncio
 from pathlib import Path
 
 from rusd.node.errors import NoLeaderError
-from rusd.node.proposer import PipelineLimits
+from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder, until
 from tests.unit.trio import Member, Trio, three
@@ -117,6 +117,6 @@ async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path
 
 
 async def test_renewal_without_leader_fails_with_no_leader(tmp_path: Path) -> None:
-    async with three(tmp_path, PipelineLimits(request_timeout=0.2)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout=0.2)) as trio:
         await trio.depose(1)
         assert isinstance(await trio[1].renew(1), NoLeaderError)

@@ -7,7 +7,7 @@ from typing import Any
 import pytest
 
 from rusd.node.errors import FailedReadError, StoppedError, TimedOutReadError
-from rusd.node.proposer import PipelineLimits
+from rusd.node.proposer import ProposalLimits
 from rusd.node.replica import Replica
 from rusd.node.snapshot.staging import Staged
 from rusd.raft.message import Message, MessageKind
@@ -31,7 +31,7 @@ async def test_a_read_that_fails_harms_no_other(trio: Trio) -> None:
 
 
 async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
-    async with three(tmp_path, PipelineLimits(request_timeout=0.3)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout=0.3)) as trio:
         trio.cut_off(1)
         assert isinstance(await trio[1].read(), TimedOutReadError)
         await trio.depose(1)
@@ -41,7 +41,7 @@ async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
         await trio.elect(2)
         trio[3].hold_up()
         caller = Recorder()
-        trio[2].pipeline.limits = PipelineLimits(request_timeout=SECONDS)  # the put must succeed
+        trio[2].pipeline.limits = ProposalLimits(request_timeout=SECONDS)  # the put must succeed
         trio[2].put(caller, 1, b"k")
         revision(await caller.answer(1))
         assert isinstance(await trio[3].read(), TimedOutReadError)

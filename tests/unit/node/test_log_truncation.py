@@ -58,8 +58,8 @@ class Truncated:
             needed,
             size,
         )
-        member.pipeline.after_entry.unsubscribe(member.truncation.check)
-        member.pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, truncation.check)
+        member.entry_applier.after_entry.unsubscribe(member.truncation.check)
+        member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, truncation.check)
 
     def _flush(self) -> None:
         if self.flush_error is not None:

@@ -12,7 +12,8 @@ from rusd.api import errors
 from rusd.mvcc import bulk_delete, incremental_txn, ranges, txn
 from rusd.mvcc.txn import Plan
 from rusd.node import proposer
-from rusd.node.proposer import PipelineLimits
+from rusd.node.proposal import MEMBER_CALLER
+from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -36,7 +37,7 @@ from tests.unit.trio import Disk, revision
 
 @asynccontextmanager
 async def waiting(
-    directory: Path, limits: PipelineLimits
+    directory: Path, limits: ProposalLimits
 ) -> AsyncIterator[tuple[Running, Disk, Recorder]]:
     """A member whose disk stands still with the put 0, which the caller waits for."""
     async with running(directory, limits=limits) as member:
@@ -52,7 +53,7 @@ async def waiting(
 
 
 async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> None:
-    limits = PipelineLimits(entry_requests=10, entry_bytes=5000)
+    limits = ProposalLimits(entry_requests=10, entry_bytes=5000)
     async with waiting(tmp_path, limits) as (member, disk, caller):
         for tag in range(1, 26):
             member.put(caller, tag)
@@ -67,10 +68,10 @@ async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> No
 
 
 @pytest.mark.parametrize(
-    "limits", [PipelineLimits(waiting_requests=3), PipelineLimits(waiting_bytes=5000)]
+    "limits", [ProposalLimits(waiting_requests=3), ProposalLimits(waiting_bytes=5000)]
 )
 async def test_more_than_may_wait_is_refused_at_once(
-    tmp_path: Path, limits: PipelineLimits
+    tmp_path: Path, limits: ProposalLimits
 ) -> None:
     async with waiting(tmp_path, limits) as (member, disk, caller):
         taken = [member.put(caller, tag, value=b"v" * 2000) for tag in range(1, 6)]
@@ -83,7 +84,7 @@ async def test_more_than_may_wait_is_refused_at_once(
 
 async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
     """A request that timed out may still be applied."""
-    limits = PipelineLimits(request_timeout=SECONDS)
+    limits = ProposalLimits(request_timeout=SECONDS)
     async with waiting(tmp_path, limits) as (member, disk, caller):
         member.pipeline.limits = limits._replace(request_timeout=0.2)
         member.put(caller, 1, b"waiting")
@@ -99,7 +100,7 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
 ) -> None:
     """A request that has just arrived is not as old as the queue."""
     monkeypatch.setattr(proposer, "_LOOK", 0.002)
-    limits = PipelineLimits(request_timeout=0.4, entry_requests=2, next_batch=0)
+    limits = ProposalLimits(request_timeout=0.4, entry_requests=2, next_batch=0)
     async with running(tmp_path, limits=limits) as member:
         caller, tag = Recorder(), 0
         # Each response takes 5 ms on the pipeline's clock, so a request waits for 0.1 s.
@@ -164,10 +165,10 @@ async def test_a_snapshot_in_place_of_a_long_entry_leaves_no_caller_without_an_a
         everything = DeleteRangeRequest(key=b"\0", range_end=b"\0")
         member.submit(Kind.DELETE_RANGE, everything, caller, 1)
         async with asyncio.timeout(SECONDS):
-            while member.pipeline._long is None:
+            while not member.pipeline._pending.is_applying:
                 await asyncio.sleep(0)
         member.replica.stop()
-        member.pipeline.interrupt()  # as when a snapshot is installed
+        member.pipeline.on_snapshot_installed()
         assert caller.answers == {1: errors.TIMEOUT}
 
 
@@ -264,7 +265,9 @@ async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -
         read = RequestOp(request_range=RangeRequest(key=b"k", revision=2))
         request = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"other")), read])
         member.put(Recorder(), 1)
-        member.pipeline.propose(Kind.TXN, request.SerializeToString(), Plan(request), None, 0)
+        member.pipeline.propose(
+            Kind.TXN, request.SerializeToString(), Plan(request), MEMBER_CALLER, 0
+        )
         member.put(Recorder(), 2)
         await member.pipeline.idle()
         del vars(keyspace)["write"]

@@ -5,14 +5,14 @@ from functools import partial
 from pathlib import Path
 
 from rusd.api import errors
-from rusd.node.proposer import PipelineLimits
+from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import SECONDS, Recorder, until
 from tests.unit.trio import three
 
 
 async def test_a_time_out_tells_what_etcd_tells(tmp_path: Path) -> None:
-    async with three(tmp_path, PipelineLimits(request_timeout=0.4)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout=0.4)) as trio:
         caller, asked = Recorder(), trio[2]
         trio.lose(MessageKind.PROPOSE, 1, 3)
         asked.put(caller, 1, b"connected")
@@ -20,7 +20,7 @@ async def test_a_time_out_tells_what_etcd_tells(tmp_path: Path) -> None:
         limits = asked.pipeline.limits
         asked.pipeline.limits = limits._replace(request_timeout=SECONDS)  # outlasts the election
         asked.put(caller, 2, b"the next leader")
-        await until(lambda: asked.pipeline._pending, "it is sent to the leader")
+        await until(lambda: asked.pipeline._pending.batches, "it is sent to the leader")
         await trio.elect(3)
         asked.pipeline.limits = limits
         assert await caller.answer(2) == errors.TIMEOUT_DUE_TO_LEADER_FAIL

@@ -18,7 +18,7 @@ from rusd.raft.confchange import ConfChange
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
 from rusd.runtime.log import SILENT
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import Kind, encode
+from rusd.statemachine.entry import EntryRequest, Kind, encode
 from rusd.statemachine.epochs import EMPTY_EPOCH
 from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Action, MemberChange
@@ -82,7 +82,9 @@ def directory(tmp_path: Path) -> Directory:
 
 def put(index: int, term: int = 2) -> Entry:
     request = PutRequest(key=b"%d" % index, value=b"v")
-    return Entry(term, index, encode([(Kind.PUT, request.SerializeToString())], 2, index))
+    return Entry(
+        term, index, encode([EntryRequest(Kind.PUT, request.SerializeToString())], 2, index)
+    )
 
 
 def change(index: int, action: Action, changed: Member, term: int = 2) -> Entry:

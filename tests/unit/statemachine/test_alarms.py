@@ -86,8 +86,8 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
             return Quota(*parts, lambda: size, most, member.log)
 
         assert [of(most).most for most in (-1, 0)] == [sys.maxsize, 2 << 30]
-        member.pipeline.after_entry.unsubscribe(member.quota.check)
-        member.pipeline.after_entry.subscribe(AfterEntryPhase.MAINTAIN, of(1000).check)
+        member.entry_applier.after_entry.unsubscribe(member.quota.check)
+        member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, of(1000).check)
         alarms = member.applier.alarms
 
         async def put(size: int = 1 << 20) -> bytes | Status:

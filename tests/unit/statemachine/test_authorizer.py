@@ -16,6 +16,7 @@ from rusd.auth.store import AuthStore
 from rusd.mvcc.fast_path import GuardedPut
 from rusd.mvcc.txn import Plan
 from rusd.node.after_entry import AfterEntryPhase
+from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
@@ -33,7 +34,7 @@ from rusd.pb.rpc_pb2 import (
 )
 from rusd.statemachine.apply import parse_txn
 from rusd.statemachine.authorizer import Rights
-from rusd.statemachine.entry import MEMBER, Kind, decode, encode, encode_identity
+from rusd.statemachine.entry import MEMBER, EntryRequest, Kind, decode, encode, encode_identity
 from rusd.statemachine.lessor import Expiry, Lessor
 from rusd.wire.grpc import Status
 from tests.unit.running import running
@@ -142,13 +143,13 @@ async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it
         await users.ask("root", Kind.PUT, PUT_A)
         revision = member.keyspace.revision
         done = []
-        member.pipeline.after_entry.subscribe(
+        member.entry_applier.after_entry.subscribe(
             AfterEntryPhase.FLUSH, lambda: done.append(member.keyspace.compacted)
         )
         member.submit(Kind.COMPACT, CompactionRequest(revision=revision))
         member.pipeline.raise_alarm(NOSPACE, 5)
         expiry = Expiry(OF_Z, member.lessor.get(OF_Z).granted)
-        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
+        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await member.pipeline.idle()
         assert done == [revision]
         assert NOSPACE in member.applier.alarms
@@ -178,8 +179,8 @@ async def test_an_entry_of_a_member_that_did_not_know_of_auth_is_refused(tmp_pat
         applier = users.member.applier
         keyspace = applier.keyspace
         revision = keyspace.revision
-        put = (Kind.PUT, PUT_A.SerializeToString())
-        root = (Kind.IDENTITY, encode_identity(users.identity("root")))
+        put = EntryRequest(Kind.PUT, PUT_A.SerializeToString())
+        root = EntryRequest(Kind.IDENTITY, encode_identity(users.identity("root")))
         term, position = keyspace.log_extent.term, keyspace.log_extent.position
         applier.replay(term, position + 1, encode([put], 1, 1))
         assert keyspace.revision == revision
@@ -218,8 +219,10 @@ async def test_what_is_left_of_an_entry_is_judged_by_who_asked_at_its_beginning(
         applier = users.member.applier
         keyspace = applier.keyspace
         term, position, revision = *keyspace.log_extent[:2], keyspace.revision
-        root = (Kind.IDENTITY, encode_identity(users.identity("root")))
-        puts = [(Kind.PUT, PutRequest(key=key).SerializeToString()) for key in (b"y", b"z")]
+        root = EntryRequest(Kind.IDENTITY, encode_identity(users.identity("root")))
+        puts = [
+            EntryRequest(Kind.PUT, PutRequest(key=key).SerializeToString()) for key in (b"y", b"z")
+        ]
         applier.at(position + 1, 2)
         applier.replay(term, position + 1, encode([root, *puts], 1, 1))
         assert keyspace.revision == revision + 1

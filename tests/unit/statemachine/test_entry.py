@@ -7,6 +7,7 @@ from hypothesis import strategies as st
 from rusd.auth.store import Identity
 from rusd.statemachine.entry import (
     MEMBER,
+    EntryRequest,
     Kind,
     batch_of,
     decode,
@@ -21,9 +22,13 @@ requests = st.lists(
 )
 
 
+def encode_pairs(pairs: list[tuple[int, bytes]]) -> bytes:
+    return encode([EntryRequest(kind, message) for kind, message in pairs], 7, 9)
+
+
 @given(requests)
 def test_requests_come_back_in_order(batch: list[tuple[int, bytes]]) -> None:
-    assert list(decode(encode(batch, 7, 9))) == batch
+    assert list(decode(encode_pairs(batch))) == batch
 
 
 @given(requests.filter(bool), st.data())
@@ -31,9 +36,9 @@ def test_data_that_is_not_whole_is_refused(
     batch: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
     """Unless it was cut between requests: that is another, shorter batch."""
-    whole = encode(batch, 7, 9)
+    whole = encode_pairs(batch)
     cut = data.draw(st.integers(0, len(whole) - 1))
-    boundaries = {len(encode(batch[:count], 7, 9)) for count in range(len(batch))}
+    boundaries = {len(encode_pairs(batch[:count])) for count in range(len(batch))}
     if cut in {0, *boundaries}:
         assert len(list(decode(whole[:cut]))) < len(batch)
     else:
@@ -72,13 +77,13 @@ def test_the_numbers_on_disk_do_not_change() -> None:
         ("ARCHIVE", 26),
     ]
     origin, sequence = b"\x01" + bytes(7), b"\x02" + bytes(7)
-    assert encode([(Kind.PUT, b"ab")], 1, 2) == (
+    assert encode([EntryRequest(Kind.PUT, b"ab")], 1, 2) == (
         b"\x00\x10\x00\x00\x00" + origin + sequence + b"\x01\x02\x00\x00\x00ab"
     )
 
 
 def test_an_entry_says_whose_batch_it_is() -> None:
-    assert batch_of(encode([(Kind.PUT, b"ab")], 2**64 - 1, 2**63)) == (2**64 - 1, 2**63)
+    assert batch_of(encode([EntryRequest(Kind.PUT, b"ab")], 2**64 - 1, 2**63)) == (2**64 - 1, 2**63)
     assert batch_of(b"") == (0, 0)
     assert batch_of(b"\x01\x02\x00\x00\x00ab" + bytes(30)) == (0, 0), "of a cluster of one member"
 

@@ -5,6 +5,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
+from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.lessor import Expiry
@@ -39,7 +40,7 @@ async def test_the_writer_of_each_revision_is_known_while_auth_is_on(tmp_path: P
         for caller in together:
             await caller.answer()
         expiry = Expiry(7, member.applier.lessor.get(7).granted)
-        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, None, 0)
+        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await users.disable()
         await users.ask("root", Kind.PUT, PUT)
         await users.enable()

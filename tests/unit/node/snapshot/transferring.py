@@ -17,7 +17,7 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
-from rusd.statemachine.entry import Kind, encode
+from rusd.statemachine.entry import EntryRequest, Kind, encode
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
@@ -53,7 +53,8 @@ class Site:
 
     def apply(self, *requests: tuple[int, bytes]) -> None:
         """Appends an entry to the log, and applies it."""
-        entry = Entry(self.term, self.position + 1, encode(requests, 0, 0))
+        batch = [EntryRequest(kind, message) for kind, message in requests]
+        entry = Entry(self.term, self.position + 1, encode(batch, 0, 0))
         self.wal.write((entry,))
         self.applier.replay(self.term, entry.index, entry.data)
 

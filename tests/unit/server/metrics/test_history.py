@@ -78,7 +78,7 @@ def test_error_counts_separate_server_from_client_errors() -> None:
 
 async def test_latency_is_observed_on_the_member_that_serves_the_request(trio: Trio) -> None:
     follower = trio[2]
-    writes, reads = follower.pipeline.write_latency, follower.reads.read_latency
+    writes, reads = follower.entry_applier.write_latency, follower.reads.read_latency
     writes_before, reads_before = sum(writes.counts), sum(reads.counts)
     await follower.ask_all(PutRequest(key=b"a"))
     assert sum(writes.counts) > writes_before

@@ -1,0 +1,187 @@
+"""Applies committed Raft entries to the state machine and responds to the callers that wait.
+
+`Replica` decides when an entry is applied. This module never proposes and never runs the replica.
+"""
+
+from collections.abc import Callable
+from contextlib import suppress
+from typing import Any, Final
+
+from rusd.config.go_literals import format_duration
+from rusd.mvcc.bulk_delete import Steps
+from rusd.mvcc.metadata import Logged
+from rusd.node.after_entry import AfterEntryHooks
+from rusd.node.pending import PendingProposals
+from rusd.node.proposer import ProposalLimits
+from rusd.node.response_header import Headers
+from rusd.raft.confchange import ConfChange
+from rusd.raft.history import decode_epoch
+from rusd.raft.message import Entry, EntryKind
+from rusd.raft.raw_node import RawNode
+from rusd.runtime.histogram import REQUEST_SECONDS, Histogram, exponential
+from rusd.runtime.log import Logger
+from rusd.statemachine.apply import Applier, DefectError, Work
+from rusd.statemachine.entry import EntryRequest, Kind
+from rusd.statemachine.epochs import epoch_row
+from rusd.statemachine.membership import MemberChange
+from rusd.wire.grpc import Status
+
+_APPLY_DURATION_BUCKETS_S: Final = exponential(0.0001, 2, 16)
+
+_MAX_LOGGED_SLOW_REQUESTS: Final = 5
+"""The maximum number of requests that are logged for one slow batch."""
+
+
+class EntryApplier:
+    """Applies one committed entry at a time and responds to the callers in `PendingProposals`."""
+
+    def __init__(
+        self,
+        applier: Applier,
+        raw: RawNode,
+        pending: PendingProposals,
+        on_conf_change: Callable[[], None],
+        headers: Headers,
+        status_of: Callable[[Exception], Status],
+        log: Logger,
+        limits: ProposalLimits,
+        now: Callable[[], float],
+    ) -> None:
+        """`on_conf_change` is called after each configuration change entry, before `after_entry`.
+        `status_of` maps an error to the gRPC status that its caller receives.
+        """
+        self._applier, self._raw, self._pending = applier, raw, pending
+        self._on_conf_change, self._headers, self._status_of = on_conf_change, headers, status_of
+        self._log, self._limits, self._now = log, limits, now
+        self.after_entry = AfterEntryHooks()
+        """Called after every entry, once its callers have their responses."""
+        self.on_epoch: list[Callable[[], None]] = []
+        """Called when an EPOCH entry is applied."""
+        self.apply_durations = Histogram(_APPLY_DURATION_BUCKETS_S)
+        """Seconds taken to apply each entry that this member proposed."""
+        self.write_latency = Histogram(REQUEST_SECONDS)
+        """Seconds from the arrival of each entry's oldest request until the entry was applied."""
+        self.slow_applies = 0
+        """The number of this member's entries that exceeded `ProposalLimits.slow_apply_s`."""
+
+    def apply(self, entry: Entry) -> Steps[None] | None:
+        """Applies an entry, after `Proposer.before_apply` has looked up its batch.
+
+        Returns None if the entry is done. For a large entry, returns the remaining steps, which the
+        caller must run before it applies another entry.
+        """
+        if entry.kind == EntryKind.CONF_CHANGE:
+            self._apply_conf_change(entry)
+            return None
+        started_at = self._now()
+        data = entry.data
+        persisted, keyspace = self._raw.persisted_index, self._applier.keyspace
+        if entry.index > persisted:
+            # The backend gets ahead of the WAL. Recovery accepts that only with this record.
+            keyspace.note_logged(Logged(persisted, entry.term))
+        elif keyspace.content.logged is not None:
+            keyspace.note_logged(None)
+        if entry.kind == EntryKind.EPOCH:
+            keyspace.set_state(*epoch_row(decode_epoch(entry.index, data)))
+            data = b""  # it has no requests
+            for callback in self.on_epoch:
+                callback()
+        batch = self._pending.current_batch
+        if batch is None:
+            context = self._applier.work(entry.term, entry.index, data)
+        else:
+            context = Work(entry.term, entry.index, batch.requests, data)
+        steps = self._applier.apply(context)
+        try:
+            next(steps)
+        except StopIteration:
+            self._finish_entry(context, started_at)
+            return None
+        return self._remaining_steps(steps, context, started_at)
+
+    def _remaining_steps(self, steps: Steps[None], context: Work, started_at: float) -> Steps[None]:
+        yield from steps
+        self._finish_entry(context, started_at)
+
+    def _finish_entry(self, context: Work, started_at: float) -> None:
+        """Responds to the requests of an applied entry, calls `after_entry` and records latency."""
+        applied_at = self._now()
+        batch = self._pending.end_entry()
+        if batch is not None:
+            self._respond(context)
+        self._notify_entry_applied()
+        if batch is None:
+            return
+        limits, apply_s = self._limits, applied_at - started_at
+        self.apply_durations.observe(apply_s)
+        self.write_latency.observe(applied_at - batch.arrived_at)
+        self.slow_applies += apply_s > limits.slow_apply
+        if apply_s > limits.slow_apply or applied_at - batch.arrived_at > limits.slow_request:
+            self._log_slow_batch(batch.requests, started_at - batch.arrived_at, apply_s)
+
+    def _respond(self, context: Work) -> None:
+        headers = self._headers
+        for caller, tag, revision, body in context.results:
+            try:
+                caller.reply(tag, headers.at(revision, body))
+            except Exception as error:
+                self._report_response_error(caller, tag, error)
+        for caller, tag, rejection in context.failures:
+            try:
+                caller.fail(tag, self._status_of(rejection))
+            except Exception as error:
+                self._report_response_error(caller, tag, error)
+
+    def _report_response_error(self, caller: Any, tag: int, error: Exception) -> None:
+        """Fails a call whose response could not be built or sent. Its request has been applied."""
+        self._applier.on_defect(error, Kind.BATCH, b"")
+        with suppress(Exception):
+            caller.fail(tag, self._status_of(DefectError()))
+
+    def _apply_conf_change(self, entry: Entry) -> None:
+        """Applies a configuration change. One that the membership rejects changes nothing."""
+        change = ConfChange.decode(entry.data)
+        decoded = MemberChange.of(change)
+        origin = sequence = 0
+        rejection: Exception | None = None
+        if decoded is not None:
+            origin, sequence, member_change = decoded
+            rejection = self._applier.change_members(member_change)
+        conf_state = self._raw.apply_conf_change(None if rejection else change)
+        self._applier.set_conf_state(conf_state)
+        self._applier.finish(entry.term, entry.index, entry.data)
+        self._on_conf_change()
+        waiter = self._pending.conf_changes.pop(sequence, None) if origin == self._raw.id else None
+        if waiter is not None and not waiter.done.done():
+            if rejection is None:
+                waiter.done.set_result(None)
+            else:
+                waiter.done.set_exception(rejection)
+        self._notify_entry_applied()
+
+    def _notify_entry_applied(self) -> None:
+        for callback in self.after_entry.callbacks:
+            callback()
+
+    def _log_slow_batch(self, batch: list[EntryRequest], wait_s: float, apply_s: float) -> None:
+        """Logs the largest requests of a batch whose apply time or total latency was too long."""
+        limits = self._limits
+        expected_s, message = limits.slow_request, "request stats"
+        if apply_s > limits.slow_apply:
+            expected_s, message = limits.slow_apply, "apply request took too long"
+        largest = sorted(batch, key=lambda request: len(request.message), reverse=True)
+        for request in largest[:_MAX_LOGGED_SLOW_REQUESTS]:
+            self._log.warn(
+                message,
+                took=format_duration(wait_s + apply_s),
+                expected_duration=format_duration(expected_s),
+                waiting_and_syncing=format_duration(wait_s),
+                applying_the_batch=format_duration(apply_s),
+                request=_describe(request),
+                requests_in_batch=len(batch),
+            )
+
+
+def _describe(request: EntryRequest) -> str:
+    key = getattr(request.parsed, "key", b"")
+    return f"{Kind(request.kind).name.lower()} key:{key!r} size:{len(request.message)}"

@@ -1,0 +1,71 @@
+"""The table of proposals that this member has passed to Raft and has not yet applied.
+
+`Proposer` adds to the table, and `EntryApplier` responds to the callers that it finds there. The
+two classes share nothing else.
+"""
+
+import asyncio
+from typing import Final, NamedTuple
+
+from rusd.raft.confchange import ConfChange
+from rusd.statemachine.entry import EntryRequest
+
+UNCERTAIN_TERM: Final = 1 << 63
+"""Replaces the term of a batch that an installed snapshot may already contain. It is higher than
+any real term, so the batch is never considered lost and never proposed again."""
+
+
+class ProposedBatch(NamedTuple):
+    """The requests of one log entry that this member has proposed."""
+
+    requests: list[EntryRequest]
+    arrived_at: float
+    """When the oldest request arrived, on the event loop's clock."""
+    proposed_at: float
+    size_bytes: int
+    """The size of the entry's data."""
+    term: int
+    """The Raft term in which the batch was proposed, or `UNCERTAIN_TERM`."""
+
+
+class PendingConfChange:
+    """A membership change that waits for a leader, is proposed once, and waits to be applied."""
+
+    def __init__(self, change: ConfChange, done: "asyncio.Future[None]") -> None:
+        self.change = change
+        self.done = done
+        """Resolved when this member has applied the change, or when the change is rejected."""
+        self.is_proposed = False
+
+
+class PendingProposals:
+    """This member's in-flight batches and membership changes, keyed by sequence number.
+
+    Invariant: a batch is in `batches`, or is `current_batch`, or has left the table. Whoever
+    removes a batch responds to its callers or requeues its requests, so no request gets two
+    responses.
+    """
+
+    def __init__(self) -> None:
+        self.batches: dict[int, ProposedBatch] = {}
+        self.conf_changes: dict[int, PendingConfChange] = {}
+        self.is_applying = False
+        """Whether an entry is being applied. A large one takes many event loop iterations."""
+        self.current_batch: ProposedBatch | None = None
+        """The batch of the entry that is being applied; None if no caller here waits for it. It
+        cannot time out or be requeued."""
+
+    @property
+    def is_empty(self) -> bool:
+        """Whether no proposal is in flight and no entry is being applied."""
+        return not (self.batches or self.conf_changes or self.is_applying)
+
+    def begin_entry(self, sequence: int | None) -> None:
+        """Marks the start of an entry. `sequence` is None if another member proposed it."""
+        self.is_applying = True
+        self.current_batch = None if sequence is None else self.batches.pop(sequence, None)
+
+    def end_entry(self) -> ProposedBatch | None:
+        """Marks the end of the current entry. Returns its batch, whose callers need a response."""
+        batch, self.current_batch, self.is_applying = self.current_batch, None, False
+        return batch
