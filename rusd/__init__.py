@@ -2,18 +2,20 @@
 
 __version__ = "0.2.0"
 ETCD_VERSION = "3.7.4"
-"""The etcd release whose API rusd implements; what Status and /version report."""
+"""The etcd version whose API rusd implements, as reported by the Status RPC and /version."""
 CLUSTER_VERSION = ETCD_VERSION.rpartition(".")[0] + ".0"
-"""etcd's version of the cluster and of what it stores: "3.7.0"."""
+"""The etcd cluster and storage version that rusd reports, such as "3.7.0"."""
 COMPILE_REMEDY = (
     "install a C compiler and Python's headers (apt install gcc python3-dev), then reinstall with "
     "`pip install .`, without -e or RUSD_COMPILE=0"
 )
-"""What the log and `rusd doctor` advise for a member that runs interpreted."""
+"""The advice that the log and `rusd doctor` give when a member runs without its compiled
+modules.
+"""
 
 
 def is_compiled() -> bool:
-    """Whether the modules that each request passes are compiled, which makes them faster."""
+    """Returns whether the hot-path modules are compiled with mypyc."""
     from rusd.runtime import histogram
 
     return not histogram.__file__.endswith(".py")

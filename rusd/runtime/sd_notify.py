@@ -1,4 +1,4 @@
-"""Tells systemd when the member is ready and when it stops: sd_notify(3), without its library."""
+"""Notifies systemd that the member is ready or stopping: sd_notify(3) without libsystemd."""
 
 import os
 import socket
@@ -22,5 +22,7 @@ def tell(state: str) -> None:
 
 
 def socket_address(address: str) -> str:
-    """An address of NOTIFY_SOCKET as the system's calls take it."""
+    """Converts a value of NOTIFY_SOCKET to a Unix socket address. A leading `@` means the abstract
+    namespace.
+    """
     return "\0" + address[1:] if address.startswith("@") else address

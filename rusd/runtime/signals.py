@@ -1,4 +1,6 @@
-"""Handles SIGTERM and SIGINT: the first signal stops the member in order, a second one at once."""
+"""Handles SIGTERM and SIGINT: the first signal starts a graceful shutdown, and a second one kills
+the process.
+"""
 
 import asyncio
 import os
@@ -14,8 +16,9 @@ _NAMES: Final = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
 def stop_on_signals(
     loop: asyncio.AbstractEventLoop, log: Logger, stop: Callable[[int], None]
 ) -> None:
-    """Calls `stop` at the first signal, with its negative number, for `end`. A second one kills the
-    process; no acknowledged write is lost.
+    """Installs handlers that call `stop` with the negated number of the first signal.
+
+    A second signal kills the process. No acknowledged write is lost.
     """
 
     def interrupted(number: signal.Signals) -> None:
@@ -30,12 +33,14 @@ def stop_on_signals(
 
 
 def end(code: int) -> NoReturn:
-    """Ends the process for `code`, the result of `rusd.server.run.run`. After a signal the process
-    kills itself with the same, as etcd does, unless it is process 1, as in a container.
+    """Exits the process with `code`, the result of `rusd.server.run.run`.
+
+    After a signal, the process kills itself with the same signal, as etcd does. As PID 1 in a
+    container, it exits with 0 instead.
     """
     if code < 0:
         if os.getpid() != 1:
             os.kill(os.getpid(), -code)
         code = 0
-    # Without the libraries' own ends: RocksDB's threads still merge files, and would crash there.
+    # Skip the libraries' exit handlers: RocksDB's compaction threads would crash in them.
     os._exit(code)

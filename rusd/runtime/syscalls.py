@@ -1,4 +1,4 @@
-"""Calls that Linux and macOS have under other names, or that only Linux has; and the umask."""
+"""Portable wrappers for system calls that differ between Linux and macOS, and umask handling."""
 
 import errno
 import fcntl
@@ -11,27 +11,32 @@ from pathlib import Path
 from typing import Final
 
 _FULL_SYNC: Final[int | None] = getattr(fcntl, "F_FULLFSYNC", None)
-"""On macOS fsync leaves the data in the disk's cache, which a power cut empties. This does not."""
+"""macOS's fcntl command that also flushes the disk's write cache. Plain fsync there is not safe
+against power loss.
+"""
 _UNKNOWN: Final = (errno.ENOTSUP, errno.EINVAL, errno.ENOTTY)
-"""How a disk, on the network for example, says that it does not know a command of macOS."""
+"""The errors with which a file system, such as a network one, rejects a macOS fcntl command."""
 
 _PREALLOCATE: Final[int | None] = getattr(
     fcntl, "F_PREALLOCATE", 42 if sys.platform == "darwin" else None
 )
-"""macOS's command that gives a file room on disk. Python's fcntl has no name for it."""
+"""macOS's fcntl command that preallocates disk space. Python's `fcntl` has no constant for it."""
 _ROOM: Final = struct.Struct("=Iiqqq")
-"""What the command takes, `fstore_t`: flags, from where, offset, bytes, and bytes that it gave."""
+"""The argument of F_PREALLOCATE, `fstore_t`: flags, position mode, offset, length, bytes
+allocated.
+"""
 _ALL, _FROM_THE_END = 4, 3
 _PIECE: Final = 1 << 24
 
 _inherited_umask: int | None = None
-"""The umask that the process was started with, while `private_files` has another."""
+"""The process's original umask, while `private_files` overrides it."""
 
 
 @contextmanager
 def private_files() -> Iterator[None]:
-    """New files, also RocksDB's, are for their owner alone: for commands, as the umask is the whole
-    process's.
+    """Makes new files, including RocksDB's, accessible to their owner only.
+
+    The umask applies to the whole process, so use this only in a command's entry point.
     """
     global _inherited_umask
     _inherited_umask = inherited = os.umask(0o077)
@@ -43,24 +48,28 @@ def private_files() -> Iterator[None]:
 
 
 def share_socket(path: str) -> None:
-    """Gives a new Unix socket the mode that it has without `private_files`."""
+    """Gives a new Unix socket the mode that it would have had without `private_files`."""
     if _inherited_umask is not None:
         os.chmod(path, 0o777 & ~_inherited_umask)
 
 
 def disk_space(folder: Path) -> tuple[int, int]:
-    """Bytes that are free for this process on a folder's disk, and bytes of the whole disk."""
+    """Returns the bytes available to this process and the total bytes of a directory's file
+    system.
+    """
     disk = os.statvfs(folder)
     return disk.f_bavail * disk.f_frsize, disk.f_blocks * disk.f_frsize
 
 
 def cores() -> int:
-    """The number of processors that this process may use."""
+    """Returns the number of CPUs that this process may use."""
     return len(os.sched_getaffinity(0)) if hasattr(os, "sched_getaffinity") else os.cpu_count() or 1
 
 
 def memory() -> int:
-    """Bytes of memory that this process may use: the machine's, or its control group's limit."""
+    """Returns the bytes of memory that this process may use: the machine's RAM, or its cgroup's
+    limit if that is lower.
+    """
     limits = [os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")]
     groups = "/sys/fs/cgroup"
     with suppress(OSError, ValueError):
@@ -68,7 +77,8 @@ def memory() -> int:
             _, kinds, path = line.split(":", 2)
             if kinds in ("", "memory"):
                 name = "memory.limit_in_bytes" if kinds else "memory.max"
-                # In a container, the path may be the one outside: its own group is the root then.
+                # In a container, the path may be the host's. The container's cgroup is then the
+                # root.
                 files = [Path(f"{groups}/{kinds}{inner}", name) for inner in (path, "/")]
                 limits += [int(text) for text in map(_read, files) if text.isdecimal()]
     return min(limits)
@@ -82,7 +92,9 @@ def _read(path: Path) -> str:
 
 
 def sync(fd: int) -> None:
-    """Returns when a file or the names in a folder are on disk. Raises OSError."""
+    """Makes a file or a directory's entries durable: fsync, or F_FULLFSYNC on macOS. Raises
+    OSError.
+    """
     if _FULL_SYNC is not None:
         try:
             fcntl.fcntl(fd, _FULL_SYNC)
@@ -95,7 +107,9 @@ def sync(fd: int) -> None:
 
 
 def sync_data(fd: int) -> None:
-    """As `sync`, but a file's times may be left out. Raises OSError."""
+    """Makes a file's data durable, but not necessarily its timestamps (fdatasync). Raises
+    OSError.
+    """
     if hasattr(os, "fdatasync"):
         os.fdatasync(fd)
     else:
@@ -103,15 +117,16 @@ def sync_data(fd: int) -> None:
 
 
 def write(fd: int, data: bytes, offset: int) -> None:
-    """Writes all of `data`. Raises OSError."""
+    """Writes all of `data` at `offset`, without fsync. Raises OSError."""
     written = os.pwrite(fd, data, offset)
     while written < len(data):
         written += os.pwrite(fd, data[written:], offset + written)
 
 
 def write_synced(fd: int, data: bytes, offset: int) -> None:
-    """Writes all of `data`, and returns when it is on disk; on Linux with one system call, since a
-    thread waits for the interpreter between two. Raises OSError.
+    """Writes all of `data` at `offset`, and returns once it is durable. Raises OSError.
+
+    On Linux this is one system call, because a thread would wait for the GIL between two.
     """
     if hasattr(os, "RWF_DSYNC") and os.pwritev(fd, (data,), offset, os.RWF_DSYNC) == len(data):
         return
@@ -120,7 +135,7 @@ def write_synced(fd: int, data: bytes, offset: int) -> None:
 
 
 def allocate(fd: int, size: int) -> None:
-    """Makes a file longer, up to `size` bytes: zeros, with room on disk. Raises OSError."""
+    """Extends a file with zeros to `size` bytes, and reserves the disk space. Raises OSError."""
     begin = os.fstat(fd).st_size
     if size <= begin:
         return
@@ -134,7 +149,9 @@ def allocate(fd: int, size: int) -> None:
 
 
 def _preallocate(fd: int, size: int) -> bool:
-    """Whether macOS gave a file `size` bytes of room after its end."""
+    """Reserves `size` bytes after the end of a file on macOS. Returns False if that is
+    unsupported.
+    """
     if _PREALLOCATE is None:
         return False
     try:

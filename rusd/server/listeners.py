@@ -1,4 +1,4 @@
-"""A member's ports, with all that they serve to clients, to other members and to monitoring."""
+"""A member's listeners for clients, peers and metrics, and the order in which they shut down."""
 
 import asyncio
 from collections.abc import Callable, Mapping
@@ -51,11 +51,13 @@ if TYPE_CHECKING:
     from rusd.server.tracing import Tracing
 
 _DRAIN_SECONDS: Final = 5.0
-"""How long calls that are under way may go on when the member stops."""
+"""How long in-flight calls may continue during a graceful shutdown."""
 
 
 class Ports:
-    """A member's ports, with all that they serve."""
+    """A member's client, peer and metrics listeners, with the services and HTTP pages
+    behind them.
+    """
 
     def __init__(
         self,
@@ -75,7 +77,7 @@ class Ports:
         self._exposition = Exposition(
             self._families(),
             [*process_families(), space_family(_folders(config))],
-            lambda error: log.error("metrics could not be gathered", error=error),
+            lambda error: log.error("failed to gather metrics", error=error),
         )
         monitored = {**services.checks.routes(), "/metrics": self._exposition.handle}
         thread = ThreadPoolExecutor(1, thread_name_prefix="gateway")
@@ -94,7 +96,7 @@ class Ports:
             "/debug/vars": variables(member.raw),
         }
         self.pages = tuple(pages)
-        """The paths that clients can call beside those of the JSON gateway."""
+        """The HTTP paths of the client port, excluding those of the JSON gateway."""
         methods = services.guarded()
         self._server = server = Server(
             methods if tracing is None else tracing.streams(methods),
@@ -155,17 +157,20 @@ class Ports:
         ]
 
     async def listen_to_others(self) -> None:
-        """Listens for other members, and for those who watch this one."""
+        """Opens the peer and metrics listeners. Raises OSError."""
         config, tls, descriptors, log = self._config, self._tls, self._descriptors, self._log
         await listen_to_members(config, tls, self._member.peers, descriptors.peers)
         for place in places(config.listen_peer_urls):
-            log.info("listening for other members", address=str(place))
+            log.info("listening for peers", address=str(place))
         for place in places(config.listen_metrics_urls):
             await _serve_at(place, self._monitoring, tls, Protocols.HTTP, descriptors.monitoring)
             log.info("serving metrics", address=str(place))
 
     async def listen_to_clients(self, sockets: Mapping[Place, socket]) -> None:
-        """Listens for clients. `sockets` are those of the addresses that are already bound."""
+        """Activates auth tokens and opens the client listeners. Raises OSError.
+
+        `sockets` has the listening sockets that were bound during startup, by address.
+        """
         authority, replica = self._member.authority, self._member.replica
         authority.activate_tokens(
             self._tokens.tokens(authority.store, lambda: replica.applied_index)
@@ -178,11 +183,20 @@ class Ports:
             self._log.info(f"serving client traffic {how}", address=str(place))
 
     async def stop(self, *, failed: bool) -> None:
-        """Ends the service of clients, then the member. Answers what it took, unless it failed."""
+        """Shuts down the listeners, the services and the member.
+
+        1. Transfer leadership, so that clients can continue on another member.
+        2. Send GOAWAY, end all streams, and stop the background jobs.
+        3. Let in-flight calls finish, then wait until pending proposals are applied and archived.
+        4. Disconnect from the peers, which step 3 still needs.
+        5. Close the WAL and the database, once nothing uses them.
+
+        If the member has `failed`, it skips step 1 and does not wait in step 3.
+        """
         member = self._member
         if not failed:
             await member.resign()
-        # Before their streams end: clients open others at once, which must not be here.
+        # GOAWAY comes before the streams end, or clients would reopen them on this member.
         self._server.send_away()
         await self._services.stop()
         self._tls.stop()
@@ -203,24 +217,24 @@ class Ports:
 async def listen_to_members(
     config: Config, tls: Tls, peers: Peers, share: Share | None = None
 ) -> None:
-    """Listens at this member's peer URLs. Raises OSError."""
+    """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
     for place in places(config.listen_peer_urls):
         secure, plain = tls.for_peers(place, NOT_ACCEPTED), place.is_plain
         await peers.listen(place.host, place.port, secure, plain=plain, share=share)
 
 
 class StartupPorts:
-    """The monitoring and client ports of a process that cannot serve yet.
+    """The metrics and client listeners of a process that cannot serve yet.
 
     Once it waits for its peers, its client ports accept connections, as etcd's do. They stay in the
     kernel's queue until the member serves them. If the wait needs an operator, clients and health
-    checks are told the reason instead.
+    checks get the reason instead.
     """
 
     def __init__(self, config: Config, tls: Tls, log: Logger) -> None:
         self._config, self._tls, self._log = config, tls, log
         self.sockets: dict[Place, socket] = {}
-        """The listening client sockets, for `Ports.listen_to_clients`."""
+        """The listening client sockets, to be passed to `Listeners.listen_for_clients`."""
         self._wait = Wait("")
         self._servers: list[Server] = []
         self._is_explaining = False
@@ -232,7 +246,7 @@ class StartupPorts:
             await _serve_at(place, server, self._tls, Protocols.HTTP, Share())
 
     async def waiting(self, wait: Wait) -> None:
-        """Notes why the process waits, and opens its client ports. Raises OSError."""
+        """Records why the process is waiting, and binds its client ports. Raises OSError."""
         self._wait = wait
         for place, _ in _client_places(self._config):
             if place not in self.sockets and not is_path(place.host):
@@ -265,13 +279,13 @@ class StartupPorts:
 
 
 def _folders(config: Config) -> dict[str, str]:
-    """The folders of the member's data. Without --wal-dir, the log is in the first."""
+    """Returns the data directory and any separate WAL directory, by metric label."""
     folders = {"data": config.data_dir, "wal": config.wal_dir}
     return {name: folder for name, folder in folders.items() if folder}
 
 
 def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
-    """The web page for people; its files are loaded when it is first opened."""
+    """Returns the console's routes. Its files are loaded on the first request."""
 
     def load() -> Callable[[], HttpHandler]:
         from rusd.console.pages import Console
@@ -280,7 +294,7 @@ def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
         return lambda: console.handle
 
     def failed(error: Exception) -> None:
-        log.error("the console could not be loaded", error=error)
+        log.error("failed to load the console", error=error)
 
     handle = LateHandler(load, thread, failed).handle
     return {"/": browsers_to("console"), "/console": handle, "/console/": handle}
@@ -293,7 +307,9 @@ def _front(
     thread: Executor,
     log: Logger,
 ) -> Front:
-    """The part of the client port that answers plain HTTP requests."""
+    """Returns the client port's handler for plain HTTP: host and CORS checks, then the JSON gateway
+    or `pages`.
+    """
 
     def load() -> Callable[[], HttpHandler]:
         from rusd.api.http.gateway import Gateway
@@ -301,7 +317,7 @@ def _front(
         return lambda: Gateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD).handle
 
     def failed(error: Exception) -> None:
-        log.error("the gateway could not be loaded", error=error)
+        log.error("failed to load the JSON gateway", error=error)
 
     gateway = LateHandler(load, thread, failed).handle if config.enable_grpc_gateway else None
     names = {url.host for url in config.advertise_client_urls}
@@ -309,14 +325,17 @@ def _front(
 
 
 def tracing_for(config: Config, log: Logger) -> "Tracing | None":
-    """Raises ConfigError where tracing is asked for and not installed."""
+    """Returns the tracer if `--enable-distributed-tracing` is set, and otherwise None.
+
+    Raises ConfigError if the tracing extra is not installed.
+    """
     if not config.enable_distributed_tracing:
         return None
     try:
         from rusd.server.tracing import Tracing
     except ImportError as error:
         raise ConfigError(
-            f"--enable-distributed-tracing needs more: pip install 'rusd[tracing]' ({error})"
+            f"--enable-distributed-tracing needs an extra: pip install 'rusd[tracing]' ({error})"
         ) from None
     standard_logger(log, "opentelemetry")
     return Tracing(
@@ -328,7 +347,7 @@ def tracing_for(config: Config, log: Logger) -> "Tracing | None":
 
 
 def _client_places(config: Config) -> list[tuple[Place, Protocols]]:
-    """Where to listen for clients, and to which."""
+    """Returns the client listen addresses, each with the protocols that it accepts."""
     if not config.listen_client_http_urls:
         return [(place, Protocols.ALL) for place in places(config.listen_client_urls)]
     return [
@@ -360,7 +379,7 @@ async def _serve_at(
 def _limits(config: Config) -> Limits:
     return Limits(
         max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD,
-        # In JSON a message is a third longer, or more.
+        # JSON makes a message at least a third longer.
         max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD),
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time=config.grpc_keepalive_min_time,

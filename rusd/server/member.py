@@ -1,4 +1,17 @@
-"""One member of a cluster, without any client service. `rusd/server/services.py` adds these."""
+"""Assembles one cluster member from its components. `services.py` adds the client services.
+
+Startup, as driven by `run.py`:
+
+1. `Member.open` locks the data directory, decides whether to resume, bootstrap or join, recovers
+   the state machine, and creates all components.
+2. `start` starts the background jobs. The peer listeners open.
+3. `wait_until_ready` waits for a leader and for the committed log, and starts the jobs that need
+   current data. The client listeners open.
+
+Shutdown, as driven by `Listeners.stop`: `step_down`, `stop_background_jobs`, `drain`, `disconnect`,
+`close`. Lease expiry and the archiver run until `drain`, and the compactor until `close`, because
+in-flight requests depend on them.
+"""
 
 import asyncio
 import math
@@ -82,23 +95,26 @@ if TYPE_CHECKING:
 
 
 _FORCED: Final = "FORCED"
-"""A file in the data directory: --force-new-cluster was done. If a service keeps that flag, each
-restart would remove the members that have joined since."""
+"""A marker file in the data directory, which records that `--force-new-cluster` was applied.
+Without it, a service that keeps the flag would remove the newer members at each restart.
+"""
 
 
 class Ends(NamedTuple):
-    """Functions that a member calls when it cannot go on. It is to be stopped then."""
+    """The callbacks through which a member asks its owner to shut it down."""
 
     failed: Callable[[Exception], None]
-    """A write or an applied entry failed."""
+    """Called when writing to disk or applying an entry has failed."""
     removed: Callable[[], None]
-    """The cluster has removed the member."""
+    """Called when the cluster has removed the member."""
     restart: Callable[[Restart], None] = lambda _: None
-    """The member is to be closed, and opened again with this `Restart`."""
+    """Called when the member must be closed and opened again with this request."""
 
 
 class Member:
-    """The parts of an open member, connected."""
+    """One cluster member: its storage, Raft node, state machine and background jobs. Create it with
+    `open`.
+    """
 
     @classmethod
     async def open(
@@ -113,13 +129,15 @@ class Member:
         hooks: StartupHooks | None = None,
         restart: Restart | None = None,
     ) -> Self:
-        """Opens a member's data directory. A directory without data becomes the member that the
-        flags name. `status_of` has the status for each error that a request can meet. `dial` is
-        for members with TLS; without `limits` those of the flags hold. `hooks` are for the
-        time in which it waits for its peers. `restart` says why its previous run was closed.
+        """Opens the data directory and returns the member. An empty directory becomes the member
+        that the flags describe.
 
-        What was opened is closed again where it raises: OSError, DamagedLogError, DamagedDataError,
-        BootstrapError, ConfigError, RestartError.
+        `status_of` maps a request's error to its gRPC status. `dial` is the dialer for peer TLS.
+        `limits` defaults to the values of the flags. `hooks` are used while it waits for peers, and
+        `restart` says why the previous run in this process was closed.
+
+        Raises OSError, DamagedLogError, DamagedDataError, BootstrapError, ConfigError or
+        RestartError, after closing whatever it has opened.
         """
         data, restart = Path(config.data_dir), restart or Restart()
         keyring = load_keyring(config)  # before anything is created or joined
@@ -128,7 +146,7 @@ class Member:
             keep_private(data, log)
             older = claim(data, environment.level)
             if older is not None:
-                log.info("took over data of an older format", format=older)
+                log.info("opened a data directory of an older format", format=older)
             forced = data / _FORCED
             force = restart.force_new_cluster or (config.force_new_cluster and not forced.exists())
             local = inspect(config, restart, environment.time())
@@ -158,7 +176,7 @@ class Member:
             if not config.force_new_cluster:
                 forced.unlink(missing_ok=True)
             elif not force:
-                reason = "an earlier start has done it; to do it again, start once without it"
+                reason = "an earlier start applied it; to apply it again, start once without it"
                 log.warn(
                     "--force-new-cluster is ignored",
                     reason=reason if identity is None else "the member had no data",
@@ -208,13 +226,13 @@ class Member:
         keyring: "Keyring | None",
         opened: ExitStack,
     ) -> None:
-        """For `open`. `opened` closes the directory, the database and the log."""
+        """Use `open` instead. `opened` releases the directory lock, the database and the WAL."""
         self._config, self._log, self._ends = config, log, ends
         self._environment = environment
         self._loop = asyncio.get_running_loop()
         self._leaving: asyncio.Task[None] | None = None
         self._refused_by: set[int] = set()
-        """Members that say that this one was removed."""
+        """The IDs of the peers that have rejected this member as removed."""
         self.engine, self.wal = engine, wal
         # The state machine. Installing a snapshot replaces the contents of these objects, never
         # the objects themselves, so components may keep references to them.
@@ -318,7 +336,7 @@ class Member:
             *self._create_maintenance_jobs(),
             *self._create_membership_jobs(restart),
         ]
-        """Started in this order by `start`, and stopped by `rest`."""
+        """The background jobs, in start order. `stop_background_jobs` stops them in reverse."""
         self.archiver = self._archiver(data, keyring)
         self.diagnostics = self._create_diagnostics()
         """The sources of this member's findings, for `rusd doctor` and the console."""
@@ -337,7 +355,7 @@ class Member:
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:
         """Creates the components that maintain the log, the database and the disk.
 
-        Returns those that run from `start` to `rest`.
+        Returns those that `start` runs as background jobs.
         """
         config, environment, log = self._config, self._environment, self._log
         pipeline, replica, keyspace = self.pipeline, self.replica, self.keyspace
@@ -416,7 +434,7 @@ class Member:
 
     def _create_membership_jobs(self, restart: Restart) -> list[BackgroundJob]:
         """Creates the components that finalize upgrades, detect history conflicts, and replace and
-        promote members. Returns those that run from `start` to `rest`.
+        promote members. Returns those that `start` runs as background jobs.
         """
         config, environment, log = self._config, self._environment, self._log
         replica, peers, changes = self.replica, self.peers, self.reconfiguration
@@ -522,13 +540,15 @@ class Member:
 
     @property
     def min_lease_ttl(self) -> int:
-        """Seconds: one and a half election timeouts, for a lease outlives a change of leader."""
+        """The minimum lease TTL in seconds: 1.5 election timeouts, so that a lease survives a
+        failover.
+        """
         return math.ceil(1.5 * self._config.election_timeout)
 
-    # Its life.
+    # Startup and shutdown.
 
     def start(self) -> None:
-        """Begins to tend the data, while the member leads or joins."""
+        """Starts the background jobs. The member does not need a leader yet."""
         self.compactor.start()
         self.leases.start()
         for job in self._jobs:
@@ -536,9 +556,11 @@ class Member:
         self.archiver.start()
 
     async def join(self) -> None:
-        """Returns when the member can serve: it has a leader and what was committed, and the
-        cluster knows its client URLs. Raises CorruptDataError where its data is not the others',
-        and DivergedError where its log is not.
+        """Waits until the member can serve: it has a leader, has applied the committed log, and has
+        published its client URLs.
+
+        Raises HashMismatchWithPeersError if the initial corruption check fails, and DivergedError
+        if its log conflicts with the other members'.
         """
         config, replica = self._config, self.replica
         if replica.divergence is not None:
@@ -558,13 +580,16 @@ class Member:
         self._add_job(self.comparison)
 
     def _add_job(self, job: BackgroundJob) -> None:
-        """Starts a job that needs an up-to-date member, and lists it to be stopped by `rest`."""
+        """Starts a job that needs an up-to-date member, and adds it to the jobs to stop."""
         self._jobs.append(job)
         job.start()
 
     async def resign(self) -> None:
-        """Begins an orderly end, when clients have another member to go to: that one leads, and
-        requests that wait for a leader are refused, since the wait would be in vain.
+        """Begins a graceful shutdown: waits until clients have another member to use, then
+        transfers leadership.
+
+        From then on, pending requests fail as soon as there is no leader, instead of waiting for
+        one.
         """
         if self.replica.divergence is None:
             await self._stay_with_clients()
@@ -573,12 +598,14 @@ class Member:
         self._give_up()
 
     async def _stay_with_clients(self) -> None:
-        """Serves on while clients may know no other member that serves, but not for ever: in a
-        rolling restart, they may still wait before they connect to the first member again.
+        """Keeps serving for a limited time while clients may know no other live member.
+
+        In a rolling restart, they may still be in backoff before they reconnect to the first
+        member.
         """
         until = self._loop.time() + _MOST_STAY
         if self.connections.alone_with_clients:
-            self._log.info("serving until clients have found the members that were restarted")
+            self._log.info("delaying shutdown until clients can reconnect to restarted members")
         while self.connections.alone_with_clients and self._loop.time() < until:
             await asyncio.sleep(_LOOK)
 
@@ -588,24 +615,30 @@ class Member:
             self.reads.give_up()
 
     def rest(self) -> None:
-        """Ends what the member does by itself, but for its leases."""
+        """Stops the background jobs, except lease expiry, the archiver and the compactor."""
         for job in reversed(self._jobs):
             job.stop()
         self._disk_space.stop()
 
     async def settle(self, seconds: float) -> None:
-        """Ends the requests that were taken, and has the log note what each lease has left."""
+        """Checkpoints the remaining lease TTLs, waits up to `timeout_s` for pending proposals, and
+        stops the archiver.
+        """
         self.leases.stop()
         await self.pipeline.stop(seconds)
         await self.archiver.stop()
 
     async def disconnect(self) -> None:
+        """Cancels archiving and snapshot transfers, and closes all peer connections."""
         await self.archiver.cancel()
         await asyncio.gather(self.snapshot_sender.stop(), self.snapshot_receiver.stop())
         await self.peers.stop()
 
     async def close(self, failed: bool) -> None:
-        """Closes log and database. A failed member does not flush what it could not log."""
+        """Closes the WAL and the database, and releases the data directory.
+
+        A `failed` member does not flush the database, which may hold entries that it could not log.
+        """
         self.compactor.stop()  # not earlier: draining requests may wait for a physical compaction
         await self.scrubber.close()
         await self._identity_file.close()
@@ -615,7 +648,7 @@ class Member:
         self.threads.shutdown()
         self._opened.close()
 
-    # Its connections.
+    # Peers and membership.
 
     @property
     def _election_ticks(self) -> int:
@@ -631,7 +664,7 @@ class Member:
         )
 
     def _reach_others(self, replica: Replica) -> tuple[Peers, SnapshotSender]:
-        """Makes the ways on which a replica sends messages and snapshots."""
+        """Creates the peer transport and the snapshot sender for a replica."""
         config, membership = self._config, self.membership
         peers = self._environment.peers(
             membership.cluster_id,
@@ -671,7 +704,9 @@ class Member:
         self.replica.member_connected(member)
 
     def _follow_members(self) -> None:
-        """Keeps connections to the present members, and ends this one when it is removed."""
+        """Updates the peer connections to the current member list, and checks whether this member
+        was removed.
+        """
         membership = self.membership
         others = {
             member.ID: list(member.peerURLs)
@@ -682,7 +717,7 @@ class Member:
         self._look_whether_removed()
 
     def _follow_level(self) -> None:
-        """Sends the other members only what all of them know."""
+        """Enables what the cluster's feature level permits, and requires that level of peers."""
         level = self.level.number
         self.peers.need(level)
         if self.level.has("row logged"):
@@ -692,13 +727,15 @@ class Member:
 
     def _look_whether_removed(self) -> None:
         # Until the other members know of the removal, they may need this member's vote to elect a
-        # leader. Once they know, they refuse its connections, and this member ends at once.
+        # leader. Once they know, they reject its connections, and it exits immediately.
         if self.membership.is_removed and not self.replica.is_leader:
             self._loop.call_later(3 * self._config.election_timeout, self._end_removed)
 
     def _hear_of_removal(self, member: int) -> None:
-        """Another member refuses this one, and will do so again. A single one may have been forced
-        into a cluster of its own: then the rest of this one's cluster goes on, now or later.
+        """Handles a peer that permanently rejects this member as removed.
+
+        One peer is not enough evidence. It may have been forced into a cluster of its own, while
+        the rest of this member's cluster continues, now or later.
         """
         self._refused_by.add(member)
         if self.membership.is_removed:
@@ -718,7 +755,7 @@ class Member:
             self._leaving = self._loop.create_task(self._leave())
 
     async def _leave(self) -> None:
-        """Exits, unless this member was replaced, or the removal is part of another history."""
+        """Exits, unless this member was replaced or the removal belongs to another history."""
         if await self.monitor.explain_removal():
             self._leaving = None
             return
@@ -729,7 +766,7 @@ class Member:
 
 
 def _dialing(environment: Environment, config: Config, dial: "Dialing | None") -> Environment:
-    """The environment, with connections to https URLs that show this member's certificate."""
+    """Returns the environment with peer connections that use `dial` for TLS."""
     return replace(
         environment,
         peers=partial(environment.peers, secure=dial),
@@ -746,7 +783,7 @@ def _limits(config: Config) -> ProposalLimits:
 
 
 def _policy(config: Config, now: float) -> Policy | None:
-    """When to compact by itself, if ever."""
+    """Returns the auto-compaction policy that the flags select; None if it is off."""
     if config.auto_compaction_period:
         return Periodic(config.auto_compaction_period, now)
     if config.auto_compaction_revisions:
@@ -755,10 +792,12 @@ def _policy(config: Config, now: float) -> Policy | None:
 
 
 _MOST_STAY: Final = 5.0
-"""Seconds. Docker kills a container ten seconds after it has asked it to stop."""
+"""The longest delay of a shutdown for clients' sake. Docker kills a container ten seconds after
+asking it to stop.
+"""
 _LOOK: Final = 0.1
 _ARCHIVE_THREADS: Final = 8
 """Uploads, checks, retention and a base backup may all wait for the store, beside compression."""
 
 GRPC_OVERHEAD: Final = 512 * 1024
-"""Bytes that a gRPC message may have over --max-request-bytes."""
+"""Bytes by which a gRPC message may exceed `--max-request-bytes`."""

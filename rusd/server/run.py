@@ -1,4 +1,4 @@
-"""Runs a member until it is told to stop: starts it, serves clients, stops it."""
+"""The server's main loop: opens a member, serves until a signal or a failure, and shuts it down."""
 
 import asyncio
 import ctypes
@@ -38,14 +38,18 @@ from rusd.tls.listeners import open_tls
 from rusd.wire.fd_budget import raise_limit
 
 _SOON: Final = 1.0
-"""Seconds: a start that takes longer is told to those who watch the member."""
+"""If opening the member takes longer than this, the metrics listeners open early to report that it
+is starting.
+"""
 
 
 def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
-    """Runs a member until SIGTERM or SIGINT. Returns the process's exit code, for a signal its
-    number, negative, as subprocess does. Calls `greet` once the member serves clients.
+    """Runs a member until SIGTERM, SIGINT or a fatal error, and returns the exit code.
+
+    After a signal, that is the negated signal number, as in `subprocess`. `on_ready` is called once
+    the member serves clients.
     """
-    # Where the process is when native code crashes, for the report.
+    # Prints the Python stack if native code crashes.
     faulthandler.enable()
     log = _open_log(config)
     log_warnings(log)
@@ -53,7 +57,7 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         _log_start(config, log)
         preload()
         preload_for_flags(config)
-        with private_files():  # but for the log, which monitoring may read as another user
+        with private_files():  # not the log, which monitoring may read as another user
             data = Path(config.data_dir)
             if is_etcds(data):
                 from rusd.backup.etcd_import import convert  # here, because few starts need it
@@ -62,7 +66,7 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
             outcome: int | Restart = Restart()
             while isinstance(outcome, Restart):
                 outcome = _run_once(config, log, greet, outcome)
-                # The database is closed when the last object is gone that refers to it.
+                # The database closes only when the last reference to it is freed.
                 if isinstance(outcome, Restart):
                     gc.unfreeze()
                     gc.collect()
@@ -76,7 +80,7 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         TokenOptionsError,
         OSError,
     ) as error:
-        log.fatal("failed to start or to go on", error=error, **advice(error))
+        log.fatal("exiting because of a fatal error", error=error, **advice(error))
         return 1
     finally:
         log.close()
@@ -85,7 +89,9 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
 def _run_once(
     config: Config, log: Logger, greet: Callable[[], None], restart: Restart
 ) -> int | Restart:
-    """As `_serve`, also for a member that does not open."""
+    """Runs `_serve` in a new event loop. Also returns a restart request if opening the member fails
+    in a way that a restart can handle.
+    """
     try:
         return uvloop.run(_serve(config, log, greet, restart))
     except Exception as error:
@@ -96,7 +102,7 @@ def _run_once(
 
 
 def _open_log(config: Config) -> Logger:
-    """Opens the log that the `--log-*` flags ask for. Raises ConfigError."""
+    """Opens the log that the `--log-*` flags configure. Raises ConfigError."""
     rotation = config.log_rotation_config_json if config.enable_log_rotation else None
     try:
         return Logger(config.log_level, config.log_format, config.log_outputs, rotation)
@@ -110,7 +116,7 @@ async def _serve(
     greet: Callable[[], None] = lambda: None,
     restart: Restart | None = None,
 ) -> int | Restart:
-    """Runs the member once. Returns the exit code, or why the member is to be opened again."""
+    """Opens the member, serves, and shuts it down. Returns the exit code or a restart request."""
     loop = asyncio.get_running_loop()
     log_loop_exceptions(loop, log)
     raise_limit()
@@ -125,7 +131,7 @@ async def _serve(
 
     def fail(error: Exception) -> None:
         log.error(
-            "a write or an applied entry failed; the member stops",
+            "failed to write to disk or to apply an entry; stopping the member",
             error=error,
             stacktrace="".join(traceback.format_exception(error)),
             **advice(error),
@@ -133,7 +139,7 @@ async def _serve(
         stop(error)
 
     stop_on_signals(loop, log, stop)
-    # Flags that cannot be followed are refused before the data directory is made.
+    # Invalid flags are rejected before the data directory is created.
     tracing, tls = tracing_for(config, log), open_tls(config, log)
     tokens = provider(config.auth_token, config.auth_token_ttl)
     for notice in tokens.notices:
@@ -182,8 +188,11 @@ async def _serve_clients(
     greet: Callable[[], None],
     log: Logger,
 ) -> None:
-    """Opens the client ports when the member is ready, or earlier if it needs an operator: then
-    health checks and `rusd doctor` get the reason. Returns when it is ready, diverged or stopped.
+    """Opens the client listeners when the member is ready. Returns when it is ready, diverged or
+    stopped.
+
+    They open earlier if the member needs an operator, so that health checks and `rusd doctor` get
+    the reason.
     """
     joined = asyncio.create_task(member.join())
     blocked = asyncio.create_task(member.monitor.blocked.wait())
@@ -193,7 +202,7 @@ async def _serve_clients(
             return
         if joined.done():
             with suppress(DivergedError):
-                joined.result()  # raises before the ports open if the data is not the others'
+                joined.result()  # raises before the listeners open if the corruption check failed
         await ports.listen_to_clients(early.sockets)
         early.close()
         await asyncio.wait((joined, stopped), return_when=asyncio.FIRST_COMPLETED)
@@ -221,7 +230,7 @@ def _tell(state: str, log: Logger) -> None:
     try:
         tell(state)
     except OSError as error:
-        log.warn("the service manager does not hear", state=state, error=error)
+        log.warn("failed to notify systemd", state=state, error=error)
 
 
 def _log_start(config: Config, log: Logger) -> None:
@@ -239,26 +248,27 @@ def _log_start(config: Config, log: Logger) -> None:
     for notice in config.notices:
         log.warn(notice)
     for name in config.ignored:
-        log.warn("a flag has no effect in rusd, or not yet", flag=f"--{name}")
+        log.warn("ignoring a flag that has no effect in rusd", flag=f"--{name}")
 
 
 def _calm_garbage_collector() -> None:
-    """Keeps the collector from walking what lives as long as the process, again and again."""
+    """Freezes the objects that live as long as the process, and makes collections rare."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 50, 1000)
 
 
 def _share_the_interpreter() -> None:
-    """Lets the log's thread have the interpreter soon after a sync, instead of after 5 ms. Worth
-    about 5% of puts and 10% of transactions on 64 connections.
+    """Lets the WAL thread get the GIL soon after an fsync, instead of after 5 ms.
+
+    This gains about 5% for puts and 10% for transactions on 64 connections.
     """
     sys.setswitchinterval(0.0001)
 
 
 def _keep_freed_memory() -> None:
-    """Lets glibc keep the memory of a large answer for the next one: to clear it again page by page
-    would take a tenth of the loop's time.
+    """Makes glibc reuse the memory of a large response for the next one. Zeroing fresh pages would
+    take a tenth of the event loop's time.
     """
     with suppress(AttributeError, OSError):  # other C libraries have no mallopt
         mallopt = ctypes.CDLL(None).mallopt
@@ -268,4 +278,4 @@ def _keep_freed_memory() -> None:
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
 _KEPT_BYTES = 32 << 20
-"""The most that glibc takes as threshold for a mapping of its own."""
+"""The largest mmap threshold that glibc accepts."""

@@ -1,4 +1,4 @@
-"""All services of the client port, made from a member."""
+"""Creates the gRPC services of the client port from a member's components."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -38,16 +38,21 @@ from rusd.wire.service import StreamMethod, UnaryMethod
 
 
 class Services:
+    """A member's gRPC services and health checks, with the dispatcher that they share."""
+
     def __init__(
         self, member: Member, config: Config, log: Logger, tracer: CallTracer | None = None
     ) -> None:
+        """`tracer` traces unary calls; None without distributed tracing."""
         pipeline, reads, replica = member.pipeline, member.reads, member.replica
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
         self._replica = replica
         timer = Timer() if config.metrics == "extensive" else None
         dispatcher = Turn((), standard_logger(log, "rusd.wire"), tracer, timer)
         self.loopback = Loopback(dispatcher, {})
-        """Makes calls to these services from within the process, once a `Server` has it."""
+        """The channel for calls to these services from within the process. Pass it to the `Server`,
+        which registers the methods with it.
+        """
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         reads.on_answered.append(dispatcher.flush)
         self.identities = identities = Identities(
@@ -153,9 +158,10 @@ class Services:
             *self._elections.methods(),
             *self._health.methods(),
         ]
-        """The methods of etcd, of gRPC's health service, and rusd's own."""
+        """All gRPC methods: etcd's, those of the gRPC health service, and rusd's own."""
 
     def guarded(self) -> Sequence[UnaryMethod | StreamMethod]:
+        """Returns the methods to serve, with admission checks on the streaming ones."""
         return self._gate.guard(self.methods)
 
     def _diverged(self, divergence: Divergence) -> None:
@@ -170,14 +176,14 @@ class Services:
         self.lease.stop()
 
     async def stop(self) -> None:
-        """Ends all streams: their clients go on at another member, or later."""
+        """Ends all streams, so that their clients reconnect to another member or retry later."""
         self._health.stop()
         self._gate.stop()
         self._end_streams()
         await self.backup.stop()
 
     def close(self) -> None:
-        """Ends the process that hashes passwords, and the thread that writes YAML."""
+        """Stops the services' workers for password hashing, YAML and archive queries."""
         self.passwords.stop()
         self._objects.stop()
         self._past.stop()

@@ -1,5 +1,6 @@
-"""Distributed tracing with OpenTelemetry: a span for each sampled call, as in etcd's gRPC server.
-Needs the extra `rusd[tracing]`.
+"""Distributed tracing with OpenTelemetry: one span per sampled RPC, as in etcd's gRPC server.
+
+Requires the extra `rusd[tracing]`.
 """
 
 import threading
@@ -35,7 +36,7 @@ _NOT_SAMPLED: Final = b"-00"
 _MILLION: Final = 1_000_000
 _EXPORT_SECONDS: Final = 5
 _STOP_SECONDS: Final = 2.0
-"""Time to send the last spans when the member stops."""
+"""How long shutdown waits for the last spans to be exported."""
 _FAULTS: Final = frozenset(
     (
         Code.UNKNOWN,
@@ -46,18 +47,19 @@ _FAULTS: Final = frozenset(
         Code.DATA_LOSS,
     )
 )
-"""Codes that mark a server's span as an error; the others are the client's fault (OpenTelemetry's
-semantic conventions for gRPC).
+"""The status codes that mark a server span as an error, per OpenTelemetry's semantic conventions
+for gRPC. The others are client errors.
 """
 
 
 class Tracing:
-    """Makes spans for calls, and sends them to the collector on a thread of its own."""
+    """Creates spans for gRPC calls, and exports them to the collector on a background thread."""
 
     def __init__(self, address: str, service: str, instance: str, per_million: int) -> None:
-        """`address` is the collector's, for OTLP over gRPC without TLS, as in etcd. Of a million
-        calls without a parent span, `per_million` are sampled; a call with a parent is sampled if
-        the parent is.
+        """`address` is the collector's, for OTLP over gRPC without TLS, as in etcd.
+
+        Of a million calls without a parent span, `per_million` are sampled. A call with a parent is
+        sampled if the parent is.
         """
         resource = {"service.name": service}
         if instance:
@@ -74,14 +76,16 @@ class Tracing:
         self._roots = per_million > 0
 
     def stop(self) -> None:
-        """Sends the last spans. Blocks for up to `_STOP_SECONDS`."""
+        """Exports the remaining spans. Blocks for up to `_SHUTDOWN_TIMEOUT_S`."""
         # On a thread, because the exporter may repeat its attempts for longer than that.
         thread = threading.Thread(target=self._provider.shutdown, daemon=True)
         thread.start()
         thread.join(_STOP_SECONDS)
 
     def streams(self, methods: Sequence[UnaryMethod | StreamMethod]) -> list[Any]:
-        """The methods, with spans for the streaming ones; `calls` makes those of unary calls."""
+        """Returns the methods with the streaming ones wrapped in spans. `trace_calls` handles unary
+        calls.
+        """
         return [
             StreamMethod(method.path, partial(self._open, method))
             if isinstance(method, StreamMethod)
@@ -90,10 +94,13 @@ class Tracing:
         ]
 
     def calls(self, path: bytes, calls: list[Call]) -> list[Call]:
-        """The calls. A sampled one gets a wrapped connection, which ends the span at the answer."""
+        """Starts spans for a batch of unary calls, and returns the calls.
+
+        A sampled call gets a wrapped connection, which ends the span when the response is sent.
+        """
         if not self._roots:
             last: RequestHead | None = None
-            for _, _, head, _ in calls:  # a client's calls mostly share one head
+            for _, _, head, _ in calls:  # a client's calls mostly share one set of headers
                 if head is not last:
                     last = head
                     if _PARENT in head.metadata:
@@ -116,7 +123,7 @@ class Tracing:
         return _Handler(stream, span, method.open(_Stream(stream, span)))
 
     def _span(self, path: bytes, head: RequestHead, connection: Named) -> Span | None:
-        """A new span for a call; None if the call is not sampled."""
+        """Starts a span for a call; returns None if the call is not sampled."""
         parent = head.metadata.get(_PARENT)
         if parent is None:
             if not self._roots:
@@ -150,7 +157,7 @@ def _end(span: Span, code: int, message: str = "") -> None:
 
 
 def _answered(span: Span, answer: bytes | Status) -> None:
-    """Ends the call's span with the answer."""
+    """Ends a unary call's span with the status of its response."""
     if isinstance(answer, Status):
         _end(span, answer.code, answer.message)
     else:
@@ -158,7 +165,7 @@ def _answered(span: Span, answer: bytes | Status) -> None:
 
 
 class _Stream:
-    """A stream, as services see it, that ends its span when the service finishes it."""
+    """Wraps a server stream, and ends its span when the service finishes the stream."""
 
     __slots__ = ("_span", "_stream", "connection", "head", "send", "send_alike")
 

@@ -193,6 +193,6 @@ def test_without_the_extra_the_member_says_what_to_install(tmp_path: Path) -> No
     member.launch()
     assert member.wait_exit(SECONDS) == 1
     last = member.log.splitlines()[-1]
-    assert last.startswith("rusd: --enable-distributed-tracing needs more: pip install ")
+    assert last.startswith("rusd: --enable-distributed-tracing needs an extra: pip install ")
     assert "Traceback" not in member.log
     assert not (member.data_dir / "member").exists()

@@ -1,4 +1,4 @@
-"""The log: a line for each event. Writing it neither stops nor blocks the member."""
+"""Structured logging in etcd's format. Writing a line never blocks or fails the member."""
 
 from rusd.runtime.log.logger import SILENT, Logger
 

@@ -4,8 +4,8 @@
     {"level":"info","ts":"2026-01-02T15:04:05.123456Z","caller":"rusd/server/run.py:40","msg":"ready
     ...
 
-`ts` is UTC, in microseconds. `outputs.py` writes the lines, and promises that logging neither
-stops nor blocks the member.
+`ts` is UTC, in microseconds. `sinks.py` writes the lines, and guarantees that logging never
+blocks or fails the member.
 """
 
 import json
@@ -18,17 +18,19 @@ from collections.abc import Sequence
 from rusd.runtime.log.sinks import Rotation, open_output
 
 LONGEST_BYTES_FIELD = 512
-"""Longest part of a field of bytes (a key, a request) that a line shows."""
+"""A field of type bytes, such as a key or a request, is truncated to this length."""
 
 LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 5}
 _DEBUG, _INFO, _WARN, _ERROR, _FATAL, _SILENT = 0, 1, 2, 3, 5, 6
-# The names that every line begins with; a field with one of them gets an underscore in front.
+# Every line begins with these fields. A caller's field of the same name is prefixed with `_`.
 _FIRST = frozenset(("level", "ts", "caller", "msg"))
 
 
 class Logger:
-    """Writes events at or above `level` to etcd's `outputs`; safe to call from any thread. With
-    `rotation`, files rotate. Raises OSError when an output cannot be opened.
+    """A thread-safe structured logger with etcd's levels, formats and outputs.
+
+    It writes events at or above `level` to each of `outputs` (`--log-outputs`). With `rotation`,
+    log files are rotated. Raises OSError if an output cannot be opened.
     """
 
     def __init__(
@@ -44,36 +46,38 @@ class Logger:
         self._outputs = [open_output(name, rotation) for name in outputs]
 
     def enabled(self, level: str) -> bool:
-        """Whether an event of `level` would be written; ask before computing costly fields."""
+        """Returns whether an event of `level` would be written. Check it before computing costly
+        fields.
+        """
         return LEVELS[level] >= self._threshold
 
     def debug(self, msg: str, /, **fields: object) -> None:
-        """Log a detail for developers."""
+        """Logs a detail for developers."""
         if self._threshold <= _DEBUG:
             self._write("debug", msg, fields)
 
     def info(self, msg: str, /, **fields: object) -> None:
-        """Log an event of normal operation. A field's underscores become dashes."""
+        """Logs an event of normal operation. Underscores in field names become dashes."""
         if self._threshold <= _INFO:
             self._write("info", msg, fields)
 
     def warn(self, msg: str, /, **fields: object) -> None:
-        """Log an event that an operator may want to act on."""
+        """Logs an event that an operator may want to act on."""
         if self._threshold <= _WARN:
             self._write("warn", msg, fields)
 
     def error(self, msg: str, /, **fields: object) -> None:
-        """Log that something failed."""
+        """Logs a failure."""
         if self._threshold <= _ERROR:
             self._write("error", msg, fields)
 
     def fatal(self, msg: str, /, **fields: object) -> None:
-        """Log why the member stops. The caller stops it."""
+        """Logs why the member is exiting. Exiting is up to the caller."""
         if self._threshold <= _FATAL:
             self._write("fatal", msg, fields)
 
     def close(self) -> None:
-        """Wait up to a second for the unwritten lines; then close the files, but not stderr."""
+        """Closes the outputs, waiting up to a second each for buffered lines. stderr stays open."""
         self._threshold = _SILENT
         with self._lock:
             for output in self._outputs:
@@ -87,7 +91,7 @@ class Logger:
     def write(
         self, level: str, msg: str, fields: dict[str, object], filename: str, line_number: int
     ) -> None:
-        """Write an event with the given place in the program, whatever its level."""
+        """Writes an event with the given source location, regardless of the level threshold."""
         now = time.time_ns() // 1000
         # strftime costs more than the rest of the line, so its text is kept for a whole second.
         seconds, micros = divmod(now, 1_000_000)
@@ -122,7 +126,7 @@ _short_paths: dict[str, str] = {}
 
 
 def _short_path(filename: str) -> str:
-    """Return a file's name with its last folder, as in `node/pipeline.py`."""
+    """Returns a source file's name with its parent directory, as in `node/replica.py`."""
     short = _short_paths.get(filename)
     if short is None:
         short = _short_paths[filename] = "/".join(filename.split(os.sep)[-2:])
@@ -130,7 +134,7 @@ def _short_path(filename: str) -> str:
 
 
 def _value(value: object) -> object:
-    """Return a text for a value that JSON cannot express."""
+    """Returns a JSON-encodable replacement for a value that JSON cannot represent."""
     if isinstance(value, (bytes, bytearray, memoryview)):
         shown = repr(bytes(value[:LONGEST_BYTES_FIELD]))[2:-1]
         rest = len(value) - LONGEST_BYTES_FIELD
@@ -155,7 +159,7 @@ def _json(fields: dict[str, object]) -> str:
 
 
 def _encodable(value: object) -> object:
-    """Return `value` if JSON can express it, else its repr, or at least the name of its type."""
+    """Returns `value` if JSON can represent it, or else its repr, or else the name of its type."""
     for show in (_encode, repr):
         try:
             text = show(value)
@@ -176,4 +180,4 @@ def _console_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, 
 
 
 SILENT = Logger(outputs=())
-"""Logs nothing: the default for parts that run without a member, as in tests."""
+"""A logger without outputs: the default for components that run without a member, as in tests."""

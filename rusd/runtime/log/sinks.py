@@ -1,9 +1,9 @@
-"""Writes log lines to files, pipes, terminals, and systemd's journal. A write never blocks.
+"""Log sinks for files, pipes, terminals and the systemd journal. A write never blocks.
 
 A line has reached the kernel when `write` returns, so a crash of the process loses none. If the
-reader of a pipe, terminal or socket is slow, up to `BACKLOG` bytes wait in memory and are written
-before the next line. Further lines are dropped, and a later line has their number. If a file cannot
-be written (disk full), its lines are dropped and counted in the same way.
+reader of a pipe, terminal or socket is slow, up to `MAX_BACKLOG_BYTES` wait in memory and are
+written before the next line. Further lines are dropped, and a later line reports their count. If a
+file cannot be written (disk full), its lines are dropped and counted in the same way.
 """
 
 import errno
@@ -19,39 +19,39 @@ from dataclasses import dataclass
 from typing import Final, Protocol
 
 BACKLOG: Final = 1 << 20
-"""Bytes that may wait in memory for one slow output."""
+"""Maximum bytes buffered in memory for one slow sink."""
 JOURNAL: Final = "/run/systemd/journal/socket"
-"""The socket of journald."""
+"""The path of journald's socket."""
 _SYSLOG: Final = {"debug": 7, "info": 6, "warn": 4, "error": 3, "panic": 2, "fatal": 2}
 
 
 @dataclass(frozen=True, slots=True)
 class Rotation:
-    """When a log file is renamed, and which renamed files are kept. 0 means without limit."""
+    """The log rotation settings of `--log-rotation-config-json`."""
 
     maxsize: int = 100
-    """MiB that a file may have."""
+    """The size in MiB at which the file is rotated."""
     maxage: int = 0
-    """Days after which a renamed file is removed."""
+    """Days after which a rotated file is deleted; 0 for never."""
     maxbackups: int = 0
-    """How many renamed files are kept."""
+    """The number of rotated files to keep; 0 for all."""
     localtime: bool = False
-    """Whether their names have the local time, not UTC."""
+    """Whether the names of rotated files use local time instead of UTC."""
     compress: bool = False
 
 
 class Output(Protocol):
-    """Takes whole lines, in order. Called by one thread at a time."""
+    """A destination for log lines. One thread at a time calls it, with whole lines in order."""
 
     def write(self, line: bytes, level: str) -> None:
-        """Takes a line, with its newline; neither blocks nor raises."""
+        """Writes a line that ends with a newline. Never blocks or raises."""
 
     def close(self) -> None:
-        """Waits up to a second for the unwritten lines."""
+        """Waits up to a second for buffered lines, and releases the sink."""
 
 
 def open_output(name: str, rotation: Rotation | None) -> Output:
-    """The output that `name`, from --log-outputs, stands for; OSError if it cannot be opened."""
+    """Opens the sink for one value of `--log-outputs`. Raises OSError."""
     if name == "stdout":
         return _standard_stream(1)
     if name in ("default", "stderr"):
@@ -70,7 +70,9 @@ def _open_file(path: str, mode: int = 0o644) -> int:
 
 
 def _standard_stream(fd: int) -> "_Stream":
-    """Open stdout or stderr anew, since O_NONBLOCK would affect all processes that share it."""
+    """Reopens stdout or stderr, because setting O_NONBLOCK would affect every process that shares
+    the descriptor.
+    """
     try:
         mode = os.fstat(fd).st_mode
         if stat.S_ISFIFO(mode) or stat.S_ISCHR(mode):
@@ -82,7 +84,9 @@ def _standard_stream(fd: int) -> "_Stream":
 
 
 class _Stream:
-    """A descriptor that may be a pipe, terminal, socket or file: never waits for its reader."""
+    """A sink on a file descriptor (pipe, terminal, socket or file) that never waits for its
+    reader.
+    """
 
     def __init__(self, fd: int, own: bool) -> None:
         self._fd = fd
@@ -134,7 +138,9 @@ class _Stream:
                 self._waiting.popleft()
 
     def _send(self, line: bytes) -> int:
-        """Write as much of `line` as fits; return its length. BlockingIOError if nothing fits."""
+        """Writes as much of `line` as fits, and returns the bytes written. Raises BlockingIOError
+        if nothing fits.
+        """
         if self._own:
             return os.write(self._fd, line)
         if not self._writable.poll(0):
@@ -188,7 +194,7 @@ class _RotatingFile:
         self._tidier.start()
 
     def _tidy(self) -> None:
-        """Compress the renamed files, and remove those that are too many or too old."""
+        """Compresses the rotated files, and deletes those beyond `maxbackups` or `maxage`."""
         stem, extension = os.path.splitext(os.path.basename(self._path))
         folder = os.path.dirname(self._path) or "."
         time_format = r"-\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}"
@@ -223,7 +229,9 @@ def _compress(path: str) -> None:
 
 
 class _Journal:
-    """systemd's journal: one datagram an entry (systemd.io/JOURNAL_NATIVE_PROTOCOL)."""
+    """A sink for the systemd journal, with one datagram per entry
+    (systemd.io/JOURNAL_NATIVE_PROTOCOL).
+    """
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
@@ -245,7 +253,9 @@ class _Journal:
         self._socket.close()
 
     def _send(self, message: bytes, level: str) -> bool:
-        """Sends a message, shortened if it is too long; False if journald cannot take it now."""
+        """Sends a message, truncated if it is too long. Returns False if journald cannot accept it
+        now.
+        """
         head = b"SYSLOG_IDENTIFIER=etcd\nPRIORITY=%d\nMESSAGE=" % _SYSLOG[level]
         while True:
             try:

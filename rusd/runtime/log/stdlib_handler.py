@@ -1,4 +1,6 @@
-"""Logs what others report: standard loggers, warnings, and exceptions in an event loop."""
+"""Routes Python's `logging` records, warnings and unhandled event loop exceptions to rusd's
+logger.
+"""
 
 import asyncio
 import logging
@@ -10,7 +12,7 @@ from rusd.runtime.log.logger import Logger
 
 
 class _Bridge(logging.Handler):
-    """Passes events of the standard library's loggers on, with their extra fields."""
+    """A `logging` handler that forwards records, with their extra fields, to a `Logger`."""
 
     def __init__(self, log: Logger) -> None:
         super().__init__()
@@ -33,7 +35,7 @@ _OF_RECORD = frozenset(vars(logging.makeLogRecord({})))
 
 
 def standard_logger(log: Logger, name: str) -> logging.Logger:
-    """A logger of the standard library whose events go to `log`."""
+    """Returns the `logging` logger `name`, configured to write to `log`."""
     logger = logging.getLogger(name)
     logger.handlers = [_Bridge(log)]
     logger.setLevel(logging.DEBUG if log.enabled("debug") else logging.INFO)
@@ -42,7 +44,9 @@ def standard_logger(log: Logger, name: str) -> logging.Logger:
 
 
 def log_warnings(log: Logger) -> None:
-    """Log the process's warnings. Python would write them between the lines of the log."""
+    """Sends the process's warnings to `log`. Python would otherwise print them between the log's
+    lines.
+    """
 
     def show(
         message: Warning | str,
@@ -59,7 +63,7 @@ def log_warnings(log: Logger) -> None:
 
 
 def log_loop_exceptions(loop: asyncio.AbstractEventLoop, log: Logger) -> None:
-    """Log exceptions in `loop` that no code handles, with their stack traces."""
+    """Sends the unhandled exceptions of `loop` to `log`, with their stack traces."""
 
     def handle(_loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
         error = context.get("exception")

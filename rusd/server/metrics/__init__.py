@@ -1,1 +1,1 @@
-"""Metrics for Prometheus. The other packages count; each scrape reads their numbers."""
+"""Prometheus metrics. Components keep their own counters, and each scrape reads them."""

@@ -1,4 +1,4 @@
-"""Metrics of the archive."""
+"""Metrics of the archive (continuous backup)."""
 
 from collections.abc import Callable
 
@@ -9,7 +9,7 @@ from rusd.server.metrics.family import Family, counter, gauge
 
 
 def archive_families(archiver: Archiver) -> list[Family]:
-    """All are 0 in a cluster without an archive."""
+    """Returns the archive's metrics. All are 0 in a cluster without an archive."""
 
     def reported(read: Callable[[Archive], float]) -> Callable[[], float]:
         return lambda: 0.0 if (report := archiver.report()) is None else read(report)
@@ -22,22 +22,22 @@ def archive_families(archiver: Archiver) -> list[Family]:
         ),
         gauge(
             "rusd_archive_failing",
-            "Whether archiving is failing: 1, or 0.",
+            "Whether archiving is failing (1) or not (0).",
             reported(lambda report: bool(report.failure)),
         ),
         gauge(
             "rusd_archive_member_unable",
-            "Whether this member could not write the archive as the leader: 1, or 0.",
+            "Whether this member could not write the archive as the leader (1) or not (0).",
             reported(lambda report: bool(report.member_failure)),
         ),
         gauge(
             "rusd_archive_waiting_bytes",
-            "Bytes of segments that wait on this member for their upload.",
+            "Bytes of archive segments spooled on this member for upload.",
             lambda: archiver.counters.spooled_bytes,
         ),
         counter(
             "rusd_archive_written_bytes_total",
-            "Bytes of segments that this member has uploaded.",
+            "Total bytes of archive segments that this member has uploaded.",
             lambda: archiver.counters.written_bytes,
         ),
         counter(
@@ -47,7 +47,7 @@ def archive_families(archiver: Archiver) -> list[Family]:
         ),
         gauge(
             "rusd_archive_unrestorable",
-            "Whether the last test restore (--archive-verify) has failed: 1, or 0.",
+            "Whether the last test restore (--archive-verify) failed (1) or not (0).",
             reported(lambda report: report.unrestorable),
         ),
     ]

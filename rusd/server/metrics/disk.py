@@ -1,4 +1,4 @@
-"""Metrics of the log, the database and its backups."""
+"""Metrics of the WAL, the database, backups and disk space."""
 
 import os
 from collections.abc import Callable, Mapping
@@ -14,46 +14,61 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
 _PROPERTIES: Final = {
-    "rocksdb.estimate-num-keys": ("rusd_rocksdb_keys", "Rows, about."),
-    "rocksdb.total-sst-files-size": ("rusd_rocksdb_file_bytes", "Bytes of table files."),
+    "rocksdb.estimate-num-keys": (
+        "rusd_rocksdb_keys",
+        "Estimated number of rows in each column family.",
+    ),
+    "rocksdb.total-sst-files-size": (
+        "rusd_rocksdb_file_bytes",
+        "Total size of the SST files in bytes.",
+    ),
     "rocksdb.cur-size-all-mem-tables": (
         "rusd_rocksdb_memtable_bytes",
-        "Bytes of what is not in table files yet.",
+        "Size of the memtables that are not flushed to SST files yet, in bytes.",
     ),
     "rocksdb.estimate-table-readers-mem": (
         "rusd_rocksdb_table_reader_bytes",
-        "Memory of open table files, beside the block cache.",
+        "Estimated memory of open SST files in bytes, excluding the block cache.",
     ),
     "rocksdb.estimate-pending-compaction-bytes": (
         "rusd_rocksdb_pending_compaction_bytes",
-        "Bytes that are to be rewritten.",
+        "Estimated bytes that RocksDB compactions have yet to rewrite.",
     ),
     "rocksdb.num-files-at-level0": (
         "rusd_rocksdb_level0_files",
-        "Files that wait to be merged; writes are slowed down from 40 on.",
+        "Number of level 0 SST files. Writes are throttled at 40 or more.",
     ),
     "rocksdb.num-immutable-mem-table": (
         "rusd_rocksdb_immutable_memtables",
-        "Tables in memory that wait to be flushed.",
+        "Number of immutable memtables waiting to be flushed.",
     ),
 }
-"""RocksDB's properties of each table (column family), with the metric's name and help."""
+"""Metric name and help text for each RocksDB property that is reported per column family."""
 
 _OF_ALL: Final = {
-    "rocksdb.block-cache-usage": ("rusd_rocksdb_block_cache_bytes", "Bytes in the block cache."),
-    "rocksdb.num-running-flushes": ("rusd_rocksdb_running_flushes", "Flushes under way."),
+    "rocksdb.block-cache-usage": ("rusd_rocksdb_block_cache_bytes", "Block cache usage in bytes."),
+    "rocksdb.num-running-flushes": (
+        "rusd_rocksdb_running_flushes",
+        "Number of memtable flushes in progress.",
+    ),
     "rocksdb.num-running-compactions": (
         "rusd_rocksdb_running_compactions",
-        "Compactions of the database under way.",
+        "Number of RocksDB compactions in progress.",
     ),
     "rocksdb.actual-delayed-write-rate": (
         "rusd_rocksdb_delayed_write_rate_bytes",
-        "Bytes a second that writes are held to; 0 when they are not.",
+        "Rate to which writes are throttled, in bytes per second; 0 if they are not.",
     ),
-    "rocksdb.is-write-stopped": ("rusd_rocksdb_write_stopped", "Whether writes have to wait."),
-    "rocksdb.background-errors": ("rusd_rocksdb_background_errors", "Errors in the background."),
+    "rocksdb.is-write-stopped": (
+        "rusd_rocksdb_write_stopped",
+        "Whether RocksDB has stalled writes (1) or not (0).",
+    ),
+    "rocksdb.background-errors": (
+        "rusd_rocksdb_background_errors",
+        "Number of errors in RocksDB flushes and compactions.",
+    ),
 }
-"""RocksDB's properties of the whole database, with the metric's name and help."""
+"""Metric name and help text for each RocksDB property of the whole database."""
 
 
 def disk_families(
@@ -63,39 +78,47 @@ def disk_families(
     defragmentation: Defragmentation,
     backup: BackupService,
 ) -> list[Family]:
-    """Sizes on disk, and durations of syncs, commits, defragmentations and backups."""
+    """Returns the metrics of sizes on disk, of RocksDB, and of the latency of WAL fsync, backend
+    commits, defragmentation and backups.
+    """
     return [
         histogram(
             "etcd_disk_wal_fsync_duration_seconds",
-            "Time to write and sync what was added to the log at once.",
+            "Latency of writing a batch of records to the WAL, including fsync.",
             lambda: wal.syncs,
         ),
-        gauge("etcd_disk_wal_write_bytes_total", "Bytes written to the log.", lambda: wal.written),
-        gauge("rusd_log_segments", "Files of the log.", lambda: wal.segments),
+        gauge(
+            "etcd_disk_wal_write_bytes_total",
+            "Total bytes written to the WAL.",
+            lambda: wal.written,
+        ),
+        gauge("rusd_log_segments", "Number of WAL segment files.", lambda: wal.segments),
         histogram(
             "etcd_disk_backend_commit_duration_seconds",
-            "Time to hand the changes of an entry to the database.",
+            "Latency of committing the changes of an applied entry to the backend.",
             lambda: applier.commits,
         ),
         histogram(
             "etcd_disk_backend_defrag_duration_seconds",
-            "Time of a defragmentation.",
+            "Duration of backend defragmentation.",
             lambda: defragmentation.durations,
         ),
         gauge(
             "etcd_disk_defrag_inflight",
-            "Whether a defragmentation is under way: 1, or 0.",
+            "Whether a defragmentation is in progress (1) or not (0).",
             lambda: defragmentation.is_under_way,
         ),
         histogram(
             "etcd_disk_backend_snapshot_duration_seconds",
-            "Time to make a backup and to send it.",
+            "Duration of creating a backup snapshot and sending it to the client.",
             lambda: backup.durations,
         ),
-        gauge("etcd_mvcc_db_total_size_in_bytes", "Bytes of the database.", engine.size),
+        gauge(
+            "etcd_mvcc_db_total_size_in_bytes", "Total size of the database in bytes.", engine.size
+        ),
         gauge(
             "etcd_mvcc_db_total_size_in_use_in_bytes",
-            "Bytes that would be left after a defragmentation, about.",
+            "Estimated size of the database after a defragmentation, in bytes.",
             engine.size_in_use,
         ),
         *(
@@ -107,7 +130,7 @@ def disk_families(
 
 
 def corruption_families(damage: Damage, scrubber: Scrubber) -> list[Family]:
-    """Checksum failures, and the progress of the background scrub."""
+    """Returns the metrics of checksum failures and of the background scrub."""
     return [
         counter(
             "rusd_checksum_failures_total",
@@ -116,20 +139,28 @@ def corruption_families(damage: Damage, scrubber: Scrubber) -> list[Family]:
         ),
         gauge(
             "rusd_scrub_last_success_timestamp_seconds",
-            "When a scrub last verified the whole database, in seconds since 1970; 0 if none has.",
+            "Unix time at which a scrub last verified the whole database; 0 if none has.",
             lambda: scrubber.completed_at,
         ),
     ]
 
 
 def space_family(folders: Mapping[str, str]) -> Family:
-    """`folders` has paths by name. To be read on a thread: a disk may answer late."""
+    """Returns the free space metric for `directories`, which maps label values to paths.
+
+    Read it on a thread, because a stalled disk blocks the call.
+    """
 
     def read() -> Reading:
         disks = {name: os.statvfs(folder) for name, folder in folders.items()}
         return {(name,): disk.f_bavail * disk.f_frsize for name, disk in disks.items()}
 
-    return gauge("rusd_disk_free_bytes", "Free bytes on the disk of a folder.", read, ("folder",))
+    return gauge(
+        "rusd_disk_free_bytes",
+        "Free bytes on the file system of the data or WAL directory.",
+        read,
+        ("folder",),
+    )
 
 
 def _by_table(engine: Engine, key: str) -> Callable[[], Reading]:

@@ -9,11 +9,11 @@ from rusd.runtime.histogram import Histogram
 
 Value: TypeAlias = float | Histogram
 Reading: TypeAlias = Value | Mapping[tuple[str, ...], Value]
-"""One value, or one for each combination of label values."""
+"""The current value of a metric, or one value for each combination of label values."""
 
 
 class Kind(Enum):
-    """The types of Prometheus' text format."""
+    """The metric types of the Prometheus text format."""
 
     COUNTER = "counter"
     GAUGE = "gauge"
@@ -21,17 +21,21 @@ class Kind(Enum):
 
 
 class Family(NamedTuple):
+    """A Prometheus metric: its type, name, help text, label names, and a function that reads it."""
+
     kind: Kind
     name: str
     help: str
     read: Callable[[], Reading]
-    """Returns the values. Called at each scrape, mostly on the event loop, so it must be quick."""
+    """Returns the current values. It is called at each scrape, mostly on the event loop, so it must
+    be fast.
+    """
     labels: tuple[str, ...] = ()
 
 
 counter: Final = partial(Family, Kind.COUNTER)
-"""A number that only grows, from 0 at the start of the process."""
+"""Defines a counter: a value that starts at 0 with the process and only increases."""
 gauge: Final = partial(Family, Kind.GAUGE)
-"""A number as it is now."""
+"""Defines a gauge: a value that can go up and down."""
 histogram: Final = partial(Family, Kind.HISTOGRAM)
-"""Observed values, such as durations, counted in buckets."""
+"""Defines a histogram: observations, such as durations, counted in buckets."""

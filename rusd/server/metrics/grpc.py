@@ -1,4 +1,4 @@
-"""Metrics of clients' calls, over gRPC and from the gateway, and of health checks."""
+"""Metrics of client RPCs, including those through the JSON gateway, and of health checks."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
@@ -18,72 +18,81 @@ _NAMES: Final[dict[int, str]] = {
     Code.OK: "OK",
     Code.CANCELLED: "Canceled",
 }
-"""Names of status codes, as in gRPC's Go library."""
+"""The label value for each status code, spelled as in grpc-go."""
 
 
 class CallMetrics:
-    """Counts of calls. All numbers of one scrape are taken at the same moment."""
+    """The gRPC server's metrics. The call counts of one scrape come from one consistent
+    snapshot.
+    """
 
     def __init__(self, server: Server, paths: Sequence[str], timer: Timer | None) -> None:
-        """`paths` has all methods; `timer` is None without --metrics extensive."""
+        """`paths` lists all gRPC methods. `timer` is None without `--metrics=extensive`."""
         self._server, self._timer = server, timer
         self._labels = {path.encode(): _labels(path) for path in paths}
         self._unary = {path for path, labels in self._labels.items() if labels[0] == "unary"}
         self._counts = server.counts()
 
     def families(self) -> list[Family]:
-        """The metrics. Read them in this order: the first takes the counts that the others show."""
+        """Returns the metrics. Read them in this order: the first takes the snapshot that the
+        others report.
+        """
         families = [
-            counter("grpc_server_started_total", "Calls that came.", self._started, _LABELS),
+            counter(
+                "grpc_server_started_total",
+                "Total number of RPCs started on the server.",
+                self._started,
+                _LABELS,
+            ),
             counter(
                 "grpc_server_handled_total",
-                "Calls that ended, by how they did.",
+                "Total number of RPCs completed on the server, by status code.",
                 self._handled,
                 (*_LABELS, "grpc_code"),
             ),
             counter(
                 "grpc_server_msg_received_total",
-                "Messages of clients.",
+                "Total number of gRPC messages received from clients.",
                 lambda: self._by_method(self._received()),
                 _LABELS,
             ),
             counter(
                 "grpc_server_msg_sent_total",
-                "Messages to clients.",
+                "Total number of gRPC messages sent to clients.",
                 lambda: self._by_method(self._sent()),
                 _LABELS,
             ),
             counter(
                 "etcd_server_client_requests_total",
-                "Calls that came. The version of the client's API is not looked at.",
+                "Total number of client requests. The client API version is always unknown.",
                 self._of_clients,
                 ("type", "client_api_version"),
             ),
             gauge(
                 "rusd_open_calls",
-                "Calls that are under way.",
+                "Number of RPCs in flight.",
                 lambda: self._by_method(self._counts.open),
                 _LABELS,
             ),
             counter(
                 "rusd_call_batches_total",
-                "Times that calls were handed over together.",
+                "Total number of batches in which unary RPCs were dispatched.",
                 lambda: self._by_method(self._server.turn.tally.batches),
                 _LABELS,
             ),
             gauge(
                 "rusd_client_connections",
-                "Connections of clients that speak HTTP/2.",
+                "Number of open HTTP/2 client connections.",
                 lambda: len(self._server.connections),
             ),
             counter(
                 "etcd_network_client_grpc_received_bytes_total",
-                "Bytes of messages of clients.",
+                "Total bytes received from gRPC clients.",
                 lambda: self._server.bytes_received,
             ),
             counter(
                 "etcd_network_client_grpc_sent_bytes_total",
-                "Bytes of messages to clients.",
+                "Total bytes sent to gRPC clients.",
                 lambda: self._server.bytes_sent,
             ),
         ]
@@ -93,7 +102,7 @@ class CallMetrics:
             families.append(
                 histogram(
                     "grpc_server_handling_seconds",
-                    "Time from a call to its answer.",
+                    "Latency of RPCs, from the request to the end of the response.",
                     lambda: {labels: seconds[path] for path, labels in self._labels.items()},
                     _LABELS,
                 )
@@ -121,7 +130,9 @@ class CallMetrics:
         }
 
     def _received(self) -> Mapping[bytes, int]:
-        """Messages received, by path. Each unary call that has started counts as one."""
+        """Returns the number of received messages by method path. Each started unary call counts as
+        one.
+        """
         counts = self._counts
         return {**counts.received, **{path: counts.started[path] for path in self._unary}}
 
@@ -144,27 +155,27 @@ def _labels(path: str) -> tuple[str, str, str]:
 
 
 def check_families(checks: Checks) -> list[Family]:
-    """Metrics of /health, /livez and /readyz: how often they were asked, with which result."""
+    """Returns the metrics of the results of /health, /livez and /readyz."""
     return [
         counter(
             "etcd_server_health_success",
-            "How often /health was true.",
+            "Total number of successful /health checks.",
             lambda: checks.answers[True],
         ),
         counter(
             "etcd_server_health_failures",
-            "How often /health was false.",
+            "Total number of failed /health checks.",
             lambda: checks.answers[False],
         ),
         gauge(
             "etcd_server_healthcheck",
-            "The last result of each check of /livez and /readyz: 1, or 0.",
+            "Last result of each /livez and /readyz check: success (1) or failure (0).",
             lambda: {key: float(succeeded) for key, succeeded in checks.results.items()},
             ("type", "name"),
         ),
         counter(
             "etcd_server_healthchecks_total",
-            "How often a check had which result.",
+            "Total number of /livez and /readyz checks, by result.",
             lambda: dict(_outcomes(checks)),
             ("type", "name", "status"),
         ),

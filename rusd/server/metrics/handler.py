@@ -20,7 +20,7 @@ _Readings = list[tuple[Family, Reading]]
 
 
 class Exposition:
-    """Answers scrapes. Requests that arrive during a scrape share the next one."""
+    """The HTTP handler of /metrics. Requests that arrive during a scrape share the next one."""
 
     def __init__(
         self,
@@ -28,7 +28,9 @@ class Exposition:
         outside: Sequence[Family],
         log: Callable[[Exception], None],
     ) -> None:
-        """`outside` is read on the thread. `log` gets the error if a scrape fails."""
+        """`families` are read on the event loop, and `thread_families` on the formatting thread.
+        `on_error` gets the exception if a scrape fails.
+        """
         self.families = list(families)
         """The metrics that are read on the event loop."""
         self._outside, self._log = outside, log
@@ -41,11 +43,13 @@ class Exposition:
         self.families += families
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
+        """Queues a request, and responds when the next scrape is formatted."""
         self._waiting.append(exchange)
         if not self._busy:
             self._start()
 
     def stop(self) -> None:
+        """Shuts the formatting thread down without waiting for it."""
         self._thread.shutdown(wait=False)
 
     def _start(self) -> None:
@@ -60,7 +64,7 @@ class Exposition:
             error = made.exception()
             if isinstance(error, Exception):
                 self._log(error)
-                response = HttpResponse(500, b"metrics could not be gathered\n")
+                response = HttpResponse(500, b"failed to gather metrics\n")
             else:
                 response = HttpResponse(200, made.result(), CONTENT_TYPE)
             for exchange in waiting:
@@ -82,7 +86,7 @@ class Exposition:
 
 
 def _still(reading: Reading) -> Reading:
-    """A copy that another thread may read while the event loop continues to count."""
+    """Returns a copy that another thread may read while the event loop keeps counting."""
     if isinstance(reading, Histogram):
         return reading.copy()
     if isinstance(reading, float | int):
@@ -94,7 +98,9 @@ def _still(reading: Reading) -> Reading:
 
 
 def render(readings: _Readings, outside: Sequence[Family] = ()) -> bytes:
-    """The metrics in Prometheus' text format 0.0.4, with the process's. Runs on the thread."""
+    """Returns the metrics in the Prometheus text format 0.0.4, including the process's. Runs on the
+    formatting thread.
+    """
     from prometheus_client import generate_latest
 
     readings = [*readings, *((family, family.read()) for family in outside)]
@@ -121,6 +127,7 @@ class _Registry:
 
 
 def metric(family: Family, reading: Reading) -> "Metric":
+    """Converts a metric and its values to prometheus-client's representation."""
     from prometheus_client.metrics_core import Metric
     from prometheus_client.utils import floatToGoString
 

@@ -1,4 +1,4 @@
-"""Keeps some metrics of the last hour in 80 kB of memory, for the console."""
+"""Keeps the last hour of selected metrics in 80 kB of memory, for the console's charts."""
 
 import asyncio
 import json
@@ -22,7 +22,7 @@ from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 _SECONDS: Final = 10.0
 _SAMPLES: Final = 360
 _PATIENCE: Final = 2.0
-"""Seconds that another member has to answer."""
+"""Timeout for fetching another member's history."""
 
 _METRICS: Final = {
     "reads": "etcd_mvcc_range_total",
@@ -42,7 +42,7 @@ _METRICS: Final = {
     "server_errors": "server_errors",
     "client_errors": "client_errors",
 }
-"""The metrics that are kept, by their names in the answer."""
+"""The metrics to keep, by their series name in the JSON response."""
 
 _SERVER_ERROR_CODES: Final = frozenset(
     (
@@ -87,8 +87,9 @@ def request_families(
 
 
 class Recent:
-    """Takes the samples, and answers requests for them. Counters are kept as their growth a second,
-    histograms as their mean and the time that 99 % of the observations kept to.
+    """Samples selected metrics every ten seconds, and serves the last hour as JSON.
+
+    Counters are stored as rates per second, and histograms as their mean and p99.
     """
 
     def __init__(self) -> None:
@@ -101,7 +102,7 @@ class Recent:
         self._periodic = PeriodicTask(_SECONDS, self._sample, run_at_start=True)
 
     def start(self, families: Iterable[Family]) -> None:
-        """Begins to take samples; `families` has all metrics."""
+        """Starts sampling. `families` must include every metric that is kept."""
         by_name = {family.name: family for family in families}
         self._families = [by_name[name] for name in _METRICS.values()]
         self._names = [
@@ -112,12 +113,15 @@ class Recent:
         self._periodic.start()
 
     def stop(self) -> None:
+        """Stops sampling."""
         self._periodic.stop()
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
+        """Responds to an HTTP request with this member's history."""
         exchange.respond(HttpResponse(200, self.written(), "application/json"))
 
     def written(self) -> bytes:
+        """Returns all series as JSON, with the sample interval and the current Unix time."""
         series = dict(zip(self._names, zip(*self._samples, strict=True), strict=False))
         return json.dumps({"seconds": _SECONDS, "end": time.time(), "series": series}).encode()
 
@@ -144,16 +148,18 @@ class Recent:
 
 
 class EachRecent:
-    """Answers for the member that `?member=` names: a browser often reaches only one."""
+    """Serves the metrics history of the member that `?member=` names, because a browser often
+    reaches only one member.
+    """
 
     def __init__(self, recent: Recent, peers: Peers, local_id: int) -> None:
-        """Registers the method RECENT."""
+        """Registers the RECENT peer RPC."""
         self._recent, self._peers, self._local_id = recent, peers, local_id
         self._tasks = Tasks()
         peers.serve(Method.RECENT, self._serve)
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
-        """Answers one request, now or when the other member has answered."""
+        """Responds with the local history, or fetches that of the requested member first."""
         (asked,) = parse_qs(request.query).get("member", [str(self._local_id)])[:1]
         if asked == str(self._local_id):
             self._recent.handle(request, exchange)
@@ -165,7 +171,7 @@ class EachRecent:
         try:
             body = await self._peers.call(member, Method.RECENT, b"", _PATIENCE)
         except (PeerCallError, PeerUnreachableError, TimeoutError):
-            exchange.respond(HttpResponse(503, b"this member does not answer\n"))
+            exchange.respond(HttpResponse(503, b"this member does not respond\n"))
         else:
             exchange.respond(HttpResponse(200, body, "application/json"))
 
@@ -180,7 +186,9 @@ def _still(family: Family) -> float | Histogram:
 
 
 def within(bounds: Sequence[float], counts: Sequence[int], part: float) -> float:
-    """The least bound that `part` of the observations are within; 0 if there are none."""
+    """Returns the lowest bucket bound that covers the fraction `quantile` of the observations; 0 if
+    there are none.
+    """
     wanted = sum(counts) * part
     if not wanted:
         return 0.0

@@ -19,36 +19,55 @@ def keyspace_families(
     compactor: Compactor,
     maintenance: Maintenance,
 ) -> list[Family]:
+    """Returns the metrics of the key-value store, watchers, leases, compaction and hashing."""
     counters = keyspace.counters
     return [
-        counter("etcd_mvcc_put_total", "Keys that were put.", lambda: counters.puts),
-        counter("etcd_mvcc_delete_total", "Keys that were deleted.", lambda: counters.deletes),
-        counter("etcd_mvcc_range_total", "Ranges that were read.", lambda: counters.ranges),
         counter(
-            "etcd_debugging_mvcc_range_total",
-            "Ranges that were read; the older name.",
+            "etcd_mvcc_put_total",
+            "Total number of puts seen by this member.",
+            lambda: counters.puts,
+        ),
+        counter(
+            "etcd_mvcc_delete_total",
+            "Total number of keys deleted on this member.",
+            lambda: counters.deletes,
+        ),
+        counter(
+            "etcd_mvcc_range_total",
+            "Total number of range reads seen by this member.",
             lambda: counters.ranges,
         ),
-        counter("etcd_mvcc_txn_total", "Transactions that were applied.", lambda: counters.txns),
-        gauge("etcd_debugging_mvcc_keys_total", "Live keys.", lambda: len(keyspace.content)),
+        counter(
+            "etcd_debugging_mvcc_range_total",
+            "Total number of range reads; the older name of etcd_mvcc_range_total.",
+            lambda: counters.ranges,
+        ),
+        counter(
+            "etcd_mvcc_txn_total",
+            "Total number of transactions seen by this member.",
+            lambda: counters.txns,
+        ),
+        gauge(
+            "etcd_debugging_mvcc_keys_total", "Number of live keys.", lambda: len(keyspace.content)
+        ),
         gauge(
             "etcd_debugging_mvcc_current_revision",
-            "The keyspace's revision.",
+            "The current revision of the key-value store.",
             lambda: keyspace.revision,
         ),
         gauge(
             "etcd_debugging_auth_revision",
-            "The revision of users and roles.",
+            "The current revision of the auth store.",
             lambda: auth_store.revision,
         ),
         histogram(
             "etcd_mvcc_hash_duration_seconds",
-            "Time to hash the latest revision.",
+            "Latency of the Hash RPC.",
             lambda: maintenance.hashes,
         ),
         histogram(
             "etcd_mvcc_hash_rev_duration_seconds",
-            "Time to hash a revision.",
+            "Latency of the HashKV RPC.",
             lambda: maintenance.hashes_at,
         ),
         *_watching(watchers, watch),
@@ -59,20 +78,20 @@ def keyspace_families(
 
 def _watching(watchers: Watchers, watch: Watch) -> list[Family]:
     return [
-        gauge("etcd_debugging_mvcc_watcher_total", "Watchers.", lambda: len(watchers)),
+        gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers.", lambda: len(watchers)),
         gauge(
             "etcd_debugging_mvcc_slow_watcher_total",
-            "Watchers that have not seen all there is.",
+            "Number of unsynced (slow) watchers.",
             lambda: watchers.lagging,
         ),
         gauge(
             "etcd_debugging_mvcc_watch_stream_total",
-            "Streams of watchers.",
+            "Number of watch streams.",
             lambda: len(watch.streams),
         ),
         counter(
             "etcd_debugging_mvcc_events_total",
-            "Events that were sent, to each of their watchers.",
+            "Total number of events sent, counted once for each watcher.",
             lambda: watchers.delivered,
         ),
     ]
@@ -82,30 +101,30 @@ def _leases(lessor: Lessor) -> list[Family]:
     return [
         counter(
             "etcd_debugging_lease_granted_total",
-            "Leases that were granted.",
+            "Total number of leases granted.",
             lambda: sum(lessor.ttls.counts),
         ),
         counter(
             "etcd_debugging_lease_revoked_total",
-            "Leases that ended, revoked or expired.",
+            "Total number of leases revoked, including expired ones.",
             lambda: lessor.revoked,
         ),
         counter(
             "etcd_debugging_lease_renewed_total",
-            "Renewals of leases, which the leader does.",
+            "Total number of leases renewed by this member as the leader.",
             lambda: lessor.renewed,
         ),
         counter(
             "etcd_debugging_server_lease_expired_total",
-            "Leases that ran out.",
+            "Total number of expired leases.",
             lambda: lessor.expiries,
         ),
         histogram(
             "etcd_debugging_lease_ttl_total",
-            "Seconds for which leases were granted.",
+            "TTLs of granted leases, in seconds.",
             lambda: lessor.ttls,
         ),
-        gauge("rusd_leases", "Live leases.", lambda: len(lessor)),
+        gauge("rusd_leases", "Number of active leases.", lambda: len(lessor)),
     ]
 
 
@@ -114,27 +133,27 @@ def _compaction(keyspace: Keyspace, compactor: Compactor) -> list[Family]:
     return [
         gauge(
             "etcd_debugging_mvcc_compact_revision",
-            "The revision of the last compaction, -1 for none.",
+            "The revision of the last compaction; -1 if there was none.",
             lambda: keyspace.compacted,
         ),
         gauge(
             "etcd_debugging_mvcc_db_compaction_last",
-            "When the last compaction since the start was done, in seconds since the epoch.",
+            "Unix time at which the last physical compaction finished; 0 after a restart.",
             lambda: compactor.finished_at,
         ),
         counter(
             "etcd_debugging_mvcc_db_compaction_keys_total",
-            "Changes of keys that compactions have looked at.",
+            "Total number of key revisions scanned by physical compactions.",
             lambda: counters.swept,
         ),
         histogram(
             "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",
-            "Time of a compaction, pauses and all.",
+            "Duration of physical compactions, including pauses.",
             lambda: compactor.durations,
         ),
         histogram(
             "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
-            "Time that a step of a compaction held up other work.",
+            "Time for which each compaction batch blocked other work.",
             lambda: compactor.slices,
         ),
     ]

@@ -1,4 +1,4 @@
-"""Metrics of the listeners: how long they had no file descriptor for a new connection."""
+"""Metrics of the listeners: certificate expiry and file descriptor exhaustion."""
 
 from typing import TYPE_CHECKING
 
@@ -10,17 +10,19 @@ if TYPE_CHECKING:
 
 
 def listener_families(descriptors: Descriptors, expiry: "Expiry | None") -> list[Family]:
-    """By kind of listener: client, metrics, peer; and the certificates that they show."""
+    """Returns the metrics of certificate expiry by file, and of file descriptor exhaustion by
+    listener (client, metrics, peer). `expiry` is None without TLS.
+    """
     return [
         gauge(
             "rusd_certificate_expiry_timestamp_seconds",
-            "When a certificate of this member ends, in seconds since 1970, by its file.",
+            "Unix time at which each of this member's certificates expires, by file.",
             lambda: {} if expiry is None else expiry.ends(),
             ("file",),
         ),
         counter(
             "rusd_listener_full_seconds_total",
-            "Time in which new connections had to wait for a free file descriptor.",
+            "Total time for which new connections had to wait for a free file descriptor.",
             descriptors.full_seconds,
             ("listener",),
         ),

@@ -1,4 +1,4 @@
-"""Metrics of the member in its cluster: the leader, the log's indexes, and waiting requests."""
+"""Metrics of the member's Raft state: leadership, proposals, linearizable reads and alarms."""
 
 from collections.abc import Collection
 from typing import Final
@@ -22,7 +22,7 @@ from rusd.statemachine.feature_level import Level
 from rusd.statemachine.membership import Membership
 
 _STAGE: Final = "ALPHA"
-"""etcd's stage of the features in `MEANINGFUL`."""
+"""The stage that etcd reports for the feature gates that rusd implements."""
 
 
 def member_families(
@@ -39,52 +39,55 @@ def member_families(
     quota: int,
     features: Collection[str],
 ) -> list[Family]:
-    """`quota` is --quota-backend-bytes; `features` has the names that --feature-gates turns on."""
+    """Returns the metrics of leadership, versions, alarms, proposals and linearizable reads.
+
+    `quota` is `--quota-backend-bytes`, and `features` has the names of the enabled feature gates.
+    """
     return [
         *_identity(replica, level),
         gauge(
             "etcd_server_has_leader",
-            "Whether a leader is known: 1, or 0.",
+            "Whether this member has a leader (1) or not (0).",
             lambda: bool(replica.leader),
         ),
         gauge(
             "etcd_server_is_leader",
-            "Whether this member leads: 1, or 0.",
+            "Whether this member is the leader (1) or not (0).",
             lambda: replica.is_leader,
         ),
         gauge(
             "etcd_server_is_learner",
-            "Whether this member is a learner: 1, or 0.",
+            "Whether this member is a learner (1) or not (0).",
             lambda: membership.is_learner,
         ),
         counter(
             "etcd_server_leader_changes_seen_total",
-            "How often a leader became known that was not the one before.",
+            "Total number of leader changes seen.",
             lambda: replica.leader_changes,
         ),
         counter(
             "etcd_server_learner_promote_successes",
-            "Learners that became voters through this member.",
+            "Total number of learners that this member promoted as the leader.",
             lambda: reconfiguration.promoted,
         ),
         gauge(
             "etcd_server_snapshot_apply_in_progress_total",
-            "Whether a snapshot is being put in place: 1, or 0.",
+            "Whether a Raft snapshot is being installed (1) or not (0).",
             lambda: replica.installing,
         ),
         counter(
             "etcd_server_heartbeat_send_failures_total",
-            "Heartbeats that this member, as leader, sent late by a heartbeat or more.",
+            "Total number of heartbeats that the leader sent late by at least one interval.",
             lambda: replica.late_heartbeats,
         ),
         gauge(
             "etcd_server_quota_backend_bytes",
-            "The quota for the size of the data; the default of it where it has none.",
+            "The space quota in bytes: --quota-backend-bytes, or its default if that is 0.",
             lambda: quota or DEFAULT,
         ),
         gauge(
             "etcd_debugging_server_alarms",
-            "1 for each alarm that is raised, by the member that it concerns.",
+            "1 for each active alarm, by member and alarm type.",
             lambda: {
                 (f"{member:x}", AlarmType.Name(kind)): 1
                 for member, kind in alarms.raised(replica.alarms)
@@ -93,7 +96,7 @@ def member_families(
         ),
         gauge(
             "etcd_server_feature_enabled",
-            "Whether a feature that --feature-gates names is on: 1, or 0.",
+            "Whether a feature gate is enabled (1) or not (0).",
             lambda: {(name, _STAGE): name in features for name in MEANINGFUL},
             ("name", "stage"),
         ),
@@ -101,18 +104,18 @@ def member_families(
         *_reads(reads),
         gauge(
             "rusd_log_waits_for_disk_space",
-            "Whether writes wait for space on the log's disk: 1, or 0.",
+            "Whether writes are blocked because the WAL's disk is full (1) or not (0).",
             lambda: replica.no_room is not None,
         ),
         counter(
             "rusd_remediations_total",
-            "What the member has done by itself against trouble, by kind.",
+            "Total number of automatic remediation events on this member, by kind.",
             lambda: {(kind,): count for kind, count in acts.counts.items()},
             ("kind",),
         ),
         histogram(
             "rusd_event_loop_lag_seconds",
-            "By how much the event loop was late with a heartbeat's tick.",
+            "Delay with which the event loop ran each Raft tick.",
             lambda: replica.lag,
         ),
     ]
@@ -122,7 +125,7 @@ def _identity(replica: Replica, level: Level) -> list[Family]:
     return [
         gauge(
             "etcd_server_id",
-            "The member's id in hexadecimal, as a label.",
+            "The member ID in hexadecimal, as a label.",
             lambda: {(f"{replica.id:x}",): 1},
             ("server_id",),
         ),
@@ -134,13 +137,13 @@ def _identity(replica: Replica, level: Level) -> list[Family]:
         ),
         gauge(
             "etcd_cluster_version",
-            "The cluster's version of etcd, as a label.",
+            "The etcd version that the cluster reports, as a label.",
             lambda: {(rusd.CLUSTER_VERSION.rpartition(".")[0],): 1},
             ("cluster_version",),
         ),
         gauge(
             "rusd_feature_level",
-            "The cluster's feature level; members know a higher one until an upgrade is finalized.",
+            "The cluster's feature level. It rises when an upgrade is finalized.",
             lambda: level.number,
         ),
         gauge(
@@ -158,62 +161,62 @@ def _proposals(
     return [
         gauge(
             "etcd_server_proposals_committed_total",
-            "Index of the last entry that is committed.",
+            "Index of the last committed Raft entry.",
             lambda: replica.raw.commit,
         ),
         gauge(
             "etcd_server_proposals_applied_total",
-            "Index of the last entry that is applied.",
+            "Index of the last applied Raft entry.",
             lambda: replica.applied_index,
         ),
         gauge(
             "etcd_server_proposals_pending",
-            "Requests of this member's clients that are not applied yet.",
+            "Number of this member's write requests that are not applied yet.",
             lambda: pipeline.waiting[0] + pipeline.under_way[1],
         ),
         counter(
             "etcd_server_proposals_failed_total",
-            "Requests that timed out, found no room, or were given up as the member stopped.",
+            "Total number of write requests that timed out, hit a limit, or failed at shutdown.",
             lambda: pipeline.failures,
         ),
         counter(
             "etcd_server_slow_apply_total",
-            "Entries that took longer to apply than --warning-apply-duration.",
+            "Total number of entries that took longer than --warning-apply-duration to apply.",
             lambda: entry_applier.slow_applies,
         ),
         histogram(
             "rusd_apply_duration_seconds",
-            "Time to apply an entry of this member's own requests.",
+            "Latency of applying the entries that this member proposed.",
             lambda: entry_applier.apply_durations,
         ),
         histogram(
             "rusd_batch_requests",
-            "Requests that shared an entry, of those that this member proposed.",
+            "Number of requests in each entry that this member proposed.",
             lambda: pipeline.batches,
         ),
         gauge(
             "rusd_waiting_requests",
-            "Requests that wait for their entry.",
+            "Number of write requests queued to be proposed.",
             lambda: pipeline.waiting[0],
         ),
         gauge(
             "rusd_waiting_request_bytes",
-            "Bytes of the requests that wait for their entry.",
+            "Bytes of the write requests queued to be proposed.",
             lambda: pipeline.waiting[1],
         ),
         gauge(
             "rusd_batches_under_way",
-            "Entries that were proposed here and are not applied yet.",
+            "Number of entries in flight: proposed by this member and not applied yet.",
             lambda: pipeline.under_way[0],
         ),
         counter(
             "rusd_defective_requests_total",
-            "Requests that failed for a defect of rusd, and changed nothing; the log has each.",
+            "Total number of requests rolled back because of an internal error. See the log.",
             lambda: applier.defects,
         ),
         counter(
             "rusd_applied_entry_bytes_total",
-            "Bytes of the entries that were applied.",
+            "Total bytes of applied Raft entries.",
             lambda: replica.applied_bytes,
         ),
     ]
@@ -223,20 +226,24 @@ def _reads(reads: Reads) -> list[Family]:
     return [
         counter(
             "etcd_server_slow_read_indexes_total",
-            "Rounds of linearizable reads that had to be asked for again.",
+            "Total number of ReadIndex requests that had to be retried.",
             lambda: reads.repeated,
         ),
         counter(
             "etcd_server_read_indexes_failed_total",
-            "Linearizable reads that failed, for want of a leader or of time.",
+            "Total number of linearizable reads that failed without a leader or timed out.",
             lambda: reads.failures,
         ),
         histogram(
             "rusd_read_round_requests",
-            "Linearizable reads that shared a round of the leader with its quorum.",
+            "Number of linearizable reads that shared each ReadIndex round.",
             lambda: reads.rounds,
         ),
-        gauge("rusd_waiting_reads", "Reads that wait for a round.", lambda: reads.waiting),
+        gauge(
+            "rusd_waiting_reads",
+            "Number of linearizable reads waiting for a ReadIndex round.",
+            lambda: reads.waiting,
+        ),
     ]
 
 
@@ -245,12 +252,12 @@ def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[Famil
     return [
         gauge(
             "rusd_history_conflict",
-            "Whether this member knows of a member with a conflicting history: 1, or 0.",
+            "Whether this member knows of a member with a conflicting history (1) or not (0).",
             lambda: monitor.verdict in (Verdict.PEER_CONFLICTS, Verdict.STOP),
         ),
         gauge(
             "rusd_blocked",
-            "Whether this member has stopped serving to protect data: 1, or 0. /health says why.",
+            "Whether this member stopped serving to protect data (1) or not (0). See /health.",
             lambda: bool(monitor.problem) or replica.divergence is not None,
         ),
     ]

@@ -1,4 +1,4 @@
-"""Metrics of the traffic between this member and the others, with snapshots counted apart."""
+"""Metrics of peer traffic and of snapshot transfers."""
 
 from collections.abc import Callable, Mapping
 
@@ -9,7 +9,7 @@ from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, h
 
 
 def peer_families(peers: Peers, local: int) -> list[Family]:
-    """`local` is this member's id."""
+    """Returns the metrics of the connections to other members. `local_id` is this member's ID."""
 
     def of_peers(read: Callable[[int, Traffic], Value]) -> Callable[[], Reading]:
         return lambda: {
@@ -26,49 +26,49 @@ def peer_families(peers: Peers, local: int) -> list[Family]:
     return [
         gauge(
             "etcd_network_known_peers",
-            "1 for each other member.",
+            "1 for each peer that this member knows.",
             of_pairs(lambda *_: 1),
             pair,
         ),
         gauge(
             "etcd_network_active_peers",
-            "Whether messages pass both ways between this member and another: 1, or 0.",
+            "Whether this member is connected to a peer in both directions (1) or not (0).",
             of_pairs(lambda member, _: peers.active_since(member) is not None),
             pair,
         ),
         counter(
             "etcd_network_disconnected_peers_total",
-            "How often the connection to a member was lost.",
+            "Total number of times that the connection to a peer was lost.",
             of_pairs(lambda _, traffic: traffic.losses),
             pair,
         ),
         counter(
             "etcd_network_peer_sent_bytes_total",
-            "Bytes sent to a member, but for snapshots.",
+            "Total bytes sent to a peer, excluding snapshots.",
             of_peers(lambda _, traffic: traffic.sent),
             to,
         ),
         counter(
             "etcd_network_peer_received_bytes_total",
-            "Bytes received from a member, but for snapshots.",
+            "Total bytes received from a peer, excluding snapshots.",
             of_peers(lambda _, traffic: traffic.received),
             sender,
         ),
         counter(
             "etcd_network_peer_sent_failures_total",
-            "Messages to a member that could not be sent.",
+            "Total number of messages that could not be sent to a peer.",
             of_peers(lambda _, traffic: traffic.dropped),
             to,
         ),
         histogram(
             "etcd_network_peer_round_trip_time_seconds",
-            "Time from a ping of a member to its answer.",
+            "Round-trip time of pings to a peer.",
             of_peers(lambda _, traffic: traffic.round_trips),
             to,
         ),
         gauge(
             "rusd_peer_waiting_bytes",
-            "Bytes that wait to be sent to a member.",
+            "Bytes queued for sending to a peer.",
             of_peers(lambda member, _: peers.unsent(member)),
             to,
         ),
@@ -78,7 +78,9 @@ def peer_families(peers: Peers, local: int) -> list[Family]:
 def snapshot_families(
     sent: Mapping[int, Transfers], received: Mapping[int, Transfers]
 ) -> list[Family]:
-    """The snapshots that were sent, by receiver, and those that were received, by sender."""
+    """Returns the metrics of snapshot transfers. Both mappings are keyed by the peer's
+    member ID.
+    """
     return [*_transfers("send", sent, ("To",)), *_transfers("receive", received, ("From",))]
 
 
@@ -92,25 +94,25 @@ def _transfers(
     return [
         counter(
             f"{name}_success",
-            f"Snapshots of which the {way} succeeded.",
+            f"Total number of successful snapshot {way}s.",
             of(lambda each: each.succeeded),
             labels,
         ),
         counter(
             f"{name}_failures",
-            f"Snapshots of which the {way} failed.",
+            f"Total number of failed snapshot {way}s.",
             of(lambda each: each.failed),
             labels,
         ),
         gauge(
             f"{name}_inflights_total",
-            f"Snapshots of which the {way} is under way.",
+            f"Number of snapshot {way}s in progress.",
             of(lambda each: each.under_way),
             labels,
         ),
         histogram(
             f"{name}_total_duration_seconds",
-            f"Time of the {way} of a snapshot.",
+            f"Duration of snapshot {way}s.",
             of(lambda each: each.seconds),
             labels,
         ),

@@ -1,4 +1,4 @@
-"""Metrics of the process from the operating system that prometheus-client lacks."""
+"""The process metrics that etcd exports and prometheus-client does not provide."""
 
 import os
 import resource
@@ -12,7 +12,9 @@ _UNLIMITED: Final = 2.0**64 - 1
 
 
 def process_families() -> list[Family]:
-    """The metrics; they may be read on a thread."""
+    """Returns the metrics of file descriptors, memory limit and network traffic. They may be read
+    on a thread.
+    """
     return [
         gauge("os_fd_limit", "The file descriptor limit.", _descriptor_limit),
         gauge("os_fd_used", "The number of used file descriptors.", _descriptors),
@@ -49,7 +51,9 @@ def _most_memory() -> float:
 
 
 def _octets(name: str) -> float:
-    """A counter of /proc/self/net/netstat, where each line of names precedes a line of numbers."""
+    """Returns an IpExt counter of /proc/self/net/netstat, in which lines of names and of values
+    alternate.
+    """
     lines = (_PROC / "net/netstat").read_text().splitlines()
     for names, numbers in zip(lines[::2], lines[1::2], strict=True):
         if names.startswith("IpExt:"):

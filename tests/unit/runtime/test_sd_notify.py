@@ -47,7 +47,7 @@ def test_a_manager_that_is_gone_stops_no_member(tmp_path: Path) -> None:
         member.stop()
     finally:
         member.close()
-    assert member.log.count("the service manager does not hear") == 2
+    assert member.log.count("failed to notify systemd") == 2
 
 
 def test_an_abstract_address_is_told_too(monkeypatch: pytest.MonkeyPatch) -> None:

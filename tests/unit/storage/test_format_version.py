@@ -82,7 +82,7 @@ def test_the_oldest_data_is_opened_and_served(tmp_path: Path) -> None:
                 assert [*map(base64.b64decode, left["keys"])] == [b"leased"]
                 assert found["header"]["revision"] == "7"
             member.stop()
-        assert member.log.count("took over data of an older format") == 1
+        assert member.log.count("opened a data directory of an older format") == 1
         assert (member.data_dir / "FORMAT").read_text().startswith("format 2\n")
     finally:
         member.close()
