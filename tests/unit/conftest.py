@@ -16,7 +16,7 @@ from hypothesis import Phase, settings
 from rusd.storage import wal
 
 if TYPE_CHECKING:
-    from tests.unit.domain import Zone
+    from tests.unit.dns_server import Zone
     from tests.unit.trio import Stage, Trio
 
 PHASES = (Phase.explicit, Phase.reuse, Phase.generate, Phase.target, Phase.shrink)
@@ -56,7 +56,7 @@ def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator["Callable[[Zone], None]"]:
     """Lets this process know of these names, and of no others."""
     import dns.resolver
 
-    from tests.unit.domain import answering, resolver
+    from tests.unit.dns_server import answering, resolver
 
     with ExitStack() as ending:
 

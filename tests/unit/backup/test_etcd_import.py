@@ -26,7 +26,7 @@ from rusd.testing import NotReadyError
 from tests.cluster.calls import ask
 from tests.members import Member, rusd_command
 from tests.unit.backup.files import content, exported, fill, made, record, serving
-from tests.unit.crashing import crashes
+from tests.unit.crash_injection import crashes
 from tests.unit.node.snapshot.transferring import SENDER, site
 
 FIRST = f"wal/{0:016x}-{0:016x}.wal"

@@ -13,7 +13,7 @@ from rusd.cli.ctl.global_flags import Settings
 from tests.lines import run_line
 from tests.unit.backup.fake_server import TOKEN, in_blocks, served
 from tests.unit.cli.test_ctl import BACKUP
-from tests.unit.domain import Zone
+from tests.unit.dns_server import Zone
 
 PLAIN, SECURE = "_etcd-client._tcp.example.test", "_etcd-client-ssl._tcp.example.test"
 

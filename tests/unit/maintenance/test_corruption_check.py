@@ -15,7 +15,7 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
 from rusd.statemachine.entry import Kind
 from tests.unit.running import Recorder, until
-from tests.unit.runtime.log.lines import events
+from tests.unit.runtime.log.log_files import events
 from tests.unit.trio import Member, Trio, three
 
 

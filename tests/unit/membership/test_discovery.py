@@ -13,7 +13,7 @@ from rusd.node.identity import founder
 from rusd.runtime.log import SILENT
 from tests.certificates import Certificates
 from tests.members import Cluster
-from tests.unit.domain import Zone, answering
+from tests.unit.dns_server import Zone, answering
 
 PLAIN, SECURE = "_etcd-server._tcp.example.test", "_etcd-server-ssl._tcp.example.test"
 ONE, TWO = "0 0 2380 127.0.0.1.", "0 0 2380 127.0.0.2."
@@ -21,7 +21,7 @@ ONE, TWO = "0 0 2380 127.0.0.1.", "0 0 2380 127.0.0.2."
 WITH_DNS = """
 import dns.resolver
 from rusd.cli import main
-from tests.unit.domain import resolver
+from tests.unit.dns_server import resolver
 dns.resolver.default_resolver = resolver({port})
 main()
 """

@@ -30,7 +30,7 @@ from rusd.statemachine import apply
 from rusd.statemachine.entry import Kind, decode
 from rusd.statemachine.membership import Action, LastVoterError, MemberChange
 from rusd.wire.grpc import Status
-from tests.unit.collecting import uncollected
+from tests.unit.gc_cycles import uncollected
 from tests.unit.running import MEMBER_ID, SECONDS, Recorder, Running, running, until
 from tests.unit.trio import Disk, revision
 

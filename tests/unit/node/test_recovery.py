@@ -24,7 +24,7 @@ from rusd.statemachine.lessor import Lessor
 from rusd.statemachine.membership import Action, MemberChange
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
-from tests.unit.crashing import crashes
+from tests.unit.crash_injection import crashes
 
 
 def member(id_: int, *, learner: bool = False) -> Member:

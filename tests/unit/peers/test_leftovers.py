@@ -15,7 +15,7 @@ from functools import partial
 from rusd.peers.bootstrap_client import ask
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PING, Call, Hello, Method, Purpose, encode_call, encode_hello, frame
-from tests.unit.collecting import uncollected
+from tests.unit.gc_cycles import uncollected
 from tests.unit.peers.peering import (
     CLUSTER,
     DEADLINE,

@@ -17,7 +17,7 @@ from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import Method
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.tls.config import Settings
-from tests.unit.collecting import uncollected
+from tests.unit.gc_cycles import uncollected
 from tests.unit.peers import peering, test_leftovers, test_transport
 from tests.unit.peers.peering import (
     ELSEWHERE,

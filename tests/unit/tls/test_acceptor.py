@@ -22,7 +22,7 @@ from rusd.tls.reload import Reloaded
 from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import Admission
 from rusd.wire import round_robin
-from tests.unit.collecting import uncollected
+from tests.unit.gc_cycles import uncollected
 from tests.unit.tls.site import SECONDS, Lines, Site, dialing
 
 

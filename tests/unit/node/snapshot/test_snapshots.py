@@ -28,8 +28,8 @@ from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 from tests.files import copy_at_one_moment
-from tests.unit.collecting import uncollected
-from tests.unit.crashing import crashes
+from tests.unit.crash_injection import crashes
+from tests.unit.gc_cycles import uncollected
 from tests.unit.node.snapshot.transferring import SENDER, Site, pair, site
 from tests.unit.running import SECONDS, until
 

@@ -16,7 +16,7 @@ from hypothesis import strategies as st
 
 from rusd.runtime.log import SILENT, Logger
 from rusd.runtime.log.logger import LEVELS, LONGEST_BYTES_FIELD
-from tests.unit.runtime.log.lines import events
+from tests.unit.runtime.log.log_files import events
 
 
 def here() -> int:

@@ -17,7 +17,7 @@ import pytest
 
 from rusd.runtime.log import Logger, sinks
 from rusd.runtime.log.sinks import BACKLOG, Rotation
-from tests.unit.runtime.log.lines import events
+from tests.unit.runtime.log.log_files import events
 
 
 def test_several_outputs_get_every_line(path: Path, capfd: pytest.CaptureFixture[str]) -> None:

@@ -9,7 +9,7 @@ import pytest
 
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings, standard_logger
-from tests.unit.runtime.log.lines import events
+from tests.unit.runtime.log.log_files import events
 
 
 def test_an_exception_that_no_code_handles_is_logged(path: Path) -> None:
