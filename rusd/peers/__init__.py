@@ -1,1 +1,1 @@
-"""Messages between members, and the connections that carry them."""
+"""The peer transport: Raft messages, RPCs and snapshot streams between members."""

@@ -1,4 +1,4 @@
-"""Lets a process that is not a member of the cluster call a member: one that is about to join."""
+"""An RPC client for processes that are not cluster members yet, such as a joining member."""
 
 import asyncio
 from collections.abc import Callable, Sequence
@@ -30,10 +30,11 @@ async def ask(
     secure: Secure | None = None,
     source: str = "",
 ) -> bytes:
-    """Call a public method of any member, without being one. Tries `urls` until one answers.
+    """Calls a public peer RPC method as a non-member, trying each of `urls` until one succeeds.
 
-    Raises PeerCallError or PeerUnreachableError, as the last URL failed, TimeoutError after
-    `timeout` seconds, and RefusedError when the cluster needs a newer release.
+    Returns the response body. If all URLs fail, raises the last PeerCallError or
+    PeerUnreachableError. Raises TimeoutError after `timeout` seconds, and HandshakeRejectedError if
+    the cluster requires a newer version.
     """
     local = Local(
         0,
@@ -69,14 +70,14 @@ async def ask(
                 except (PeerCallError, PeerUnreachableError) as failure:
                     error = partial(type(failure), str(failure))
                 finally:
-                    connection.abort("asked")
+                    connection.abort("the call has finished")
     finally:
         local.turns.end()
     raise error()
 
 
 class _Asking:
-    """Owner of a connection on which one call is made."""
+    """The frame handler of a connection that carries a single RPC."""
 
     def __init__(self) -> None:
         self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
@@ -95,4 +96,6 @@ class _Asking:
 
     def lost(self, _connection: Connection, reason: str) -> None:
         if not self.answer.done():
-            self.answer.set_exception(PeerUnreachableError(f"lost before the answer: {reason}"))
+            self.answer.set_exception(
+                PeerUnreachableError(f"connection lost before the response: {reason}")
+            )

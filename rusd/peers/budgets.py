@@ -1,8 +1,7 @@
-"""What several peer connections share: the loop's time, and memory for large messages.
+"""Budgets that peer connections share: event loop time, and memory for large messages.
 
-Without certificates, any process can pose as a member. So connections that others opened have a
-limit for the time and the memory that they take together. At the limit a connection waits; it is
-not refused.
+Without peer certificates, any process can impersonate a member. Inbound connections therefore share
+limits on CPU time and memory. A connection that reaches a limit is throttled, not rejected.
 """
 
 from __future__ import annotations
@@ -14,43 +13,53 @@ from typing import Final, Protocol
 from rusd.wire.round_robin import Rotation, Sender
 
 _GAP: Final = 0.002
-"""Shortest pause between two turns, in seconds: the tasks that a turn has started need time too."""
+"""Minimum pause between two throttled time slices, so that the tasks that a slice started
+can run.
+"""
 _SLOWEST: Final = 1 << 20
-"""Lowest rate of a large message, in bytes a second, while others wait for its memory."""
+"""Minimum transfer rate of a large message while other connections wait for its memory."""
 _CALLS: Final = 16
-"""Calls that begin in one step of the loop. The longest of them take 0.2 ms each."""
+"""Maximum RPCs started per event loop iteration. The slowest take 0.2 ms each."""
 _STEP: Final = 0.01
-"""Seconds after which another step of the loop has begun, or this one may handle more frames."""
+"""Interval after which the frame time budget resets, even if no new event loop iteration was
+observed.
+"""
 
 
 class Waiting(Protocol):
-    """A connection with frames that wait."""
+    """A peer connection that a budget can pause and resume."""
 
     def take_turn(self) -> None:
-        """Handle frames now, for a moment."""
+        """Handles buffered frames for one time slice."""
 
 
 class Turns:
-    """The loop's time for all connections between members. In each step of the loop, their frames
-    have a slice of time, and a few calls begin; the others wait, and take turns.
+    """Shares event loop time among all peer connections.
+
+    Each event loop iteration handles frames for one time slice and starts a bounded number of RPCs.
+    Remaining work is queued and served in round-robin order.
     """
 
     def __init__(self) -> None:
         self._loop = asyncio.get_running_loop()
         self.frames = Rotation(self._wake)
-        """Connections with frames that were not read."""
+        """Schedules the connections that have unprocessed frames."""
         self._since = self._began = self._spent = 0.0
-        """When this step began, about; when the last frames in it were handled; seconds for all."""
+        """When the current accounting period started, when the latest batch of frames started, and
+        the seconds spent on frames in this period.
+        """
         self._woken = False
         self._begun = 0
         self._callers: dict[Sender, None] = {}
-        """Connections with calls that have not begun."""
+        """RPC dispatchers with calls that are waiting to start, in round-robin order."""
 
     def has_time(self) -> bool:
-        """Whether to handle at once the frames that have arrived. If not, they wait in `frames`.
+        """Returns whether new frames may be handled immediately. If not, queue the connection in
+        `frames`.
 
-        No callback tells that a new step has begun: it would add a tenth to the cost of a message
-        that comes alone. So some frames wait for a step without need, on a busy member.
+        No callback marks the start of an event loop iteration, because that would add 10 % to the
+        cost of an unbatched message. On a busy member, some frames therefore wait one iteration
+        needlessly.
         """
         self._began = now = monotonic()
         if now > self._since + _STEP:
@@ -58,11 +67,13 @@ class Turns:
         return self._spent < Rotation.SLICE
 
     def handled(self) -> None:
-        """The frames for which there was time are handled."""
+        """Charges the time since the last `has_time` call to the budget."""
         self._spent += monotonic() - self._began
 
     def may_begin(self) -> bool:
-        """Whether to begin a call now. If not, call `wait_to_begin`."""
+        """Reserves the start of one RPC in this iteration. If it returns False, use
+        `enqueue_caller`.
+        """
         if self._begun >= _CALLS:
             return False
         self._begun += 1
@@ -70,13 +81,13 @@ class Turns:
         return True
 
     def wait_to_begin(self, caller: Sender) -> None:
-        """Have the caller's `handle_next` called when it may begin a call."""
+        """Queues `caller`, so that its `run_step` is called when it may start an RPC."""
         self._callers[caller] = None
         self._wake()
 
     def end(self) -> None:
-        """No connection is left. This breaks a reference cycle, because the garbage collector runs
-        rarely.
+        """Releases the scheduler after the last connection has closed. This breaks a reference
+        cycle, which matters because the garbage collector runs rarely.
         """
         self.frames = Rotation(lambda: None)
 
@@ -98,10 +109,10 @@ class Turns:
 
 
 class TimeShare:
-    """A part of the loop's time, shared by all connections that are not from known members.
+    """Limits the fraction of event loop time used by connections that are not from known members.
 
-    The connections take turns. After each turn comes a pause for members and clients; with a share
-    of 0.1 it is ten times as long as the turn.
+    The connections run in round-robin order. Each time slice is followed by a pause for members and
+    clients; with a fraction of 0.1, the pause is ten times as long as the slice.
     """
 
     def __init__(self, share: float) -> None:
@@ -112,13 +123,13 @@ class TimeShare:
         self._free_at = 0.0
 
     def wait(self, connection: Waiting) -> None:
-        """Queue the connection: its `take_turn` is called when its turn has come."""
+        """Queues the connection, so that its `process_frames` is called when the budget allows."""
         self._waiting[connection] = None
         if self._timer is None:
             self._timer = self._loop.call_at(self._free_at, self._serve)
 
     def leave(self, connection: Waiting) -> None:
-        """Takes the connection out of the queue."""
+        """Removes the connection from the queue."""
         self._waiting.pop(connection, None)
 
     def _serve(self) -> None:
@@ -129,21 +140,25 @@ class TimeShare:
             connection.take_turn()
             spent = monotonic() - began
             self._free_at = self._loop.time() + max(spent / self._share, _GAP)
-        # Only now: `take_turn` may have called `wait` again, which must not start a timer.
+        # Clear the timer only now, so that an `enqueue` from inside `process_frames` does not start
+        # one.
         self._timer = None
         if self._waiting:
             self._timer = self._loop.call_at(self._free_at, self._serve)
 
 
 class Rate:
-    """Allows `burst` events at once, then one every `gap` seconds. Refused events do not count."""
+    """A token bucket that allows `burst` events immediately, then one every `interval` seconds.
+
+    Rejected events do not use up tokens.
+    """
 
     def __init__(self, burst: int, gap: float) -> None:
         self._ahead, self._gap = (burst - 1) * gap, gap
         self._due = 0.0
 
     def take(self, now: float) -> bool:
-        """Whether an event may happen at `now` (seconds)."""
+        """Takes a token at `now` (seconds). Returns False if none is available."""
         if now < self._due - self._ahead:
             return False
         self._due = max(self._due, now) + self._gap
@@ -151,26 +166,28 @@ class Rate:
 
 
 class Arrivals:
-    """Memory for large messages of which only a part has arrived, for several connections.
+    """A memory budget for partially received large messages, shared by several connections.
 
-    When the memory is full, only the message that began first is read further, and the others wait:
-    so every message is completed in the end.
+    When it is exhausted, only the oldest message is read further and the others wait, so every
+    message eventually completes.
     """
 
     def __init__(self, most: int, largest: int) -> None:
-        """`most` limits all messages together, `largest` a single one; both in bytes."""
+        """`max_bytes` limits all messages together, and `max_message_bytes` limits a single one."""
         self.largest = largest
         self._most = most
         self._loop = asyncio.get_running_loop()
         self._arrived: dict[Waiting, int] = {}
-        """Bytes that have arrived of each message, in the order in which the messages began."""
+        """Bytes received so far of each connection's message, oldest message first."""
         self._bytes = 0
         self._waiting: set[Waiting] = set()
         self._first_since = 0.0
 
     def add(self, connection: Waiting, arrived: int) -> bool:
-        """Note how many bytes of a connection's message have arrived. Returns False when the
-        connection has to wait: then its `take_turn` is called when it may read further.
+        """Records how many bytes of a connection's message have been received.
+
+        Returns False if the connection must pause. Its `process_frames` is then called when it may
+        read again.
         """
         if not self._arrived:
             self._first_since = self._loop.time()
@@ -182,7 +199,7 @@ class Arrivals:
         return False
 
     def leave(self, connection: Waiting) -> None:
-        """Frees the memory of a message that has arrived, or whose connection is gone."""
+        """Releases the memory of a message that is complete, or whose connection has closed."""
         if connection not in self._arrived:
             return
         if next(iter(self._arrived)) is connection:
@@ -195,7 +212,9 @@ class Arrivals:
                 self._loop.call_soon(waiting.take_turn)
 
     def is_too_slow(self, connection: Waiting, size: int, patience: float) -> bool:
-        """Whether others wait for this message of `size` bytes, and it has taken too long."""
+        """Returns whether this connection's message of `size` bytes is overdue and is blocking
+        others.
+        """
         if not self._waiting or next(iter(self._arrived)) is not connection:
             return False
         return self._loop.time() - self._first_since > patience + size / _SLOWEST

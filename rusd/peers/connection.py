@@ -1,13 +1,13 @@
-"""One connection between members: reads and writes frames, and finds out whether it is alive.
+"""One connection between members: frame I/O, backpressure and liveness checks.
 
-Its owner handles the frames. The owner changes once, after the hello. Nothing here blocks, and
-nothing grows without end:
+A `FrameHandler` processes the frames, and is replaced after the handshake. Nothing here blocks, and
+all buffers are bounded:
 
-* One turn of the loop handles frames for `_TURN` seconds, and those of all connections together for
-  a slice of time. Nothing more is read until all frames that have arrived are handled.
-* Frames that the other side does not read wait here, up to a limit. A connection that the other
-  side has opened is not read while its answers wait.
-* A connection is closed when it stays silent, takes no bytes, or carries invalid ones.
+* One event loop iteration handles a connection's frames for at most `_TIME_SLICE_S`, and all
+  connections share one time budget. Reading pauses until the buffered frames have been handled.
+* Outgoing frames are queued up to a limit. An inbound connection is not read while its responses
+  are blocked.
+* A connection is closed if it receives nothing, cannot send, or receives invalid data.
 """
 
 from __future__ import annotations
@@ -40,32 +40,37 @@ from rusd.runtime.log import Logger
 from rusd.wire.address import remote_address
 
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16
-"""Linux's number of this socket option; Python has no name for it."""
+"""The number of this Linux socket option, for which Python has no constant."""
 _NOTSENT_BYTES: Final = 128 << 10
 _WRITE_HIGH: Final = 256 << 10
 _WRITE_LOW: Final = 64 << 10
 _JOINED_BYTES: Final = 64 << 10
 _LINGER: Final = 1.0
-"""Seconds that a closed connection has for sending its last bytes."""
+"""Time that a closing connection gets to send its remaining bytes."""
 _TURN: Final = 0.002
-"""Seconds of reading frames in one turn of the loop; their messages are handled together."""
+"""Time spent parsing one connection's frames per event loop iteration. Their messages are handled
+as one batch.
+"""
 
 
 class Owner(Protocol):
-    """Handles the frames of a connection."""
+    """Processes the frames of a peer connection."""
 
     def frames(self, connection: Connection, frames: Frames) -> None:
-        """Frames have arrived. An owner that passes the connection on to another owner must read no
-        further. Frames that it leaves come again later.
+        """Handles received frames. Frames that are not consumed are delivered again later.
+
+        A handler that passes the connection to another handler must stop consuming frames.
         """
 
     def lost(self, connection: Connection, reason: str) -> None:
-        """The connection is gone. Called once."""
+        """Called once, when the connection has closed."""
 
 
 class _NoOwner:
-    """Owner of connections that are gone. It replaces the last owner, because connection and owner
-    refer to each other: only the garbage collector would free them, and it hardly ever runs.
+    """A no-op handler that replaces the real one after a connection has closed.
+
+    Connection and handler refer to each other, so otherwise only the garbage collector, which
+    rarely runs, would free them.
     """
 
     def frames(self, connection: Connection, frames: Frames) -> None:
@@ -79,7 +84,7 @@ _NO_OWNER: Final = _NoOwner()
 
 
 class Secure(Protocol):
-    """Connects with TLS."""
+    """Opens outbound TLS connections to peers."""
 
     async def connect(
         self,
@@ -89,15 +94,17 @@ class Secure(Protocol):
         address: str = "",
         source: str = "",
     ) -> None:
-        """Connect `protocol`. Raises OSError, also when the certificate is not valid for `host` or
-        its names are not allowed. `address` is where the host is, if its name does not tell;
-        `source` is the own address to connect from.
+        """Connects `protocol` to `host` over TLS.
+
+        `address`, if given, is dialed instead of resolving `host`. `source` is the local address to
+        bind. Raises OSError, including when the certificate is not valid for `host` or its names
+        are not allowed.
         """
 
 
 @dataclass(slots=True)
 class Local:
-    """Data about this member that all its connections share."""
+    """The local member's identity, settings and callbacks, shared by all its peer connections."""
 
     cluster_id: int
     member_id: int
@@ -108,30 +115,32 @@ class Local:
     unreachable: Callable[[int], None]
     removed: Callable[[int], None]
     secure: Secure | None = None
-    """For https peer URLs."""
+    """The dialer for https peer URLs."""
     connected: Callable[[int], None] = lambda _: None
-    """Called with a member to which both lanes are connected."""
+    """Called with a member's ID once both links to it are connected."""
     ended: Callable[[int], None] = lambda _: None
-    """Called with a member that was connected, when no process listens at its URLs any more."""
+    """Called with the ID of a previously connected member when all its peer URLs refuse
+    connections.
+    """
     source: str = ""
-    """The own IP address to dial from; empty for the system's choice."""
+    """The local IP address to dial from, or "" to let the OS choose."""
     level: int = LEVEL
-    """The highest feature level that this member knows."""
+    """The highest feature level that this member supports."""
     history: CommittedHistory | None = None
-    """None in a process that is not a member."""
+    """This member's committed log, or None in a process that is not a member."""
     contacted: Callable[[tuple[str, ...]], None] = lambda _: None
     """Called with the peer URLs of a member whose hello was rejected."""
     needed: int = 1
-    """The cluster's feature level. Members that do not know it are refused."""
+    """The cluster's feature level. Members that do not support it are rejected."""
     levels: dict[int, int] = field(default_factory=dict)
-    """The highest feature level that each other member knows, as it said when it was dialed."""
+    """The highest feature level that each other member supports, from its handshake response."""
     connections: set[Connection] = field(default_factory=set)
     traffic: defaultdict[int, Traffic] = field(default_factory=lambda: defaultdict(Traffic))
-    """By member."""
+    """Traffic counters by member ID."""
     turns: Turns = field(default_factory=Turns)
 
     def hello(self, purpose: int, to: int) -> Hello:
-        """The hello of this member when it dials `to`."""
+        """Builds the hello that this member sends when it dials the member `to`."""
         return Hello(
             purpose,
             self.cluster_id,
@@ -149,7 +158,7 @@ class Local:
 
 
 class Connection(asyncio.Protocol):
-    """A TCP connection, opened by either side."""
+    """A framed connection to another member, either inbound or outbound."""
 
     def __init__(self, local: Local, owner: Owner) -> None:
         self._local = local
@@ -158,30 +167,36 @@ class Connection(asyncio.Protocol):
         self._transport: asyncio.Transport | None = None
         self._ended = False
         self._linger: asyncio.TimerHandle | None = None
-        self._reason = "closed by the other side"
+        self._reason = "closed by the remote peer"
         self.remote = ""
-        """The other side's address, for logs."""
+        """The remote address, for logs."""
         self.gone = asyncio.Event()
-        """Set when the connection is gone, just before `Owner.lost` is called."""
+        """Set when the connection has closed, just before `FrameHandler.on_connection_lost` is
+        called.
+        """
         self.traffic = Traffic()
-        """Counts the connection's bytes."""
+        """The counters to which this connection's bytes are added."""
         self.is_lent = False
-        """One member has opened it for the use of the other, which could not dial it."""
+        """Whether this is a reverse connection, which one member opened for another that cannot
+        dial it.
+        """
         self.pinged: float | None = None
-        """Time of the ping that has no answer yet (monotonic seconds)."""
+        """When the outstanding ping was sent (monotonic seconds), or None."""
 
         # Receiving.
         self._reader = FrameReader(MAX_HELLO_BYTES)
         self._reads = True
         self._listens = False
-        """Whether the owner gets frames: the connection is open, and not held."""
+        """Whether frames are delivered to the handler, that is, the connection is open and not
+        paused.
+        """
         self._in_turn = False
-        """Whether frames, or a part of a large one, have arrived and wait for their turn."""
+        """Whether the connection is waiting for its time or memory budget."""
         self._turns = local.turns
         self._time: TimeShare | None = None
         self._memory: Arrivals | None = None
         self._arrives = False
-        """Whether a part of a large message has arrived, and is counted in `_memory`."""
+        """Whether a partially received large message is counted in `_memory_budget`."""
 
         # Sending.
         self._max_frame_bytes = MAX_HELLO_BYTES
@@ -190,13 +205,15 @@ class Connection(asyncio.Protocol):
         self._max_waiting_bytes = local.limits.max_waiting_control_bytes
         self._paused = False
         self._answers = False
-        """The other side has opened the connection: all that is sent are answers."""
+        """Whether the remote member initiated the connection, so that this side sends only
+        responses.
+        """
         self._refused = False
 
-        # Health. Times are the loop's.
+        # Liveness. Times are event loop times.
         self.pings = False
         self.deadline: float | None = None
-        """The connection is closed at this time, unless it has got another owner."""
+        """When the connection is closed, unless `set_handler` is called first."""
         self._heard = self._moved = self._loop.time()
         self._written = 0
         self._unsent_before = 0
@@ -204,20 +221,22 @@ class Connection(asyncio.Protocol):
 
     @property
     def host(self) -> str:
-        """The other side's address, without the port."""
+        """The remote address, without the port."""
         return self.remote.rpartition(":")[0]
 
     @property
     def is_certified(self) -> bool:
-        """Whether the other side has shown a certificate of a trusted authority."""
+        """Whether the remote side has presented a certificate signed by a trusted CA."""
         inside = self._transport.get_extra_info("ssl_object") if self._transport else None
         return inside is not None and bool(inside.getpeercert())
 
-    # --- ownership ---------------------------------------------------------------------------
+    # --- handlers and limits -----------------------------------------------------------------
 
     def adopt(self, owner: Owner, bulk: bool = False, pings: bool = False, member: int = 0) -> None:
-        """Give the connection to `owner` after the hello. Its traffic is counted for `member`,
-        unless that is 0. `bulk` allows sending large messages; `share` allows receiving them.
+        """Passes the connection to `handler` after the handshake, and clears its deadline.
+
+        Traffic is counted for `member`, unless that is 0. `bulk` allows sending large frames; to
+        receive them, call `set_receive_limits`. `pings` enables keepalive pings.
         """
         limits = self._local.limits
         self._owner = owner
@@ -232,8 +251,9 @@ class Connection(asyncio.Protocol):
         self.touch(self._loop.time())
 
     def share(self, limit: int, time: TimeShare | None, memory: Arrivals | None) -> None:
-        """Accept frames of up to `limit` bytes, on a connection that the other side has opened.
-        `time` and `memory` are shared with other connections; None sets no such bound.
+        """Marks the connection as inbound, and accepts frames of up to `limit` bytes on it.
+
+        `time_budget` and `memory_budget` are shared with other connections. None means unlimited.
         """
         self._leave()
         self._answers = True
@@ -243,12 +263,12 @@ class Connection(asyncio.Protocol):
             self._loop.call_soon(self._read_on)
 
     def hold(self) -> None:
-        """Read nothing more until `resume` or `detach`."""
+        """Stops reading and delivering frames until `resume` or `detach` is called."""
         self._listens = False
         self._set_reading(False)
 
     def resume(self) -> None:
-        """Go on reading; the present owner gets the frames."""
+        """Resumes reading, and delivers frames to the current handler."""
         self._listens = self._transport is not None and not self._ended
         if self._transport is None:
             self._tell_lost()
@@ -256,9 +276,9 @@ class Connection(asyncio.Protocol):
             self._read_on()
 
     def detach(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Turn the connection into a stream. This object is then no longer part of it.
+        """Converts the connection to an asyncio stream. This object must not be used afterwards.
 
-        Raises ConnectionError when the connection is gone.
+        Raises ConnectionError if the connection has closed.
         """
         transport = self._transport
         if transport is None or transport.is_closing():
@@ -279,8 +299,10 @@ class Connection(asyncio.Protocol):
     # --- sending -----------------------------------------------------------------------------
 
     def put(self, *pieces: bytes) -> bool:
-        """Keep a frame for the next `flush`. Returns False when too much waits already, or when the
-        frame is larger than the other side accepts.
+        """Queues a frame, given as chunks, for the next `flush`.
+
+        Returns False and drops the frame if the send queue is full or the frame is larger than the
+        peer accepts.
         """
         size = sum(map(len, pieces))
         if size > self._max_frame_bytes + HEAD_BYTES:
@@ -299,14 +321,14 @@ class Connection(asyncio.Protocol):
         if not self._refused:
             self._refused = True
             self._local.log.error(
-                "a message is too large for the connection between members",
+                "dropped a peer message that exceeds the maximum frame size",
                 size=size,
                 limit=self._max_frame_bytes,
                 remote_addr=self.remote,
             )
 
     def flush(self) -> None:
-        """Write the frames that wait, as far as the other side takes them."""
+        """Writes queued frames until the queue is empty or the transport's buffer is full."""
         waiting, transport = self._waiting, self._transport
         if transport is None or not waiting:
             return
@@ -323,11 +345,11 @@ class Connection(asyncio.Protocol):
             transport.write(data)
 
     def pause_writing(self) -> None:
-        """asyncio: the transport's buffer is full."""
+        """Stops flushing, because the transport's buffer is full."""
         self._paused = True
 
     def resume_writing(self) -> None:
-        """asyncio: the transport's buffer has room again."""
+        """Resumes flushing and reading after the transport's buffer has drained."""
         self._paused = False
         self.flush()
         if not self._reads and not self._in_turn:
@@ -335,14 +357,14 @@ class Connection(asyncio.Protocol):
 
     @property
     def unsent(self) -> int:
-        """Bytes that the kernel has not taken."""
+        """Queued and buffered bytes that the kernel has not accepted yet."""
         transport = self._transport
         return self._waiting_bytes + (transport.get_write_buffer_size() if transport else 0)
 
     # --- receiving ---------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        """asyncio: the connection is open."""
+        """Registers the new connection and sets its socket options."""
         # uvloop's transports have the methods of asyncio.Transport without being one.
         opened = cast(asyncio.Transport, transport)
         if self._ended:
@@ -357,7 +379,7 @@ class Connection(asyncio.Protocol):
         _tune(self._transport)
 
     def data_received(self, data: bytes) -> None:
-        """asyncio: bytes have arrived."""
+        """Buffers received bytes, and handles their frames now if the time budget allows."""
         self._heard = self._loop.time()
         self.traffic.received += len(data)
         self._reader.feed(data)
@@ -370,16 +392,19 @@ class Connection(asyncio.Protocol):
             self._read_on()
 
     def handle_next(self) -> bool:
-        """Rotation: handle frames that wait. The connection waits again by itself, if it has to."""
+        """Handles buffered frames, and requeues the connection if any remain. Implements
+        `Schedulable`.
+        """
         self.take_turn()
         return False
 
     def take_turn(self) -> None:
-        """Give frames to the owner, for `_TURN` seconds."""
+        """Delivers buffered frames to the handler for up to `_TIME_SLICE_S`."""
         self._in_turn = False
         reader, time, owner = self._reader, self._time, None
         try:
-            # A new owner gets the frames after the hello at once, unless it shares its time.
+            # A new handler gets the frames after the hello immediately, unless it has a different
+            # time budget.
             while self._listens and owner is not self._owner and time is self._time:
                 owner = self._owner
                 owner.frames(self, reader.frames(_TURN))
@@ -389,11 +414,11 @@ class Connection(asyncio.Protocol):
             self._read_on()
 
     def _read_on(self) -> None:
-        """Read further, or wait for a turn to handle the bytes that are there."""
+        """Resumes reading, or pauses it and queues the connection for its time or memory budget."""
         if not self._listens:
             return
         if self._paused and self._answers:
-            self._set_reading(False)  # `resume_writing` goes on
+            self._set_reading(False)  # `resume_writing` continues
             return
         if self._reader.is_ready:
             self._in_turn = True
@@ -405,7 +430,7 @@ class Connection(asyncio.Protocol):
             reader = self._reader
             if reader.awaited > self._local.limits.max_control_frame_bytes + HEAD_BYTES:
                 if reader.size > self._memory.largest:
-                    self.abort("a message too large for one that is not known as a member")
+                    self.abort("message exceeds the size limit for unknown members")
                     return
                 self._arrives = True
                 self._in_turn = not self._memory.add(self, reader.size)
@@ -423,7 +448,7 @@ class Connection(asyncio.Protocol):
                 self._transport.pause_reading()
 
     def _leave(self) -> None:
-        """Give back the shared time and memory."""
+        """Releases the connection's share of the time and memory budgets."""
         if self._time is not None:
             self._time.leave(self)
         if self._memory is not None:
@@ -431,10 +456,10 @@ class Connection(asyncio.Protocol):
         self._arrives = False
 
     def eof_received(self) -> None:
-        """asyncio: the other side has closed."""
+        """Lets asyncio close the transport when the remote side has closed."""
 
     def connection_lost(self, exc: Exception | None) -> None:
-        """asyncio: the connection is closed."""
+        """Frees the connection's buffers and budgets, and notifies the handler."""
         if self._transport is None:
             return
         self._transport = None
@@ -456,10 +481,12 @@ class Connection(asyncio.Protocol):
         owner, self._owner = self._owner, _NO_OWNER
         owner.lost(self, self._reason)
 
-    # --- the end -----------------------------------------------------------------------------
+    # --- closing -----------------------------------------------------------------------------
 
     def close(self, reason: str) -> None:
-        """Close after the transport has sent its buffer, or after a second."""
+        """Closes the connection once its buffer has been sent, or after `_LINGER_S` at the
+        latest.
+        """
         if self._transport is None or self._ended:
             return
         self._ended = True
@@ -470,7 +497,7 @@ class Connection(asyncio.Protocol):
         self._transport.close()
 
     def abort(self, reason: str) -> None:
-        """Close at once. A connection that is not open yet is closed as soon as it is."""
+        """Closes the connection immediately, or as soon as it opens if it is still connecting."""
         if not self._ended:
             self._ended = True
             self._listens = False
@@ -481,8 +508,8 @@ class Connection(asyncio.Protocol):
                 self._linger = self._loop.call_later(_LINGER, self._give_up)
 
     def _give_up(self) -> None:
-        """Count the connection as lost: asyncio has not reported it in time, or the other side does
-        not read the rest.
+        """Treats the connection as lost, because asyncio has not reported the close in time or the
+        peer is not reading the remaining bytes.
         """
         if self._transport is not None:
             self._transport.abort()
@@ -491,31 +518,37 @@ class Connection(asyncio.Protocol):
     # --- health ------------------------------------------------------------------------------
 
     def touch(self, now: float) -> None:
-        """Restart both time-outs: the time until now says nothing about the other side."""
+        """Restarts the read and write timeouts, when earlier silence says nothing about
+        the peer.
+        """
         self._heard = self._moved = now
 
     def check(self, now: float) -> None:
-        """Close the connection if it is dead, else send a ping. Call it every `ping_interval`."""
+        """Aborts the connection if a timeout has expired, and otherwise pings the peer if pings are
+        enabled.
+
+        Call this every `ping_interval`.
+        """
         limits = self._local.limits
         if self.deadline is not None:
             if now > self.deadline:
-                self.abort("no hello in time")
+                self.abort("handshake timed out")
             return
         if not self._reads:
-            self._heard = now  # silent because this member does not read
+            self._heard = now  # the silence is not the peer's fault: reading is paused
         unsent = self.unsent
         sent = self._written + self._waiting_bytes - unsent
         moving = sent > self._sent_before
         if moving or not unsent:
             self._moved = now
         if moving and self._unsent_before:
-            # The last ping waited behind these bytes, so its answer cannot be expected yet.
+            # The last ping was queued behind these bytes, so its pong cannot be expected yet.
             self._heard = now
         self._sent_before, self._unsent_before = sent, unsent
         if self._memory is not None and self._memory.is_too_slow(
             self, self._reader.awaited, limits.read_timeout
         ):
-            self.abort("a large message came too slowly, and others wait")
+            self.abort("a large message arrived too slowly and blocked other connections")
         elif now - self._heard > limits.read_timeout:
             self.abort(f"nothing was received for {limits.read_timeout:g}s")
         elif now - self._moved > limits.write_timeout:
@@ -527,7 +560,7 @@ class Connection(asyncio.Protocol):
             self.flush()
 
     def ponged(self) -> None:
-        """A ping was answered."""
+        """Records the round-trip time of the outstanding ping."""
         if self.pinged is not None:
             self.traffic.round_trips.observe(monotonic() - self.pinged)
             self.pinged = None
@@ -539,7 +572,8 @@ def _tune(transport: asyncio.Transport) -> None:
         return
     options = {socket.TCP_NODELAY: 1}
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
-        # Bytes in the kernel can no longer be dropped or overtaken: keep few of them there.
+        # Data in the kernel's buffer can no longer be dropped or overtaken, so keep that buffer
+        # small.
         options[socket.TCP_NOTSENT_LOWAT] = _NOTSENT_BYTES
         # Only a few small packets are in flight here. When a partition heals, they must not wait
         # for a retransmission timer that has doubled to seconds. Linux; harmless elsewhere.

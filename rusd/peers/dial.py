@@ -1,4 +1,4 @@
-"""Connecting to a member: TCP (or TLS), then the hello."""
+"""Opens outbound peer connections: TCP, optionally TLS, then the hello handshake."""
 
 import asyncio
 from collections.abc import Callable
@@ -22,10 +22,11 @@ from rusd.wire.address import connect, host_port
 
 
 async def dial(local: Local, url: str, hello: Hello, address: str = "") -> Connection:
-    """Connect to a peer URL and send the hello. The returned connection is held (not read). With an
-    `address`, the URL's host is there, whatever its name resolves to.
+    """Connects to a peer URL and performs the handshake. The returned connection is paused.
 
-    Raises RefusedError, or OSError (TimeoutError is one) when there is no member at `url`.
+    `address`, if given, is dialed instead of resolving the URL's host. Raises
+    HandshakeRejectedError if either side rejects the other, and OSError (including TimeoutError) if
+    no member is reachable at `url`.
     """
     greeting = _Greeting()
     try:
@@ -44,28 +45,30 @@ async def dial(local: Local, url: str, hello: Hello, address: str = "") -> Conne
                 await secure.connect(place.host, place.port, connection, address, local.source)
             else:
                 await connect(lambda: connection, address, place.port, local.source)
-        what = f"{url}: the answer to the hello"
+        what = f"{url}: waiting for the handshake response"
         await _greet(local, connection, hello, greeting)
     except TimeoutError:
-        connection.abort("no answer in time")
+        connection.abort("handshake timed out")
         raise TimeoutError(f"{what}: i/o timeout") from None
     except UnicodeError as error:
         raise OSError(f"{what}: {error}") from None
     except BaseException:
-        connection.abort("given up")
+        connection.abort("dial aborted")
         raise
     return connection
 
 
 async def use_lent(local: Local, connection: Connection, hello: Hello) -> None:
-    """Send the hello on a connection that the other member has lent. Raises as `dial` does."""
+    """Performs the handshake on a reverse connection that the other member opened. Raises the same
+    errors as `dial`.
+    """
     greeting = _Greeting()
     connection.adopt(greeting)
     connection.resume()
     try:
         await _greet(local, connection, hello, greeting)
     except BaseException:
-        connection.abort("given up")
+        connection.abort("dial aborted")
         raise
 
 
@@ -80,7 +83,11 @@ async def _greet(local: Local, connection: Connection, hello: Hello, greeting: "
 
 
 def _check(local: Local, hello: Hello, welcome: Welcome) -> None:
-    """Check that the other side is the member that was dialed. An honest one has checked too."""
+    """Verifies that the remote member is the one that was dialed, without relying on its own
+    checks.
+
+    Also records its feature level. Raises HandshakeRejectedError.
+    """
     check_peer(welcome, hello.purpose, hello.cluster, local.needed)
     if hello.purpose != Purpose.ASK and welcome.member != hello.to:
         text = f"this is member {welcome.member:x}, not {hello.to:x}"
@@ -90,13 +97,13 @@ def _check(local: Local, hello: Hello, welcome: Welcome) -> None:
 
 
 class _Greeting:
-    """Owner of a connection until its hello is answered."""
+    """The frame handler of an outbound connection until the response to its hello arrives."""
 
     def __init__(self) -> None:
         loop = asyncio.get_running_loop()
-        # An error is set as a value: asyncio logs exceptions that are never awaited, as after a
-        # cancelled connect. The value is a function that makes the error when it is raised: a
-        # stored error and the frame that raises it would refer to each other.
+        # Errors are set as results, because asyncio logs exceptions that are never retrieved, as
+        # after a cancelled dial. The result is a function that creates the error, because a stored
+        # exception would form a reference cycle with the frame that raises it.
         self.answer: asyncio.Future[Welcome | Callable[[], Exception]] = loop.create_future()
 
     def frames(self, connection: Connection, frames: Frames) -> None:

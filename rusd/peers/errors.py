@@ -1,22 +1,24 @@
-"""The errors of messages between members."""
+"""Errors raised by the peer transport."""
 
 
 class PeerProtocolError(Exception):
-    """The other side has broken the protocol: the connection cannot go on."""
+    """The remote side violated the peer protocol, so the connection must be closed."""
 
 
 class RefusedError(Exception):
-    """The other side refused the hello, or another member than the dialed one has answered."""
+    """A peer handshake was rejected by either side, for example because of a cluster ID
+    mismatch.
+    """
 
     def __init__(self, reason: int, text: str) -> None:
-        """`reason` is a `protocol.Reason`."""
+        """`reason` is a `protocol.RejectReason`."""
         super().__init__(text)
         self.reason = reason
 
 
 class PeerCallError(Exception):
-    """The member that was called answered with this error."""
+    """A peer RPC failed with the error that the remote member returned."""
 
 
 class PeerUnreachableError(Exception):
-    """The member cannot be reached, or was lost before it answered."""
+    """The member is unreachable, or the connection was lost before it responded."""

@@ -1,7 +1,8 @@
-"""Accepts connections from other members: checks their hellos, and handles their frames.
+"""Accepts inbound peer connections: validates their handshakes and handles their frames.
 
-Besides the known members there are visitors (members that this one has not heard of yet) and askers
-(processes that are no members, and call public methods). Both get little time and memory.
+Besides known members, two kinds of peer may connect. Unknown members claim to belong to the
+cluster, but are not in the local membership yet. Non-members, such as joining processes, may only
+call public RPC methods. Both get small time and memory budgets.
 """
 
 import asyncio
@@ -38,19 +39,24 @@ StreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awai
 
 _LANES: Final = frozenset((Purpose.CONTROL, Purpose.BULK))
 _LOGGED: Final = 256
-"""Senders whose last refusal is remembered, so that it is not logged again."""
+"""Number of senders whose last rejection is cached, so that it is not logged again."""
 _ASK_SECONDS: Final = 30.0
-"""Longest time that an asker's connection stays open."""
+"""Maximum lifetime of a non-member's connection."""
 _VISITOR_URLS: Final = 8
-"""Most peer URLs of a visitor that this member dials."""
+"""Maximum number of an unknown member's peer URLs that this member dials."""
 _VISITOR_GAP: Final = 0.1
-"""Seconds between two visitors, when many come: this member dials each of them."""
+"""Minimum interval between accepting unknown members after a burst, since each one is
+dialed back.
+"""
 _PAUSE: Final = 1.0
-"""Seconds for which a failed stream still counts towards its member's limit."""
+"""Time for which a failed stream still counts towards its member's stream limit."""
 
 
 class Acceptor:
-    """Accepts connections. A member has one for each lane: a new one replaces the old one."""
+    """Accepts and tracks inbound peer connections.
+
+    Each member has at most one CONTROL and one BULK connection. A new one replaces the old one.
+    """
 
     def __init__(
         self,
@@ -59,8 +65,9 @@ class Acceptor:
         arrived: Callable[[int, Sequence[str], str], None],
         left: Callable[[int], None],
     ) -> None:
-        """`arrived` is called with a member's id, its own peer URLs and the address it comes from,
-        when its CONTROL connection was accepted; `left` with the id when that connection was lost.
+        """`on_connected` is called with a member's ID, advertised peer URLs and source address when
+        its CONTROL connection is accepted. `on_disconnected` is called with the ID when that
+        connection is lost.
         """
         self.local = local
         self.receive = receive
@@ -70,7 +77,7 @@ class Acceptor:
         self.public: set[int] = set()
         self.streams: dict[int, StreamHandler] = {}
         self.tasks: set[asyncio.Task[None]] = set()
-        """Calls that are being answered."""
+        """The tasks of all RPCs that are being handled."""
         self._arrived = arrived
         self._left = left
         self._pending: dict[Connection, None] = {}
@@ -85,18 +92,22 @@ class Acceptor:
         )
         self._open_streams: dict[int, set[asyncio.Task[None]]] = {}
         self._borrowing: dict[asyncio.Future[Connection], int] = {}
-        """Each waits for a connection that this member was asked to lend."""
+        """Futures that wait for a reverse connection, each with the ID of the member that must open
+        it.
+        """
         self._logged: dict[object, object] = {}
         self._stopping = False
 
     def make(self) -> Connection:
-        """Make the protocol object of a new connection, for the listener."""
+        """Creates the protocol object for a connection that the listener has accepted."""
         connection = Connection(self.local, self)
         self._await_hello(connection)
         return connection
 
     def lend(self, connection: Connection) -> None:
-        """Let the other side of a connection that this member has opened use it."""
+        """Treats a connection that this member opened as inbound, so that the remote member can use
+        it.
+        """
         connection.is_lent = True
         connection.adopt(self)
         self._await_hello(connection)
@@ -106,15 +117,17 @@ class Acceptor:
         connection.deadline = asyncio.get_running_loop().time() + self.local.limits.hello_timeout
         self._pending[connection] = None
         if len(self._pending) > self.local.limits.max_pending:
-            _first_of_most(self._pending).abort("too many connections have not said hello")
+            _first_of_most(self._pending).abort("too many pending handshakes")
 
     async def borrow(self, member: int) -> Connection:
-        """Ask a member that cannot be dialed for a connection. Raises OSError when it is not
-        connected to this one, or of a release that lends none.
+        """Requests a reverse connection from a member that cannot be dialed, and waits for it.
+
+        Raises OSError if the member is not connected to this one, runs a version without reverse
+        connections, or does not connect in time.
         """
         lane = self._lanes.get((member, Purpose.CONTROL))
         if lane is None or not lane.lends:
-            raise ConnectionError("the member lends no connection")
+            raise ConnectionError("the member cannot open a reverse connection")
         lent: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
         self._borrowing[lent] = member
         try:
@@ -126,17 +139,21 @@ class Acceptor:
             del self._borrowing[lent]
 
     def since(self, member: int) -> float | None:
-        """Loop time since which the member has a CONTROL connection to this one, or None."""
+        """Returns the event loop time at which the member's inbound CONTROL connection was
+        accepted, or None.
+        """
         lane = self._lanes.get((member, Purpose.CONTROL))
         return lane.since if lane is not None else None
 
     def is_dialed_by(self, member: int) -> bool:
-        """Whether the member has dialed this one, and does not use a connection that was lent."""
+        """Returns whether the member has dialed this one directly, instead of using a reverse
+        connection.
+        """
         lane = self._lanes.get((member, Purpose.CONTROL))
         return lane is not None and not lane.connection.is_lent
 
     def update(self, members: Collection[int], removed: Collection[int]) -> None:
-        """Set the members that may connect, and the removed ones, whose hellos are refused."""
+        """Sets the current and the removed member IDs, and disconnects members that have left."""
         before = self.members
         self.members, self.removed = members, removed
 
@@ -146,7 +163,7 @@ class Acceptor:
         for (member, _), lane in list(self._lanes.items()):
             if has_left(member):
                 # A removed member learns of its removal when it connects again.
-                lane.connection.close("no member any more")
+                lane.connection.close("no longer a cluster member")
             elif member in members and member not in before:
                 self._share(lane)
         for member in filter(has_left, list(self._open_streams)):
@@ -154,7 +171,7 @@ class Acceptor:
                 task.cancel()
 
     def disconnect(self, member: int, reason: str) -> None:
-        """Closes the member's lanes and streams to this one, so that it repeats the handshake."""
+        """Closes the member's inbound links and streams, so that it repeats the handshake."""
         for (sender, _), lane in list(self._lanes.items()):
             if sender == member:
                 lane.connection.abort(reason)
@@ -162,7 +179,7 @@ class Acceptor:
             task.cancel()
 
     async def stop(self) -> None:
-        """End all calls and streams, and refuse new connections."""
+        """Cancels all RPCs and streams, and rejects new connections."""
         self._stopping = True
         self.update((), ())
         running = self.tasks.union(*self._open_streams.values())
@@ -170,10 +187,10 @@ class Acceptor:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
-    # --- the hello ---------------------------------------------------------------------------
+    # --- handshake ---------------------------------------------------------------------------
 
     def frames(self, connection: Connection, frames: Frames) -> None:
-        """Owner: handle the first frame of a connection."""
+        """Accepts or rejects a new connection based on its first frame, the hello."""
         for kind, payload in frames:
             hello = decode_hello(kind, payload)
             try:
@@ -185,10 +202,10 @@ class Acceptor:
             return
 
     def lost(self, connection: Connection, reason: str) -> None:
-        """Owner: the connection is gone before its hello was accepted."""
+        """Logs a connection that closed before its handshake completed."""
         if connection in self._pending:
             del self._pending[connection]
-            # One log line a minute for each host.
+            # Log at most once a minute per host.
             if not connection.is_lent and self._is_new(connection.host, _minute()):
                 self.local.log.warn(
                     "rejected connection on peer URL", remote_addr=connection.remote, error=reason
@@ -197,9 +214,11 @@ class Acceptor:
     def _check(self, hello: Hello) -> None:
         local = self.local
         if self._stopping:
-            raise RefusedError(Reason.BUSY, "this member stops")
+            raise RefusedError(Reason.BUSY, "this member is shutting down")
         if hello.purpose != Purpose.ASK and not local.cluster_id:
-            raise RefusedError(Reason.BUSY, "this process has no data yet, and asks for its place")
+            raise RefusedError(
+                Reason.BUSY, "this process has no data yet and is waiting to join the cluster"
+            )
         check_peer(hello, hello.purpose, local.cluster_id, local.needed)
         if hello.purpose == Purpose.ASK:
             return
@@ -216,10 +235,12 @@ class Acceptor:
         if hello.purpose == Purpose.CONTROL:
             now = asyncio.get_running_loop().time()
             if hello.sender not in self.members and not self._visits.take(now):
-                raise RefusedError(Reason.BUSY, "too many members come that are not known")
+                raise RefusedError(Reason.BUSY, "too many connections from unknown members")
         elif hello.purpose == Purpose.LENT:
             if self._borrower_from(hello.sender) is None:
-                raise RefusedError(Reason.BUSY, "this member has not asked for a connection")
+                raise RefusedError(
+                    Reason.BUSY, "this member has not requested a reverse connection"
+                )
         elif hello.purpose not in _LANES:
             if hello.purpose not in self.streams:
                 raise RefusedError(Reason.PURPOSE, f"unknown purpose {hello.purpose}")
@@ -227,13 +248,16 @@ class Acceptor:
                 raise RefusedError(Reason.BUSY, "too many connections")
 
     def _borrower_from(self, member: int) -> asyncio.Future[Connection] | None:
-        """The one that has waited longest for a connection that this member lends."""
+        """Returns the oldest future that is waiting for a reverse connection from `member`, or
+        None.
+        """
         borrowing = self._borrowing.items()
         return next((lent for lent, of in borrowing if of == member and not lent.done()), None)
 
     def _streams_beside(self, member: int) -> int:
-        """How many streams count towards the limit for this member: its own. All visitors together
-        have the limit of one member.
+        """Returns the number of open streams that count towards this member's limit.
+
+        All unknown members share a single limit.
         """
         if member in self.members:
             return len(self._open_streams.get(member, ()))
@@ -242,8 +266,10 @@ class Acceptor:
         )
 
     def _may_visit(self, hello: Hello) -> bool:
-        """Whether to accept a sender that is not a known member. It may be one: while this member
-        was down, new members may have replaced all those that it knows.
+        """Returns whether to accept a sender that is not in the local membership.
+
+        It may be a real member: while this member was down, new members may have replaced all those
+        that it knows.
         """
         visitors = {member for member, _ in self._lanes if member not in self.members}
         visitors.add(hello.sender)
@@ -255,7 +281,7 @@ class Acceptor:
 
     def _refuse(self, connection: Connection, hello: Hello, error: RefusedError) -> None:
         self._pending.pop(connection, None)
-        # A sender that is no member may use a new id each time: log it by its host.
+        # A non-member can use a new ID each time, so deduplicate its log lines by host.
         is_member = hello.sender in self.members or hello.sender in self.removed
         if (
             self._is_new(hello.sender, error.reason)
@@ -289,12 +315,12 @@ class Acceptor:
             connection.deadline = asyncio.get_running_loop().time() + _ASK_SECONDS
             self._askers[connection] = None
             if len(self._askers) > local.limits.max_askers:
-                _first_of_most(self._askers).abort("too many connections ask")
+                _first_of_most(self._askers).abort("too many connections from non-members")
             return
         if purpose == Purpose.LENT and (borrower := self._borrower_from(member)) is not None:
             connection.hold()
             connection.is_lent = True
-            borrower.set_result(connection)  # closed at its deadline if the borrower has given up
+            borrower.set_result(connection)  # if unused, it is closed at its deadline
             return
         self._logged.pop(member, None)
         if purpose not in _LANES:
@@ -313,7 +339,7 @@ class Acceptor:
             self._arrived(member, urls if known else urls[:_VISITOR_URLS], connection.host)
 
     def _share(self, lane: "_Inbound") -> None:
-        """Set the time and the memory that the member's connection may use."""
+        """Applies the frame size limit and the time and memory budgets to an inbound link."""
         limits, connection = self.local.limits, lane.connection
         is_member = lane.member in self.members
         is_bulk = lane.purpose == Purpose.BULK
@@ -327,7 +353,7 @@ class Acceptor:
         )
 
     def _is_new(self, key: object, state: object) -> bool:
-        """Whether to log `state`: it differs from the one that was last logged for `key`."""
+        """Returns whether `state` differs from the last one logged for `key`, and records it."""
         if self._logged.get(key) == state:
             return False
         self._logged.pop(key, None)
@@ -339,7 +365,7 @@ class Acceptor:
     # --- open connections --------------------------------------------------------------------
 
     def lane_lost(self, lane: "_Inbound", reason: str) -> None:
-        """A lane's connection is gone."""
+        """Unregisters an inbound link whose connection has closed."""
         key = (lane.member, lane.purpose)
         if self._lanes.get(key) is lane:
             del self._lanes[key]
@@ -353,7 +379,7 @@ class Acceptor:
             )
 
     def asker_lost(self, connection: Connection) -> None:
-        """An asker's connection is gone."""
+        """Unregisters a non-member's connection that has closed."""
         self._askers.pop(connection, None)
 
     def _open_stream(self, connection: Connection, member: int, purpose: int) -> None:
@@ -384,21 +410,21 @@ class Acceptor:
             )
         finally:
             writer.close()
-            # The reader keeps the error of a lost connection, whose traceback refers to the reader:
-            # only the garbage collector would free them, with all that they hold.
+            # The reader stores the connection's error, whose traceback refers back to the reader.
+            # Break the cycle, or only the garbage collector would free their buffers.
             if (lost := reader.exception()) is not None:
                 lost.__traceback__ = None
-        # Without a pause, a stream that fails at once again and again would fill the log.
+        # Without this delay, a stream that repeatedly fails immediately would flood the log.
         await asyncio.sleep(_PAUSE)
 
 
 class _Inbound:
-    """Owner of a lane that another member has opened."""
+    """The frame handler of an inbound CONTROL or BULK connection from another member."""
 
     def __init__(
         self, acceptor: Acceptor, connection: Connection, member: int, purpose: int, lends: bool
     ) -> None:
-        """`lends`: whether the member's release knows how to lend a connection."""
+        """`supports_reverse` says whether the member's version can open reverse connections."""
         self.lends = lends
         self.connection = connection
         self.member = member
@@ -436,7 +462,9 @@ class _Inbound:
 
 
 class _Asker:
-    """Owner of an asker's connection: public methods only, one call a turn."""
+    """The frame handler of a non-member's connection: public methods only, one RPC per
+    time slice.
+    """
 
     def __init__(self, acceptor: Acceptor, connection: Connection) -> None:
         self._acceptor = acceptor
@@ -460,8 +488,9 @@ class _Asker:
 
 
 def _first_of_most(connections: Iterable[Connection]) -> Connection:
-    """The oldest connection from the address that has the most: so a flood from one host does not
-    cost other hosts their connections.
+    """Returns the oldest connection of the host that has the most connections.
+
+    Evicting that one keeps a flood from one host from displacing the connections of other hosts.
     """
     hosts = Counter(connection.host for connection in connections)
     ((crowded, _),) = hosts.most_common(1)

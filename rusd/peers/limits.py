@@ -1,62 +1,76 @@
-"""The limits on connections between members."""
+"""Resource limits and timeouts for peer connections."""
 
 from dataclasses import dataclass, replace
 from typing import Final
 
 _PART: Final = 8
-"""Incomplete large messages may take this part of the memory, those of visitors as much again."""
+"""Partially received messages may use 1/8 of the memory, and those of unknown members
+another 1/8.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class PeerLimits:
-    """Bounds on time (seconds), memory (bytes) and numbers."""
+    """Limits for peer connections. Times are in seconds, and sizes in bytes."""
 
     read_timeout: float = 5.0
-    """A connection that receives nothing for so long is dead (`--raft-read-timeout`)."""
+    """A connection that receives nothing for this long is closed (`--raft-read-timeout`)."""
     write_timeout: float = 5.0
-    """A connection that takes none of the waiting bytes for so long is dead."""
+    """A connection that has queued data but cannot send any for this long is closed."""
     connect_timeout: float = 1.0
     hello_timeout: float = 5.0
     max_backoff: float = 1.0
-    """Longest wait between two attempts to connect; the first wait is a twentieth of it."""
+    """Maximum delay between reconnection attempts. The first delay is 1/20 of this."""
     max_frame_bytes: int = 128 << 20
-    """Largest frame on BULK connections: limits a message with its entries."""
+    """Maximum frame size on BULK connections. This limits a Raft message, including its entries."""
     max_arriving_bytes: int = 128 << 20
-    """Memory for incomplete large messages, for all members together that have not shown a
-    certificate. When it is full, the messages are read one after the other."""
+    """Total memory for partially received large messages from members without a certificate. When
+    it is exhausted, messages are read one at a time.
+    """
     max_arriving_visitor_bytes: int = 96 << 20
-    """The same for visitors (members that this one does not know yet)."""
+    """Total memory for partially received large messages from members that are not in the local
+    membership yet.
+    """
     max_visitor_frame_bytes: int = 32 << 20
-    """Largest frame of a visitor: more than a batch of requests of the usual size needs."""
+    """Maximum frame size from an unknown member. This exceeds a batch of typical requests."""
     max_control_frame_bytes: int = 1 << 20
-    """Largest frame on other connections: limits messages without entries, calls and answers."""
+    """Maximum frame size on non-BULK connections. This limits RPCs and Raft messages without
+    entries.
+    """
     max_waiting_bytes: int = 64 << 20
-    """Messages with entries that wait for one member, beside the one that is being written."""
+    """Maximum bytes queued on the BULK connection to one member, besides the message being
+    written.
+    """
     max_waiting_control_bytes: int = 4 << 20
     max_waiting: int = 8192
-    """Messages, or pieces of large ones, that wait in one lane to one member."""
+    """Maximum messages, or chunks of large messages, queued on one connection."""
     max_calls: int = 256
-    """Calls at a time to one member, and from one member. Further calls wait."""
+    """Maximum concurrent RPCs to one member, and from one member. Further calls wait."""
     max_pending: int = 64
-    """Accepted connections without a hello yet. One more replaces the oldest connection from the
-    address that has the most."""
+    """Maximum accepted connections that have not sent a hello. Beyond this, the oldest connection
+    of the host with the most connections is closed.
+    """
     max_askers: int = 16
-    """Connections of processes that are no members; one more replaces another, as above."""
+    """Maximum connections from non-members. Excess ones are evicted as for
+    `max_pending_handshakes`.
+    """
     max_visitors: int = 16
-    """Members that this one has not heard of yet."""
+    """Maximum connected members that are not in the local membership yet."""
     strangers_share: float = 0.1
-    """Part of the event loop's time for all visitors and askers together."""
+    """Fraction of event loop time that unknown members and non-members may use together."""
     max_streams: int = 4
-    """Streams of one member, such as for snapshots."""
+    """Maximum concurrent byte streams, such as snapshot transfers, from one member."""
 
     @property
     def ping_interval(self) -> float:
-        """Seconds between two looks at a connection."""
+        """Seconds between the pings and liveness checks of a connection."""
         return min(self.read_timeout, self.write_timeout) / 5
 
     def within(self, memory: int) -> "PeerLimits":
-        """These limits on a machine with so many bytes of memory. The largest frames stay as they
-        are: other members do not know how small this machine is.
+        """Returns these limits scaled down for a machine with `memory` bytes.
+
+        Frame size limits do not change, because other members do not know how much memory this
+        machine has.
         """
         most = memory // _PART
         return replace(

@@ -1,4 +1,4 @@
-"""The connections that this member opens to another one, and opens again when they are lost."""
+"""Maintains the outbound connections to another member, and reconnects when they are lost."""
 
 import asyncio
 import random
@@ -17,10 +17,10 @@ from rusd.runtime.tasks import Tasks
 _MOST_REASONS: Final = 20
 _FIRST_BACKOFF: Final = 1 / 20
 _MOST_LENDING: Final = 8
-"""Connections that are being opened for the use of one member."""
+"""Maximum reverse connections that are being opened concurrently for one member."""
 
 Place = tuple[str, str]
-"""A peer URL, and the IP address of its host; empty where the name says it."""
+"""A peer URL and the IP address to dial for it, or "" to resolve the URL's host."""
 
 
 class _Status(Enum):
@@ -30,19 +30,19 @@ class _Status(Enum):
 
 
 class Peer:
-    """Another member: its URLs, the lanes to it, and the calls that wait for its answer."""
+    """A remote member: its URLs, the outbound links to it, and the in-flight RPCs to it."""
 
     def __init__(self, local: Local, acceptor: Acceptor, member: int, urls: Sequence[str]) -> None:
-        """`acceptor` has the member's connections to this one."""
+        """`acceptor` holds the member's inbound connections."""
         self.local = local
         self.acceptor = acceptor
         self.member = member
         self.urls = tuple(urls)
         self._heard_at: tuple[str, ...] = ()
         self._heard_from = ""
-        """The address from which the member is connected to this one."""
+        """The source address of the member's inbound connection, or "" if it has none."""
         self.found: Place = "", ""
-        """Where the member was reached last."""
+        """The target at which the member was last reached."""
         self.control = Lane(self, Purpose.CONTROL)
         self.bulk = Lane(self, Purpose.BULK)
         self._lending = Tasks()
@@ -51,14 +51,15 @@ class Peer:
         self._last_call = 0
         self._status = _Status.NEW
         self._failures: set[str] = set()
-        """Reasons that were logged since the member was connected."""
+        """Connection errors that have been logged since the member was last connected."""
 
     @property
     def places(self) -> list[Place]:
-        """Where to try: at the URLs of the membership, at others that the member's own hello named,
-        at the address from which it is connected, and where it was reached last. So a member is
-        found that has moved while DNS has its old address, and one whose URLs have changed before
-        it moves.
+        """The targets to dial, in order.
+
+        These are the membership's URLs, the URLs in the member's own hello, the source address of
+        its inbound connection, and the last target that worked. This finds a member that has moved
+        while DNS is stale, and one whose URLs were updated before it moved.
         """
         named = [(url, "") for url in dict.fromkeys((*self.urls, *self._heard_at))]
         host = self._heard_from
@@ -72,24 +73,26 @@ class Peer:
         return places
 
     def move(self, urls: Sequence[str]) -> None:
-        """The membership has these URLs now. A connection that works stays."""
+        """Updates the member's peer URLs. Established connections stay open."""
         if self.urls != tuple(urls):
             self.urls = tuple(urls)
             self.control.wake()
             self.bulk.wake()
 
     def arrived(self, urls: Sequence[str], address: str) -> None:
-        """The member has connected to this one: end the back-off, and dial it now."""
+        """Records an inbound connection from the member, and redials it without waiting for the
+        backoff.
+        """
         self._heard_at, self._heard_from = tuple(urls), address
         self.control.wake()
         self.bulk.wake()
 
     def left(self) -> None:
-        """The member is no longer connected to this one."""
+        """Records that the member's inbound connection has closed."""
         self._heard_from = ""
 
     def close(self, reason: str) -> None:
-        """Close the connections for good."""
+        """Closes the connections permanently, and fails the in-flight RPCs."""
         self.control.stop(reason)
         self.bulk.stop(reason)
         for task in self._lending:
@@ -97,7 +100,9 @@ class Peer:
         self._fail_calls(reason)
 
     async def closed(self) -> None:
-        """Wait until the tasks of a closed peer have ended. It cannot be used after that."""
+        """Waits for the tasks of a closed peer to finish. The object must not be used
+        afterwards.
+        """
         lanes = self.control, self.bulk
         tasks = *[lane.task for lane in lanes], *self._lending
         await asyncio.gather(*tasks, return_exceptions=True)
@@ -105,7 +110,9 @@ class Peer:
             lane.forget()
 
     async def open(self, purpose: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Open a stream. Raises PeerUnreachableError."""
+        """Opens a byte stream of the given connection type to the member. Raises
+        PeerUnreachableError.
+        """
         if self.control.is_lent:
             try:
                 return (await self.borrow(purpose)).detach()
@@ -121,16 +128,19 @@ class Peer:
                 reason = str(error)
         raise PeerUnreachableError(f"member {self.member:x}: {reason}")
 
-    # --- connections that a member lends to one that cannot dial it ---------------------------
+    # --- reverse connections, for a member that cannot be dialed -----------------------------
 
     async def borrow(self, purpose: int) -> Connection:
-        """A connection as from `dial`, but opened by the member. Raises OSError, RefusedError."""
+        """Returns a connection like `dial` does, but has the remote member open it.
+
+        Raises OSError or HandshakeRejectedError.
+        """
         connection = await self.acceptor.borrow(self.member)
         await use_lent(self.local, connection, self.local.hello(purpose, self.member))
         return connection
 
     def lend(self) -> None:
-        """The member has asked for a connection."""
+        """Opens a reverse connection in the background, at the member's request."""
         if len(self._lending) < _MOST_LENDING:
             self._lending.start(self._lend())
 
@@ -141,13 +151,18 @@ class Peer:
             self.acceptor.lend(await dial(self.local, url, hello, address))
         except (OSError, RefusedError) as error:
             self.local.log.debug(
-                "cannot lend a connection", remote_peer_id=f"{self.member:x}", error=error
+                "failed to open a reverse connection",
+                remote_peer_id=f"{self.member:x}",
+                error=error,
             )
 
     # --- calls -------------------------------------------------------------------------------
 
     async def call(self, method: int, body: bytes, timeout: float) -> bytes:
-        """Call a method, and wait up to `timeout` seconds for the answer."""
+        """Calls an RPC method on the member, and returns the response body.
+
+        Raises PeerCallError, PeerUnreachableError, or TimeoutError after `timeout` seconds.
+        """
         loop = asyncio.get_running_loop()
         deadline = loop.time() + timeout
         async with asyncio.timeout_at(deadline), self._places:
@@ -163,19 +178,20 @@ class Peer:
             self._calls[number] = answer
             try:
                 if not connection.put(frame):
-                    raise PeerUnreachableError(f"too much waits for member {self.member:x}")
+                    raise PeerUnreachableError(f"the send queue to member {self.member:x} is full")
                 connection.flush()
                 return await answer
             finally:
-                # An error in the answer refers to this frame: the frame must not refer back.
+                # The future's exception refers to this stack frame, so drop the future to avoid a
+                # reference cycle.
                 del self._calls[number], answer
 
     def answered(self, payload: memoryview) -> None:
-        """An ANSWER frame has arrived."""
+        """Completes the in-flight RPC that a response frame belongs to."""
         answer = decode_answer(payload)
         waiting = self._calls.get(answer.number)
         if waiting is None or waiting.done():
-            return  # it came too late
+            return  # the call has timed out or was cancelled
         if answer.error is not None:
             waiting.set_exception(PeerCallError(answer.error))
         else:
@@ -184,21 +200,21 @@ class Peer:
     def _fail_calls(self, reason: str) -> None:
         for waiting in self._calls.values():
             if not waiting.done():
-                text = f"member {self.member:x} was lost: {reason}"
+                text = f"lost the connection to member {self.member:x}: {reason}"
                 waiting.set_exception(PeerUnreachableError(text))
 
-    # --- reports of the lanes: logged when the status changes --------------------------------
+    # --- link events, which are logged when the status changes -------------------------------
 
     def lane_up(self) -> None:
-        """A lane is connected."""
+        """Marks the member as active once both links are connected."""
         up = self.control.connection is not None and self.bulk.connection is not None
         if up and self._becomes(_Status.ACTIVE):
             if not self.control.is_lent:
                 self._failures.clear()
-            elif self._is_news("lent"):
+            elif self._is_news("reverse connection"):
                 self.local.log.warn(
-                    "remote peer cannot be dialed at its URLs: messages to it go over connections "
-                    "that it has opened",
+                    "remote peer cannot be dialed at its URLs; using reverse connections that it "
+                    "opened",
                     peer_id=f"{self.member:x}",
                     peer_urls=self.urls,
                 )
@@ -206,7 +222,9 @@ class Peer:
             self.local.connected(self.member)
 
     def lane_lost(self, lane: "Lane", reason: str) -> None:
-        """A lane has lost its connection, and the messages that waited in it."""
+        """Reports the member as unreachable after a link has lost its connection and its queued
+        messages.
+        """
         if lane is self.control:
             self._fail_calls(reason)
         self.local.unreachable(self.member)
@@ -218,14 +236,16 @@ class Peer:
             )
 
     def lane_failed(self, error: OSError) -> None:
-        """A lane could not connect."""
+        """Logs that a link failed to connect, once per distinct error."""
         if self._is_news(str(error)):
             self.local.log.warn(
                 "remote peer cannot be reached", peer_id=f"{self.member:x}", error=error
             )
 
     def lane_refused(self, error: RefusedError) -> None:
-        """The process at the member's URL has refused the connection."""
+        """Logs a rejected handshake, and reports it if this member has been removed from the
+        cluster.
+        """
         if self._is_news(str(error)):
             self.local.log.warn(
                 "request sent was refused by remote peer", peer_id=f"{self.member:x}", error=error
@@ -239,7 +259,7 @@ class Peer:
         return changed
 
     def _is_news(self, reason: str) -> bool:
-        """Whether to log why the member cannot be connected: once for each reason."""
+        """Returns whether to log a connection error. Each distinct one is logged once."""
         if reason in self._failures or len(self._failures) >= _MOST_REASONS:
             return False
         self._failures.add(reason)
@@ -247,31 +267,34 @@ class Peer:
 
 
 class Lane:
-    """Keeps up one connection to a member, and is its owner."""
+    """A persistent outbound CONTROL or BULK connection to a member, which reconnects with backoff.
+
+    It is also the `FrameHandler` of that connection.
+    """
 
     def __init__(self, peer: Peer, purpose: Purpose) -> None:
         self.connection: Connection | None = None
         self.since: float | None = None
-        """Loop time since which the lane is connected."""
+        """The event loop time at which the link connected, or None while it is disconnected."""
         self._peer = peer
         self._purpose = purpose
         self._loop = asyncio.get_running_loop()
         self._woken = asyncio.Event()
         self._all_refuse = False
-        """Whether no process listens at any of the member's URLs, as the last attempts showed."""
+        """Whether every dial in the current round failed with "connection refused"."""
         self.task = asyncio.create_task(self._keep())
 
     @property
     def is_lent(self) -> bool:
-        """Whether the member has opened the connection, because it cannot be dialed."""
+        """Whether the link uses a reverse connection, because the member cannot be dialed."""
         return self.connection is not None and self.connection.is_lent
 
     def wake(self) -> None:
-        """End the wait between two attempts to connect."""
+        """Interrupts the backoff, so that the link reconnects immediately."""
         self._woken.set()
 
     def stop(self, reason: str) -> None:
-        """Close, and do not connect again."""
+        """Closes the connection and stops reconnecting."""
         self.task.cancel()
         if self.connection is not None:
             self.connection.close(reason)
@@ -279,7 +302,7 @@ class Lane:
             self.since = None
 
     def forget(self) -> None:
-        """Drop the references to the task and the peer, which refer back to the lane."""
+        """Drops the references to the task and the peer, to break their reference cycles."""
         del self.task, self._peer
 
     async def _keep(self) -> None:
@@ -311,8 +334,9 @@ class Lane:
                 backoff = min(2 * backoff, limits.max_backoff)
 
     async def _connect(self, url: str, address: str) -> float | None:
-        """Connect, and wait until the connection is lost. Returns how many seconds it lasted, or
-        None when it could not be opened.
+        """Connects, and waits until the connection is lost.
+
+        Returns how many seconds it lasted, or None if it could not be established.
         """
         peer = self._peer
         try:
@@ -337,7 +361,7 @@ class Lane:
         return self._loop.time() - since
 
     async def _borrow(self) -> None:
-        """Use a connection that the member opens, until it can be dialed."""
+        """Falls back to a reverse connection until the member can be dialed."""
         peer = self._peer
         since = peer.acceptor.since(peer.member)
         if since is None or self._loop.time() - since < peer.local.limits.max_backoff:
@@ -354,10 +378,10 @@ class Lane:
         if self.connection is not None:
             self._peer.lane_up()
 
-    # --- owner -------------------------------------------------------------------------------
+    # --- FrameHandler ------------------------------------------------------------------------
 
     def frames(self, connection: Connection, frames: Frames) -> None:
-        """Owner: answers to calls and pings have arrived."""
+        """Handles RPC responses, pongs and requests for reverse connections."""
         for kind, payload in frames:
             if kind == FrameKind.ANSWER and self._purpose == Purpose.CONTROL:
                 self._peer.answered(payload)
@@ -369,7 +393,7 @@ class Lane:
                 raise PeerProtocolError(f"unexpected frame of kind {kind}")
 
     def lost(self, connection: Connection, reason: str) -> None:
-        """Owner: the connection is gone."""
+        """Marks the link as disconnected, unless the connection was already replaced."""
         if connection is self.connection:
             self.connection = None
             self.since = None

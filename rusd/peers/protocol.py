@@ -1,10 +1,12 @@
-"""The protocol between members: frames, hellos, Raft messages, calls. No sockets.
+"""Encodes and decodes the peer protocol: frames, handshakes, Raft messages and RPCs. It does no
+I/O.
 
-A connection has one purpose. The member that dials sends a HELLO, the other one answers WELCOME or
-REFUSED; the frames after that depend on the purpose. A frame is the length of its payload (4 bytes,
-big endian), its kind (1 byte) and the payload: a message of `protos/peer.proto`, or nothing. In a
-MESSAGE frame, the length of the Raft message (4 bytes) comes before it, and the data of its entries
-after it.
+Each connection has one `ConnectionType`. The dialing member sends HELLO, and the other responds
+with WELCOME or REFUSED. The frames after that depend on the type.
+
+A frame is a 4-byte big-endian payload length, a 1-byte kind, and the payload, which is empty or a
+message from `protos/peer.proto`. The payload of a MESSAGE frame is a 4-byte length, the Raft
+message without its entries' data, and then that data.
 """
 
 from collections.abc import Iterator, Sequence
@@ -33,14 +35,17 @@ from rusd.raft.message import (
 from rusd.runtime.feature_levels import LEVEL, release_for
 
 PROTOCOL: Final = 1
-"""Members with different numbers refuse each other, so this one never changes: what is new in the
-protocol has a feature level (`rusd.runtime.feature_levels`)."""
+"""The peer protocol version. Members with different versions reject each other, so it never
+changes. Protocol additions are gated by feature levels (`rusd.runtime.feature_levels`).
+"""
 MAGIC: Final = 0x72757364
 MAX_HELLO_BYTES: Final = 16 << 10
 MAX_NUMBER: Final = (1 << 63) - 1
-"""Largest term and index."""
+"""The largest valid Raft term or log index."""
 MAX_MESSAGE_HEAD_BYTES: Final = 128 << 10
-"""Largest Raft message without the data of its entries; one of MAX_MESSAGE_ENTRIES is smaller."""
+"""Maximum size of a Raft message without its entries' data. A message with `MAX_MESSAGE_ENTRIES`
+entries fits.
+"""
 
 HEAD_BYTES: Final = 5
 _pack_head: Final = Struct(">IB").pack
@@ -49,15 +54,15 @@ _pack_message_head: Final = Struct(">IBI").pack
 _unpack_length: Final = Struct(">I").unpack_from
 _LENGTH_BYTES: Final = 4
 _JOINED_BYTES: Final = 16 << 10
-"""Entries that are smaller on average are copied into one piece with their message."""
+"""Entries that are smaller than this on average are copied into one chunk with their message."""
 _LOOSE_CHUNKS: Final = 1024
-"""Chunks of an incomplete frame that are kept as they came; more are joined."""
+"""Maximum chunks of an incomplete frame that are kept separately before they are joined."""
 _UNTIMED_BYTES: Final = 1 << 10
-"""Bytes of frames between two looks at the clock: some dozen small frames."""
+"""Bytes of frames yielded between two checks of the clock, which is a few dozen small frames."""
 
 
 class FrameKind(IntEnum):
-    """Kinds of frames."""
+    """The type of a peer protocol frame."""
 
     HELLO = 1
     WELCOME = 2
@@ -68,30 +73,31 @@ class FrameKind(IntEnum):
     CALL = 7
     ANSWER = 8
     LEND = 9
-    """Asks the member that dialed for another connection, with purpose LENT."""
+    """Requests that the dialing member open a reverse connection (type LENT)."""
 
 
 class Purpose(IntEnum):
-    """The purpose of a connection."""
+    """What a peer connection is used for, as declared in its hello."""
 
     CONTROL = 1
-    """Messages that must not wait behind data, and calls, from the member that dials."""
+    """RPCs, and Raft messages that must not wait behind log entries, from the dialing member."""
     BULK = 2
-    """Messages with entries, from the member that dials."""
+    """Raft messages that carry log entries, from the dialing member."""
     ASK = 3
-    """Calls of public methods, from a process that is not a member."""
+    """RPCs to public methods, from a process that is not a member."""
     SNAPSHOT = 4
-    """A stream of bytes, both ways, whose content is not defined here."""
+    """A bidirectional byte stream for a snapshot transfer, which has its own protocol."""
     LENT = 5
-    """For the use of the other member, which cannot dial this one: after the WELCOME it sends a
-    hello of its own, and all goes on as if it had dialed."""
+    """A reverse connection, opened for a member that cannot dial this one. After the WELCOME that
+    member sends its own hello, and the connection behaves as if it had dialed.
+    """
 
 
 class Method(IntEnum):
-    """Methods that a member can call on another one."""
+    """The RPC methods that members call on each other. Non-members may call the public ones."""
 
     MEMBERS = 1
-    """Public: a member that joins asks for the cluster's id and members."""
+    """Public: returns the cluster ID and the member list to a joining member."""
     KEEP_ALIVE = 2
     TIME_TO_LIVE = 3
     PROMOTE = 4
@@ -102,48 +108,50 @@ class Method(IntEnum):
     PREPARE = 9
     """Prepares the member's data directory for a higher feature level."""
     REJOIN = 10
-    """Public: a process that has lost its member's data asks for a new place at the same URLs."""
+    """Public: a member that lost its data requests a new member ID for the same peer URLs."""
     TOKEN = 11
-    """Public, and answered by such a process alone: proves that it listens at these URLs."""
+    """Public, and served only by a rejoining process: proves that it listens at its peer URLs."""
     PROBE = 12
     """Public: returns the state of the process and compares histories (`membership.proto`)."""
     REPLACE = 13
     """A member with corrupt data requests that the leader replace it with a learner."""
     ARCHIVE_FLAGS = 14
-    """Returns the archive settings that the member's flags ask for (`archive.proto`)."""
+    """Returns the archive settings from the member's flags (`archive.proto`)."""
     ARCHIVE_STATUS = 15
     """Returns the leader's archive status."""
 
 
 class Reason(IntEnum):
-    """Why a hello is refused."""
+    """Why a handshake was rejected."""
 
     PROTOCOL = 1
-    """The other member speaks another protocol, or needs a newer release."""
+    """The protocol versions differ, or the cluster requires a newer rusd version."""
     CLUSTER_MISMATCH = 2
     WRONG_MEMBER = 3
-    """The hello is for another member."""
+    """The hello is addressed to a different member ID."""
     REMOVED = 4
-    """The member that dials was removed from the cluster."""
+    """The dialing member has been removed from the cluster."""
     UNKNOWN_MEMBER = 5
     PURPOSE = 6
     BUSY = 7
-    """The other member has reached a limit, or stops."""
+    """The dialed member has reached a connection limit, or is starting or shutting down."""
     CERTIFICATE = 8
-    """The other member does not accept the certificate of the one that dials."""
+    """The dialed member does not accept the dialing member's certificate."""
     HISTORY_CONFLICT = 9
     """The two members have committed different entries (`rusd.raft.history`)."""
 
 
 BULK_KINDS: Final = frozenset((MessageKind.APPEND, MessageKind.SNAPSHOT, MessageKind.PROPOSE))
-"""Kinds of messages for BULK connections; all others use CONTROL. Each connection keeps the order
-of its messages, and heartbeats, votes and acknowledgements can overtake appends.
+"""Raft message types that are sent on the BULK connection. All others use CONTROL. Each connection
+preserves order, so heartbeats, votes and acknowledgements can overtake appends.
 """
 
 
 @dataclass(frozen=True, slots=True)
 class Hello:
-    """The first frame of the side that dials. With purpose ASK all ids are 0."""
+    """The handshake request, which is the dialing side's first frame. Non-members send 0 for all
+    IDs.
+    """
 
     purpose: int
     cluster: int = 0
@@ -153,14 +161,14 @@ class Hello:
     peer_urls: tuple[str, ...] = ()
     protocol: int = PROTOCOL
     level: int = LEVEL
-    """The highest feature level that the member knows."""
+    """The highest feature level that the sender supports."""
     position: Position = field(default_factory=Position)
-    """The member's last committed entry."""
+    """The position of the sender's last committed entry."""
 
 
 @dataclass(frozen=True, slots=True)
 class Welcome:
-    """The answer that accepts a hello: cluster and id of the member that was dialed."""
+    """The response that accepts a hello, with the dialed member's cluster ID and member ID."""
 
     cluster: int
     member: int
@@ -182,7 +190,7 @@ class CommittedHistory(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call of a method. The caller waits `timeout` seconds for the answer."""
+    """A peer RPC request. The caller waits `timeout` seconds for the response."""
 
     number: int
     method: int
@@ -192,7 +200,7 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The answer to the call of the same number: `body`, or, if it failed, `error`."""
+    """The response to the RPC with the same `number`: `body` on success, or `error` on failure."""
 
     number: int
     body: bytes = b""
@@ -202,11 +210,11 @@ class Answer:
 # Frames
 
 Frames = Iterator[tuple[int, memoryview]]
-"""Kind and payload of each frame."""
+"""An iterator over the (kind, payload) of received frames."""
 
 
 def frame(kind: int, payload: bytes = b"") -> bytes:
-    """One frame."""
+    """Encodes a frame with the given kind and payload."""
     return _pack_head(len(payload), kind) + payload
 
 
@@ -217,44 +225,59 @@ LEND: Final = frame(FrameKind.LEND)
 
 _TLS_RECORD: Final = b"\x16\x03"
 """First bytes of a TLS handshake (RFC 8446 section 5.1)."""
+_HTTP_REQUEST_PREFIXES: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PRI ")
+"""First four bytes of common HTTP/1.1 requests, and of the HTTP/2 preface."""
+_ETCD_HINT: Final = "if the peer is etcd, note that etcd and rusd members cannot share a cluster"
+
+
+def _describe_oversized_frame(start: bytes, length: int) -> str:
+    """Explains a frame over the size limit, whose first bytes often belong to another protocol."""
+    if start.startswith(_TLS_RECORD):
+        return "received a TLS handshake on a peer URL without TLS"
+    if start.startswith(_HTTP_REQUEST_PREFIXES):
+        return f"received an HTTP request on the peer port; {_ETCD_HINT}"
+    if start.startswith(b"HTTP"):
+        return f"received an HTTP response, so this is not a rusd peer URL; {_ETCD_HINT}"
+    return f"a frame of {length} bytes exceeds the size limit"
 
 
 class FrameReader:
-    """Cuts the bytes of a connection into frames.
+    """Splits a connection's byte stream into frames.
 
-    `limit` is the largest payload, in bytes; it may be changed between two frames. A frame that is
-    not whole takes memory only for the bytes that have arrived, however small the pieces were.
+    `limit` is the maximum payload size in bytes, and may be changed between frames. An incomplete
+    frame uses memory only for the bytes received so far, however small the chunks were.
     """
 
     def __init__(self, limit: int) -> None:
         self.limit = limit
         self._chunks: list[bytes] = []
-        self._joined_chunks = 0  # the first chunks, each joined from many small ones
-        self._position = 0  # in the first chunk: the bytes before it are done
+        self._joined_chunks = 0  # leading chunks that were joined from small ones
+        self._position = 0  # offset of the first unconsumed byte in the first chunk
         self.size = 0
-        """Bytes that wait, of whole frames and of an incomplete one."""
+        """Number of buffered bytes that have not been yielded yet."""
         self._needed = HEAD_BYTES
 
     def feed(self, data: bytes) -> None:
-        """Add bytes that have arrived."""
+        """Appends received bytes to the buffer."""
         self._chunks.append(data)
         self.size += len(data)
 
     @property
     def is_ready(self) -> bool:
-        """Whether `frames` has work to do: a whole frame, or the head of one."""
+        """Whether `frames` can make progress, because a frame or a frame header is complete."""
         return self.size >= self._needed
 
     @property
     def awaited(self) -> int:
-        """Size of the incomplete frame in bytes; while its head is incomplete, the head's size."""
+        """Total size of the incomplete frame, or the header size while its header is incomplete."""
         return self._needed
 
     def frames(self, seconds: float = inf) -> Frames:
-        """Yield kind and payload of whole frames for about so many seconds; at least one frame, if
-        there is one. The frames that are left come with the next call.
+        """Yields the kind and payload of complete frames for about `seconds`, and at least one if
+        there is any.
 
-        Raises PeerProtocolError for a payload over the limit.
+        Remaining frames are yielded by the next call. Raises PeerProtocolError if a payload exceeds
+        the limit.
         """
         if self.size < self._needed:
             self._join_small()
@@ -264,9 +287,8 @@ class FrameReader:
             data = self._joined()
             length, kind = _unpack_head(data, self._position)
             if length > self.limit:
-                if data.startswith(_TLS_RECORD, self._position):
-                    raise PeerProtocolError("TLS on a peer URL without TLS")
-                raise PeerProtocolError(f"a frame of {length} bytes, over the limit")
+                header = data[self._position : self._position + HEAD_BYTES]
+                raise PeerProtocolError(_describe_oversized_frame(header, length))
             size = HEAD_BYTES + length
             if self.size < size:
                 self._needed = size
@@ -288,20 +310,20 @@ class FrameReader:
                     return
 
     def rest(self) -> bytes:
-        """Remove and return the bytes after the frames yielded so far."""
+        """Removes and returns the bytes that have not been yielded as frames."""
         data = self._joined()[self._position :] if self._chunks else b""
         self.clear()
         return data
 
     def clear(self) -> None:
-        """Drop the bytes after the frames yielded so far."""
+        """Drops the bytes that have not been yielded as frames."""
         self._chunks.clear()
         self._joined_chunks = self._position = self.size = 0
         self._needed = HEAD_BYTES
 
     def _join_small(self) -> None:
-        """Join the chunks of a large frame when there are many: chunks of one byte each would take
-        forty times the memory.
+        """Joins a large frame's chunks when there are many. One-byte chunks would use 40 times the
+        memory.
         """
         first = self._joined_chunks
         if len(self._chunks) - first > _LOOSE_CHUNKS:
@@ -318,7 +340,7 @@ class FrameReader:
         return chunks[0]
 
 
-# Hellos
+# Handshake
 
 
 def encode_position(position: Position) -> pb.Position:
@@ -327,12 +349,12 @@ def encode_position(position: Position) -> pb.Position:
 
 
 def decode_position(message: pb.Position) -> Position:
-    """Reverses `encode_position`."""
+    """Converts a protobuf position to a `Position`."""
     return Position(message.index, message.epoch, message.incarnation)
 
 
 def encode_hello(hello: Hello) -> bytes:
-    """The frame of a hello."""
+    """Encodes a HELLO frame."""
     message = pb.Hello(
         magic=MAGIC,
         protocol=hello.protocol,
@@ -349,13 +371,13 @@ def encode_hello(hello: Hello) -> bytes:
 
 
 def decode_hello(kind: int, payload: memoryview) -> Hello:
-    """Read the first frame of a connection. Raises PeerProtocolError when it is no hello."""
+    """Decodes a connection's first frame. Raises PeerProtocolError if it is not a valid hello."""
     try:
         message = _decoded(pb.Hello, payload)
     except PeerProtocolError:
         message = None
     if kind != FrameKind.HELLO or message is None or message.magic != MAGIC:
-        raise PeerProtocolError("no hello of a member")
+        raise PeerProtocolError("the first frame is not a rusd peer handshake")
     return Hello(
         message.purpose,
         message.cluster,
@@ -370,7 +392,7 @@ def decode_hello(kind: int, payload: memoryview) -> Hello:
 
 
 def encode_welcome(welcome: Welcome) -> bytes:
-    """The frame that accepts a hello."""
+    """Encodes the WELCOME frame that accepts a hello."""
     message = pb.Welcome(
         protocol=welcome.protocol,
         version=welcome.version,
@@ -383,7 +405,7 @@ def encode_welcome(welcome: Welcome) -> bytes:
 
 
 def encode_refusal(refusal: RefusedError) -> bytes:
-    """The frame that refuses a hello."""
+    """Encodes the REFUSED frame that rejects a hello."""
     message = pb.Refusal(reason=refusal.reason, text=str(refusal))
     return frame(FrameKind.REFUSED, message.SerializeToString())
 
@@ -391,13 +413,16 @@ def encode_refusal(refusal: RefusedError) -> bytes:
 NOT_ACCEPTED: Final = encode_refusal(
     RefusedError(Reason.CERTIFICATE, "remote error: tls: bad certificate")
 )
-"""Takes the place of the alert that ends a TLS handshake."""
+"""The frame sent instead of a TLS alert when a peer's certificate is rejected after the
+handshake.
+"""
 
 
 def check_peer(other: Hello | Welcome, purpose: int, expected: int, level: int) -> None:
-    """Raises RefusedError when the other side speaks another protocol, does not know the cluster's
-    feature level, or is of another cluster than the expected one. The cluster does not matter for
-    ASK.
+    """Raises HandshakeRejectedError if the other side is incompatible with this cluster.
+
+    It must use the same protocol version, support the feature level `level`, and have the cluster
+    ID `expected`. The cluster ID is not checked for non-member connections.
     """
     if other.protocol != PROTOCOL:
         text = f"peer protocol {other.protocol} instead of {PROTOCOL}"
@@ -422,17 +447,21 @@ def check_history(history: CommittedHistory | None, other: Position) -> None:
 
 
 def decode_refusal(payload: memoryview) -> RefusedError:
-    """Read the payload of a REFUSED frame."""
+    """Decodes the payload of a REFUSED frame into the error to raise."""
     message = _decoded(pb.Refusal, payload)
     return RefusedError(message.reason, message.text)
 
 
 def decode_welcome(kind: int, payload: memoryview) -> Welcome:
-    """Read the answer to a hello. Raises RefusedError when it is a refusal."""
+    """Decodes the response to a hello.
+
+    Raises HandshakeRejectedError for a REFUSED frame, and PeerProtocolError for anything else but a
+    valid WELCOME.
+    """
     if kind == FrameKind.REFUSED:
         raise decode_refusal(payload)
     if kind != FrameKind.WELCOME:
-        raise PeerProtocolError("no answer of a member")
+        raise PeerProtocolError("the response is not a rusd peer handshake")
     message = _decoded(pb.Welcome, payload)
     return Welcome(
         message.cluster,
@@ -448,7 +477,7 @@ def decode_welcome(kind: int, payload: memoryview) -> Welcome:
 
 
 def encode_message(message: Message) -> list[bytes]:
-    """The frame of a Raft message, in pieces, so that large data is not copied."""
+    """Encodes a Raft message as a MESSAGE frame, in chunks so that large entries are not copied."""
     encoded = pb.Message(
         kind=message.kind,
         to=message.to,
@@ -491,20 +520,21 @@ _ENTRY_KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 
 def decode_message(payload: memoryview) -> Message:
-    """Read the payload of a MESSAGE frame.
+    """Decodes the payload of a MESSAGE frame into a Raft message.
 
-    Raises PeerProtocolError for invalid bytes, an unknown kind, or a number out of range.
+    Raises PeerProtocolError for invalid bytes, an unknown message type, or a term or index out of
+    range.
     """
     if len(payload) < _LENGTH_BYTES:
-        raise PeerProtocolError("a message without a head")
+        raise PeerProtocolError("truncated Raft message")
     length = _unpack_length(payload)[0]
     if length > min(len(payload) - _LENGTH_BYTES, MAX_MESSAGE_HEAD_BYTES):
-        raise PeerProtocolError(f"a message with a head of {length} bytes")
+        raise PeerProtocolError(f"invalid Raft message header length {length}")
     end = _LENGTH_BYTES + length
     encoded = _decoded(pb.Message, payload[_LENGTH_BYTES:end])
     entries = encoded.entries
     if len(entries) > MAX_MESSAGE_ENTRIES:
-        raise PeerProtocolError(f"a message of {len(entries)} entries")
+        raise PeerProtocolError(f"too many entries in a Raft message: {len(entries)}")
     data = payload[end:]
     kind = _KINDS.get(encoded.kind)
     if kind is None:
@@ -544,7 +574,7 @@ def _decode_entries(encoded: Sequence[pb.Entry], data: memoryview) -> tuple[Entr
         entries.append(Entry(term, index, bytes(data[start:end]), kind))
         start = end
     if start != len(data):
-        raise PeerProtocolError("data and the sizes of entries do not agree")
+        raise PeerProtocolError("entry sizes do not match the length of the data")
     return tuple(entries)
 
 
@@ -561,11 +591,11 @@ def _decode_snapshot(encoded: pb.Snapshot) -> Snapshot:
     return Snapshot(encoded.index, encoded.term, conf)
 
 
-# Calls
+# RPCs
 
 
 def encode_call(call: Call) -> bytes:
-    """The frame of a call."""
+    """Encodes an RPC request as a CALL frame."""
     message = pb.Call(
         number=call.number,
         method=call.method,
@@ -576,13 +606,13 @@ def encode_call(call: Call) -> bytes:
 
 
 def decode_call(payload: memoryview) -> Call:
-    """Read the payload of a CALL frame."""
+    """Decodes the payload of a CALL frame. Raises PeerProtocolError if it is invalid."""
     message = _decoded(pb.Call, payload)
     return Call(message.number, message.method, message.timeout_ms / 1000, message.body)
 
 
 def encode_answer(answer: Answer) -> bytes:
-    """The frame of an answer."""
+    """Encodes an RPC response as an ANSWER frame."""
     message = pb.Answer(
         number=answer.number,
         failed=answer.error is not None,
@@ -593,7 +623,7 @@ def encode_answer(answer: Answer) -> bytes:
 
 
 def decode_answer(payload: memoryview) -> Answer:
-    """Read the payload of an ANSWER frame."""
+    """Decodes the payload of an ANSWER frame. Raises PeerProtocolError if it is invalid."""
     message = _decoded(pb.Answer, payload)
     return Answer(message.number, message.body, message.error if message.failed else None)
 
@@ -605,4 +635,4 @@ def _decoded(kind: type[_Decoded], payload: memoryview) -> _Decoded:
     try:
         return kind.FromString(bytes(payload))
     except DecodeError:
-        raise PeerProtocolError(f"bytes that are no {kind.__name__}") from None
+        raise PeerProtocolError(f"cannot decode the payload as {kind.__name__}") from None

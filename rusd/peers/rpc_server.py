@@ -1,4 +1,4 @@
-"""Answers the calls of other members, and of processes that are no members."""
+"""Handles incoming peer RPCs from other members and from non-members."""
 
 import asyncio
 from collections import deque
@@ -11,34 +11,37 @@ from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import Answer, Call, encode_answer
 
 Handler = Callable[[int, bytes], Awaitable[bytes]]
-"""Gets the calling member (0 for a process that is no member) and the call's body, and returns the
-answer's body.
+"""An RPC handler. It takes the caller's member ID (0 for a non-member) and the request body, and
+returns the response body.
 """
 
 
 @dataclass(slots=True, eq=False)
 class Answering:
-    """The calls on one connection that have no answer yet.
+    """Runs the RPCs received on one connection, with limits on concurrency and memory.
 
-    At most `most` calls, with a limited number of bytes, run at a time. Further calls wait, because
-    the caller may have given up some of those that still run here. When the waiting calls reach the
-    same limits, the connection is not read. Calls also wait when too many begin at once.
+    At most `max_calls` calls, with a bounded total size, run at a time. Further calls are queued,
+    because the caller may have abandoned some that are still running here. When the queue reaches
+    the same limits, reading from the connection pauses. Calls are also queued when too many start
+    in one event loop iteration.
     """
 
     local: Local
     running: set[asyncio.Task[None]]
-    """The calls on all connections that are being answered."""
+    """The running RPC tasks of all connections."""
     connection: Connection
     member: int
     most: int
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
     _bytes: int = 0
     _waiting: deque[tuple[Call, Handler, float]] = field(default_factory=deque)
-    """Waiting calls, each with the loop time of its arrival."""
+    """Queued calls, each with its handler and the event loop time of its arrival."""
     _waiting_bytes: int = 0
 
     def answer(self, call: Call, handler: Handler | None) -> None:
-        """Answers a call with its handler; without one, with an error, at the next flush."""
+        """Starts or queues a call. If `handler` is None, an error response is sent with the next
+        flush.
+        """
         if handler is None:
             self._send(Answer(call.number, error=f"unknown method {call.method}"))
         elif self._waiting or not self._has_place or not self.local.turns.may_begin():
@@ -53,7 +56,7 @@ class Answering:
 
     @property
     def _has_place(self) -> bool:
-        """Whether another call may run beside those that do."""
+        """Whether another call may run without exceeding the limits."""
         return not self._is_full(len(self.tasks), self._bytes)
 
     def _is_full(self, calls: int, size: int) -> bool:
@@ -74,14 +77,14 @@ class Answering:
             self.local.turns.wait_to_begin(self)
 
     def handle_next(self) -> bool:
-        """Begin the call that has waited longest. Returns whether another can begin now."""
+        """Starts the oldest queued call. Returns whether another one can start now."""
         if not self._waiting or not self._has_place:
             return False
         was_full = self._is_full(len(self._waiting), self._waiting_bytes)
         call, handler, since = self._waiting.popleft()
         self._waiting_bytes -= len(call.body)
         left = call.timeout - (asyncio.get_running_loop().time() - since)
-        if left > 0:  # else the caller waits no longer
+        if left > 0:  # otherwise the caller has already timed out
             self._start(replace(call, timeout=left), handler)
         if was_full and not self._is_full(len(self._waiting), self._waiting_bytes):
             self.connection.resume()
@@ -109,11 +112,11 @@ class Answering:
     def _send(self, answer: Answer) -> None:
         frame = encode_answer(answer)
         if len(frame) > self.local.limits.max_control_frame_bytes:
-            frame = encode_answer(Answer(answer.number, error="the answer is too large"))
+            frame = encode_answer(Answer(answer.number, error="the response is too large"))
         self.connection.put(frame)
 
     def cancel(self) -> None:
-        """Ends all calls: the connection is gone."""
+        """Cancels all running and queued calls after the connection has closed."""
         self._waiting.clear()
         for task in self.tasks:
             task.cancel()

@@ -1,4 +1,4 @@
-"""Counters of the traffic between this member and another one."""
+"""Per-peer traffic counters, for the network metrics."""
 
 from dataclasses import dataclass, field
 from typing import Final
@@ -10,14 +10,14 @@ _ROUND_TRIPS: Final = exponential(0.0001, 2, 16)
 
 @dataclass(slots=True)
 class Traffic:
-    """Counters for all connections with one member, past ones included."""
+    """Cumulative counters for all current and past connections with one member."""
 
     sent: int = 0
-    """Bytes, without snapshots."""
+    """Bytes sent to the member, excluding snapshots."""
     received: int = 0
     dropped: int = 0
-    """Messages to the member that could not be sent."""
+    """Raft messages to the member that were dropped because they could not be sent."""
     losses: int = 0
-    """How often the connection to the member was lost."""
+    """Number of times that the connection to the member was lost."""
     round_trips: Histogram = field(default_factory=lambda: Histogram(_ROUND_TRIPS))
-    """Seconds from a ping to its answer."""
+    """Histogram of ping round-trip times, in seconds."""

@@ -1,17 +1,17 @@
-"""The transport between members: Raft messages, calls and streams over TCP on the peer URLs.
+"""The peer transport: Raft messages, RPCs and byte streams over TCP on the peer URLs.
 
-Each member dials each other member: with one connection for messages that must not wait (CONTROL),
-one for messages with entries (BULK), and one for each stream. CONTROL and BULK are called lanes.
-The transport promises:
+Each member keeps two persistent connections, called links, to every other member: CONTROL for
+latency-sensitive messages, and BULK for messages with log entries. Each byte stream gets its own
+connection. The transport guarantees the following:
 
-* The messages of one lane to one member arrive in order, or are lost.
-* A member that cannot be reached costs bounded memory and no time.
-* A connection is used only after its hello has shown the right cluster, ids and version, and a
-  history that does not conflict with this member's.
-* A connection that carries invalid bytes, or nothing, is closed, and harms no other one.
+* Messages on one link are delivered in order, or are lost.
+* An unreachable member costs bounded memory and never blocks the sender.
+* A connection is used only after its handshake has shown the right cluster ID, member IDs and
+  version, and a history that does not conflict with this member's.
+* A connection that sends invalid data or stays silent is closed, without affecting the others.
 
-A member that cannot be dialed, but dials, opens connections for the others to use when they ask for
-them (LEND). They go on dialing it, and prefer that way.
+If a member can dial others but cannot be dialed, they request reverse connections from it (LEND).
+They keep dialing it, and prefer a direct connection.
 """
 
 import asyncio
@@ -36,7 +36,9 @@ from rusd.wire.listener import Listener, Share, Wrap, accepting
 
 
 class Peers:
-    """The other members, seen from this one. Make and use it inside the event loop."""
+    """Exchanges Raft messages, RPCs and streams with the other members. Create and use it on the
+    event loop.
+    """
 
     def __init__(
         self,
@@ -57,14 +59,21 @@ class Peers:
         history: CommittedHistory | None = None,
         on_contact: Callable[[tuple[str, ...]], None] = lambda _: None,
     ) -> None:
-        """`receive` gets all messages that arrived together on a connection. `unreachable` gets the
-        id of a member to which messages were dropped or may be lost, at most once in each turn of
-        the loop. `on_removed` is called when another member says that this one was removed from the
-        cluster, `on_connect` with a member that can be reached now, `on_end` with one whose process
-        has ended. `peer_urls` are this member's own; `secure` dials https URLs.
-        `source` is the own IP address to dial from; `level` the highest feature level that this
-        member knows. The handshake compares other members' positions with `history`. `on_contact`
-        gets the peer URLs of each member whose hello is rejected.
+        """Creates the transport. It accepts connections only after `listen` is called.
+
+        * `receive` is called with each batch of Raft messages that arrived together on a
+          connection.
+        * `unreachable` is called with the ID of a member to which messages were or may have been
+          lost, at most once per event loop iteration.
+        * `on_removed` is called when another member reports that this one was removed from the
+          cluster.
+        * `on_connect` is called with a member that has become reachable, and `on_end` with one
+          whose process has exited.
+        * `peer_urls` are this member's advertised URLs. `secure` dials https URLs, and `source` is
+          the local IP address to dial from.
+        * `level` is the highest feature level that this member supports.
+        * `history` is the committed log with which the handshake compares other members' positions.
+        * `on_contact` is called with the peer URLs of each member whose hello is rejected.
         """
         self._unreachable = unreachable
         self._on_removed = on_removed
@@ -90,13 +99,16 @@ class Peers:
         self._acceptor = Acceptor(self._local, receive, self._arrived, self._left)
         self._peers: dict[int, Peer] = {}
         self._visitors: set[int] = set()
-        """Members that have connected to this one although it does not know them yet. Messages are
-        sent to them as to the others."""
+        """Connected members that are not in the local membership yet. Messages are sent to them as
+        to any other member.
+        """
         self._leaving = Tasks()
         self._listeners: list[Listener] = []
         self._unreported: dict[int, None] = {}
         self.is_undialed = False
-        """Whether this member has reached others for a while that cannot dial it."""
+        """Whether members that this one can reach have been unable to dial it for over
+        `read_timeout`.
+        """
         self._undialed_since = inf
         self._stopped = False
         self._checked = self._loop.time()
@@ -111,10 +123,10 @@ class Peers:
         plain: bool = False,
         share: Share | None = None,
     ) -> None:
-        """Accept connections on an IP address; port 0 takes a free port. Raises OSError when the
-        address cannot be bound.
+        """Starts accepting peer connections on an address. Port 0 picks a free port.
 
-        With `secure`, connections need TLS; with `plain` as well, both kinds are accepted.
+        With `secure`, connections must use TLS, unless `plain` also allows plaintext. Raises
+        OSError if the address cannot be bound.
         """
         make = accepting(self._acceptor.make, secure, plain, self._limits.hello_timeout)
         listener = Listener(host, port, make, share)
@@ -127,14 +139,14 @@ class Peers:
         return [listener.address for listener in self._listeners]
 
     def update(self, members: Mapping[int, Sequence[str]], removed: Collection[int]) -> None:
-        """Set the other members with their peer URLs, and the ids of removed members.
+        """Sets the other members' peer URLs, by member ID, and the IDs of removed members.
 
-        Connects to new members, and closes the connections of members that are gone. A connection
-        to a member with new URLs stays: the member may not have moved yet.
+        Connects to new members and disconnects from those that have left. A connection to a member
+        whose URLs changed stays open, because the member may not have moved yet.
         """
         stay = self._visitors.difference(removed)
         for member in [m for m in self._peers if m not in members and m not in stay]:
-            self._close(self._peers.pop(member), "no member any more")
+            self._close(self._peers.pop(member), "no longer a cluster member")
         for member, urls in members.items():
             if member in self._peers:
                 self._peers[member].move(urls)
@@ -155,19 +167,21 @@ class Peers:
                     lane.connection.abort(reason)
 
     def need(self, level: int) -> None:
-        """Set the cluster's feature level: members that do not know it are refused."""
+        """Sets the cluster's feature level. Members that do not support it are rejected."""
         self._local.needed = level
 
     def level_of(self, member: int) -> int | None:
-        """The highest feature level that a member knows; None while it is not connected."""
+        """Returns the highest feature level that a member supports, or None if it is not
+        connected.
+        """
         return self._local.levels.get(member) if self.active_since(member) is not None else None
 
     def advertise(self, peer_urls: Sequence[str]) -> None:
-        """Set this member's own peer URLs, which its hellos tell the other members."""
+        """Sets the peer URLs that this member advertises in its handshakes."""
         self._local.peer_urls = tuple(peer_urls)
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Send each message to its member, or drop it when that is not possible; never waits."""
+        """Sends Raft messages without blocking. A message that cannot be queued is dropped."""
         touched: dict[Connection, None] = {}
         for message in messages:
             peer = self._peers.get(message.to)
@@ -184,18 +198,21 @@ class Peers:
             connection.flush()
 
     def serve(self, method: int, handler: Handler, *, public: bool = False) -> None:
-        """Answer calls of `method`: `handler(member, body)` gives the answer's body, or raises
-        PeerCallError. A public method also answers calls of `ask`, which come as member 0.
+        """Registers the handler of an RPC method.
+
+        `handler(member, body)` returns the response body or raises PeerCallError. A public method
+        can also be called by non-members, which appear as member 0.
         """
         self._acceptor.methods[method] = handler
         if public:
             self._acceptor.public.add(method)
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
-        """Call a method of a member.
+        """Calls an RPC method on a member, and returns the response body.
 
-        Raises PeerCallError with the member's error, PeerUnreachableError when the member cannot be
-        reached or is lost (it may have acted on the call), TimeoutError after `timeout` seconds.
+        Raises PeerCallError if the member returns an error, TimeoutError after `timeout` seconds,
+        and PeerUnreachableError if the member is unreachable or the connection is lost. In the last
+        two cases the call may have been executed.
         """
         peer = self._peers.get(member)
         if peer is None:
@@ -203,16 +220,17 @@ class Peers:
         return await peer.call(method, body, timeout)
 
     def accept(self, purpose: int, handler: StreamHandler) -> None:
-        """Accept streams of a purpose: each one runs `handler(member, reader, writer)`, and is
-        closed when that returns. The handler is cancelled when the member leaves the cluster, or
-        when this one stops.
+        """Registers the handler for inbound byte streams of a connection type.
+
+        Each stream runs `handler(member, reader, writer)`, and is closed when that returns. The
+        handler is cancelled if the member leaves the cluster or the transport stops.
         """
         self._acceptor.streams[purpose] = handler
 
     async def open(
         self, member: int, purpose: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
-        """Open a stream to a member. Time-outs on the stream are the caller's task.
+        """Opens a byte stream to a member. The caller must apply its own timeouts to the stream.
 
         Raises PeerUnreachableError.
         """
@@ -223,23 +241,25 @@ class Peers:
 
     @property
     def urls(self) -> list[str]:
-        """The peer URLs of the other members, also of those that only their own hellos told of."""
+        """The peer URLs of the other members, including URLs learned only from their handshakes."""
         places = [place for peer in self._peers.values() for place in peer.places]
         return list(dict.fromkeys(url for url, _ in places))
 
     @property
     def traffic(self) -> dict[int, Traffic]:
-        """Counters of the traffic with each other member, by member."""
+        """Traffic counters for each other member, by member ID."""
         return {member: self._local.traffic[member] for member in self._peers}
 
     def unsent(self, member: int) -> int:
-        """Bytes that wait to be sent to a member."""
+        """Returns the number of bytes queued for sending to a member."""
         peer = self._peers[member]
         connections = (peer.control.connection, peer.bulk.connection)
         return sum(connection.unsent for connection in connections if connection is not None)
 
     def active_since(self, member: int) -> float | None:
-        """Loop time since which messages pass both ways; None when they do not."""
+        """Returns the event loop time since which a member has been connected in both directions,
+        or None.
+        """
         peer = self._peers.get(member)
         if peer is None:
             return None
@@ -247,7 +267,7 @@ class Peers:
         return None if None in ways else max(since for since in ways if since is not None)
 
     async def stop(self) -> None:
-        """Close all connections. Messages already sent have a second to leave this member."""
+        """Closes all connections, allowing one second for queued messages to be sent."""
         if self._stopped:
             return
         self._stopped = True
@@ -255,7 +275,7 @@ class Peers:
         for listener in self._listeners:
             listener.close()
         for peer in self._peers.values():
-            self._close(peer, "this member stops")
+            self._close(peer, "this member is shutting down")
         self._peers.clear()
         self._visitors.clear()
         await self._acceptor.stop()
@@ -263,7 +283,7 @@ class Peers:
         # More connections may have been accepted meanwhile.
         while connections := list(self._local.connections):
             for connection in connections:
-                connection.close("this member stops")
+                connection.close("this member is shutting down")
             await asyncio.gather(*[connection.gone.wait() for connection in connections])
 
     # -----------------------------------------------------------------------------------------
@@ -282,7 +302,9 @@ class Peers:
         if member in self._visitors:
             self._visitors.discard(member)
             self._forget(member)
-            self._close(self._peers.pop(member), "the connection of this visitor was lost")
+            self._close(
+                self._peers.pop(member), "lost the inbound connection of this unknown member"
+            )
         elif member in self._peers:
             self._peers[member].left()
 
@@ -307,7 +329,7 @@ class Peers:
     def _check(self) -> None:
         interval = self._limits.ping_interval
         now = self._loop.time()
-        # After a pause of this process, silence on the connections is not the other members' fault.
+        # If this process was paused, the silence on its connections is not the peers' fault.
         late = now - self._checked > 3 * interval
         self._checked = now
         for connection in list(self._local.connections):
@@ -318,7 +340,9 @@ class Peers:
         self._timer = self._loop.call_later(interval, self._check)
 
     def _look_whether_dialed(self, now: float) -> None:
-        """Logs that this member reaches others which cannot dial it."""
+        """Updates `is_undialable`, and logs a warning when reachable members cannot dial
+        this one.
+        """
         reached = [member for member, peer in self._peers.items() if peer.control.since is not None]
         if all(map(self._acceptor.is_dialed_by, reached)):
             self._undialed_since = inf
@@ -328,7 +352,7 @@ class Peers:
         elif now - self._undialed_since > self._limits.read_timeout and not self.is_undialed:
             self.is_undialed = True
             self._local.log.warn(
-                "other members cannot dial this one: its peer URLs must lead to where it listens",
+                "other members cannot dial this one; check that its peer URLs reach its listeners",
                 **{
                     "initial-advertise-peer-urls": list(self._local.peer_urls),
                     "listens-at": [host_port(*address) for address in self.addresses],

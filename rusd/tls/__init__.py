@@ -1,1 +1,1 @@
-"""TLS between this member, its clients and other members: certificates, checks, connections."""
+"""TLS for client and peer connections: configuration, certificate checks and transports."""

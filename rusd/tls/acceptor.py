@@ -1,5 +1,6 @@
-"""The TLS handshakes of incoming connections. Each has a time limit, and their number is bounded.
-Failures are logged; of equal failures in quick succession only the first.
+"""Performs the TLS handshakes of inbound connections, with a timeout and a concurrency limit.
+
+Failures are logged, except for identical ones in quick succession.
 """
 
 import asyncio
@@ -25,14 +26,20 @@ _QUIET_SECONDS: Final = 60.0
 
 @dataclass(frozen=True, slots=True)
 class HandshakeLimits:
+    """Limits on inbound TLS handshakes."""
+
     seconds: float = 10.0
-    """From accepting a connection to the end of its handshake and of the checks after it."""
+    """Time allowed from accepting a connection until its handshake and certificate checks are
+    complete.
+    """
     pending: int = 1024
-    """Handshakes at a time; one more ends the oldest."""
+    """Maximum concurrent handshakes. Beyond this, the oldest one is aborted."""
 
 
 class Handshakes:
-    """Does the handshakes for one side's listeners, and hands over the accepted connections."""
+    """Performs TLS handshakes for the client or peer listeners, and passes verified
+    connections on.
+    """
 
     def __init__(
         self,
@@ -46,7 +53,8 @@ class Handshakes:
         self._side, self._contexts, self._admission = side, contexts, admission
         self._names_users, self._log, self._limits = names_users, log, limits
         self._pending: dict[TlsTransport, asyncio.TimerHandle] = {}
-        # A signature takes up to a few milliseconds, and hundreds of clients may ask at once.
+        # A signature takes up to a few milliseconds, and hundreds of clients may connect at the
+        # same time.
         self._rotation = Rotation(self._wake)
         self._woken = False
         self._checks = Tasks()
@@ -54,8 +62,10 @@ class Handshakes:
         self._unsaid = 0
 
     def wrap(self, factory: Factory, refusal: bytes = b"") -> Factory:
-        """A factory for a TCP listener; `factory` makes the protocols that run inside TLS. The
-        other end gets `refusal` when its certificate is not accepted: OpenSSL has no alert for it.
+        """Returns a protocol factory that runs the protocols from `factory` inside TLS.
+
+        `rejection` is sent to a peer whose certificate fails the checks after the handshake, when
+        OpenSSL can no longer send an alert.
         """
         shaken = partial(self._shaken, factory, refusal)
         return lambda: TlsTransport(
@@ -72,16 +82,17 @@ class Handshakes:
         self._rotation.serve()
 
     def stop(self) -> None:
+        """Aborts all pending handshakes."""
         for transport in list(self._pending):
-            self._reject(transport, "this member stops")
+            self._reject(transport, "this member is shutting down")
 
     def _arrived(self, transport: TlsTransport) -> None:
         transport.names_user = self._names_users
         self._pending[transport] = asyncio.get_running_loop().call_later(
-            self._limits.seconds, self._reject, transport, "tls: handshake not finished in time"
+            self._limits.seconds, self._reject, transport, "tls: handshake timed out"
         )
         if len(self._pending) > self._limits.pending:
-            self._reject(next(iter(self._pending)), "tls: too many handshakes at a time")
+            self._reject(next(iter(self._pending)), "tls: too many concurrent handshakes")
 
     def _shaken(
         self, factory: Factory, refusal: bytes, transport: TlsTransport, error: Exception | None
@@ -89,7 +100,7 @@ class Handshakes:
         if transport not in self._pending:
             return
         if error is not None:
-            # The error is not raised again: its traceback and this frame would refer to each other.
+            # Do not re-raise the error: its traceback would form a reference cycle with this frame.
             self._reject(transport, reason_of(error))
             return
         try:

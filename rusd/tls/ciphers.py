@@ -1,4 +1,4 @@
-"""Cipher suites: translates the names in etcd's flags, which are IANA's, to OpenSSL's."""
+"""Translates the IANA cipher suite names of `--cipher-suites` to OpenSSL's names."""
 
 from collections.abc import Sequence
 
@@ -34,22 +34,24 @@ _DEFAULT = "ECDHE+AESGCM:ECDHE+CHACHA20"
 _OF_TLS_1_3 = frozenset(
     ("TLS_AES_128_GCM_SHA256", "TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256")
 )
-"""Always on with TLS 1.3: as in Go, the flag cannot choose among them."""
+"""TLS 1.3 suites are always enabled. As in Go, `--cipher-suites` cannot restrict them."""
 _HTTP2 = frozenset(
     ("TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256", "TLS_ECDHE_ECDSA_WITH_AES_128_GCM_SHA256")
 )
-"""RFC 9113 section 9.2.2: a server of HTTP/2 over TLS 1.2 must have one of these."""
+"""An HTTP/2 server that uses TLS 1.2 must support one of these suites (RFC 9113 section 9.2.2)."""
 
 
 def check_suites(names: Sequence[str]) -> None:
-    """Raise TlsError, in etcd's words, for an unknown name."""
+    """Raises TlsError, with etcd's message, if a cipher suite name is unknown."""
     for name in names:
         if name not in _OPENSSL and name not in _OF_TLS_1_3:
             raise TlsError(f'unexpected TLS cipher suite "{name}"')
 
 
 def check_http2(names: Sequence[str]) -> None:
-    """Raise TlsError, in etcd's words, when `names` lacks the suites that HTTP/2 requires."""
+    """Raises TlsError, with etcd's message, if `names` lacks the cipher suites that HTTP/2
+    requires.
+    """
     if names and _HTTP2.isdisjoint(names):
         raise TlsError(
             "http2: TLSConfig.CipherSuites is missing an HTTP/2-required AES_128_GCM_SHA256 cipher "
@@ -59,6 +61,8 @@ def check_http2(names: Sequence[str]) -> None:
 
 
 def openssl_names(names: Sequence[str]) -> str:
-    """The suites of TLS 1.2 among `names`, or else the default ones, as a list for OpenSSL."""
+    """Returns an OpenSSL cipher list of the TLS 1.2 suites in `names`, or the default list if there
+    are none.
+    """
     chosen = [_OPENSSL[name] for name in names if name in _OPENSSL]
     return ":".join(dict.fromkeys(chosen)) or _DEFAULT

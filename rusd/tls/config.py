@@ -1,4 +1,4 @@
-"""The TLS flags, for each of the two sides: clients and other members."""
+"""Validates the TLS flags, and groups them by endpoint: client or peer."""
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
@@ -12,47 +12,55 @@ from rusd.tls.errors import TlsError
 
 @dataclass(frozen=True, slots=True)
 class Settings:
-    """TLS on the URLs of one side. File names are empty where there is none."""
+    """The TLS settings of the client endpoint or the peer endpoint. Unset file paths are empty."""
 
     side: str
-    """"client" or "peer": the kind of the other end."""
+    """Which endpoint these settings are for: "client" or "peer"."""
     cert_file: str
     key_file: str
     dial_cert_file: str
-    """Shown on outgoing connections; empty for `cert_file`."""
+    """The certificate presented on outbound connections. If empty, `cert_file` is used."""
     dial_key_file: str
     trusted_ca_file: str
-    """The authorities that may sign the other end's certificate; empty for the system's."""
+    """The CA bundle for verifying remote certificates. If empty, the system's CAs are used."""
     client_cert_auth: bool
     crl_file: str
     allowed_common_names: tuple[str, ...]
     allowed_hostnames: tuple[str, ...]
     checks_address: bool
-    """Whether a certificate that names hosts is accepted from those hosts only."""
+    """Whether a certificate's subject alternative names must match the address that it connects
+    from.
+    """
     cipher_suites: tuple[str, ...]
     min_version: str
     max_version: str
     self_signed: bool = False
-    """Made by --auto-tls or --peer-auto-tls: encrypts, but proves no identity."""
+    """Whether the certificate comes from `--auto-tls` or `--peer-auto-tls`, and so proves no
+    identity.
+    """
 
     @property
     def is_empty(self) -> bool:
-        """Whether there is neither a certificate nor a key to listen with."""
+        """Whether neither a server certificate nor a key is configured."""
         return not self.cert_file and not self.key_file
 
     @property
     def asks_certificate(self) -> bool:
-        """Whether the connecting side must show one: with a trusted CA file too, as in etcd."""
+        """Whether inbound connections must present a certificate. As in etcd, setting a trusted CA
+        file implies this.
+        """
         return self.client_cert_auth or bool(self.trusted_ca_file)
 
     @property
     def files(self) -> tuple[str, ...]:
-        """The files that SSL contexts are made from."""
+        """The certificate, key and CA files from which the SSL contexts are built."""
         files = (self.cert_file, self.key_file, self.dial_cert_file, self.dial_key_file)
         return tuple(file for file in (*files, self.trusted_ca_file) if file)
 
     def with_self_signed(self, certificate: str, key: str) -> "Settings":
-        """The same settings, with a certificate and key that this member has made."""
+        """Returns a copy of these settings that uses the given self-signed certificate and key
+        files.
+        """
         return replace(
             self,
             cert_file=certificate,
@@ -64,7 +72,7 @@ class Settings:
 
 
 def check(config: Config) -> None:
-    """Raise TlsError, in etcd's words, for TLS flags that cannot work."""
+    """Validates the TLS flags. Raises TlsError, with etcd's message, if they are inconsistent."""
     check_suites(config.cipher_suites)
     clients, peers = client_settings(config), peer_settings(config)
     for settings in (clients, peers):
@@ -97,7 +105,7 @@ def check(config: Config) -> None:
 
 
 def client_settings(config: Config) -> Settings:
-    """TLS of --listen-client-urls."""
+    """Returns the TLS settings for `--listen-client-urls`."""
     return Settings(
         "client",
         config.cert_file,
@@ -117,7 +125,7 @@ def client_settings(config: Config) -> Settings:
 
 
 def peer_settings(config: Config) -> Settings:
-    """TLS of --listen-peer-urls."""
+    """Returns the TLS settings for peer connections, inbound and outbound."""
     return Settings(
         "peer",
         config.peer_cert_file,
@@ -156,11 +164,12 @@ def _check(settings: Settings) -> None:
 
 
 def secure_urls(urls: Sequence[Url]) -> list[Url]:
+    """Returns the URLs that use TLS."""
     return [url for url in urls if url.is_secure]
 
 
 def plain_url_notices(settings: Settings, urls: Sequence[Url]) -> list[tuple[str, str]]:
-    """Warnings for URLs without TLS where TLS is configured, each with its URL."""
+    """Returns a (warning, URL) pair for each TLS setting that a plaintext URL ignores."""
     notices = []
     flag = "--client-cert-auth" if settings.side == "client" else "--peer-client-cert-auth"
     for url in urls:

@@ -1,4 +1,4 @@
-"""SSL contexts: the certificates, authorities, versions and cipher suites that OpenSSL uses."""
+"""Builds SSL contexts from the configured certificates, CAs, TLS versions and cipher suites."""
 
 import ssl
 from ssl import TLSVersion
@@ -15,12 +15,16 @@ _VERSIONS = {"TLS1.2": TLSVersion.TLSv1_2, "TLS1.3": TLSVersion.TLSv1_3}
 
 
 def server_context(settings: Settings, *, expired: bool = False) -> ssl.SSLContext:
-    """For incoming connections. Raises TlsError; `expired` allows an expired certificate."""
+    """Returns the SSL context for inbound connections.
+
+    Raises TlsError if the files are unusable, or if the certificate has expired and `expired` is
+    false.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     _restrict(context, settings)
-    # OpenSSL does not verify the certificate of a resumed session again. Without tickets, only
-    # sessions of TLS 1.2 can be resumed, and only with this context: when the files change, a new
-    # context replaces it. The checks after a handshake (`Admission`) cover resumed sessions too.
+    # OpenSSL does not re-verify the certificate of a resumed session. Without tickets, only TLS 1.2
+    # sessions can be resumed, and only with this context, which is replaced when the files change.
+    # The checks after the handshake (`PeerCertVerifier`) also cover resumed sessions.
     context.options |= ssl.OP_NO_TICKET | ssl.OP_CIPHER_SERVER_PREFERENCE
     context.num_tickets = 0
     if settings.side == "client":
@@ -33,7 +37,11 @@ def server_context(settings: Settings, *, expired: bool = False) -> ssl.SSLConte
 
 
 def dial_context(settings: Settings, *, expired: bool = False) -> ssl.SSLContext:
-    """For outgoing connections. Raises TlsError, as above."""
+    """Returns the SSL context for outbound connections.
+
+    Raises TlsError if the files are unusable, or if the certificate has expired and `expired` is
+    false.
+    """
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     _restrict(context, settings)
     context.hostname_checks_common_name = False
@@ -59,7 +67,7 @@ def _restrict(context: ssl.SSLContext, settings: Settings) -> None:
     except ssl.SSLError:
         suites = ",".join(settings.cipher_suites)
         raise TlsError(
-            f"--cipher-suites: {ssl.OPENSSL_VERSION} has none of them: {suites}"
+            f"--cipher-suites: {ssl.OPENSSL_VERSION} supports none of these cipher suites: {suites}"
         ) from None
 
 
@@ -70,14 +78,14 @@ def _load_pair(context: ssl.SSLContext, cert_file: str, key_file: str, expired: 
         if not expired:
             raise
     try:
-        # Without a password here, OpenSSL would ask for one at the terminal, and wait.
+        # Without a password callback, OpenSSL would block on a prompt at the terminal.
         context.load_cert_chain(cert_file, key_file, password=lambda: "")
     except (OSError, ValueError) as error:
         raise TlsError(f"{cert_file}, {key_file}: {error}") from None
 
 
 def _trust(context: ssl.SSLContext, file: str, purpose: ssl.Purpose) -> None:
-    # As in Go, every certificate in the file is trusted, even that of an intermediate authority.
+    # As in Go, every certificate in the file is a trust anchor, even an intermediate CA.
     context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN
     leave_purpose(context)
     if not file:

@@ -1,4 +1,4 @@
-"""Connections with TLS that this member makes to others."""
+"""Opens outbound TLS connections to other members."""
 
 import asyncio
 import ssl
@@ -11,16 +11,20 @@ from rusd.wire.address import connect, host_port, is_path
 
 
 class Dialing:
-    """Dials with the certificates that the files have at that time."""
+    """Dials TLS connections, using the current contents of the certificate files."""
 
     def __init__(
         self, contexts: Reloaded[ssl.SSLContext], admission: Admission, name: str = ""
     ) -> None:
-        """With a `name`, certificates must be valid for it, and not for the dialed host."""
+        """If `server_name` is given, certificates must be valid for it instead of for the dialed
+        host.
+        """
         self._contexts, self._admission, self._name = contexts, admission, name
 
     def expecting(self, name: str) -> "Dialing":
-        """The same files and checks, for certificates that are valid for `name`."""
+        """Returns a dialer with the same settings that requires certificates valid for
+        `server_name`.
+        """
         return Dialing(self._contexts, self._admission, name)
 
     async def connect(
@@ -31,15 +35,18 @@ class Dialing:
         address: str = "",
         source: str = "",
     ) -> None:
-        """Connect `protocol` to `host`, after verifying the certificate as the flags ask. `address`
-        is where the host is, if its name does not tell; `source` the own address. Raises OSError.
+        """Connects `protocol` to `host` over TLS, and verifies the server's certificate as
+        configured.
+
+        `address`, if given, is dialed instead of resolving `host`. `source` is the local address to
+        bind. Raises OSError.
         """
         loop = asyncio.get_running_loop()
-        # An error is a result too, not an exception: if the caller was cancelled, asyncio would log
-        # an exception that was never retrieved.
+        # Errors are set as results. If the caller were cancelled, asyncio would log an exception as
+        # never retrieved.
         end: asyncio.Future[Exception | None] = loop.create_future()
 
-        def shaken(_: TlsTransport, error: Exception | None) -> None:
+        def on_handshake_done(_: TlsTransport, error: Exception | None) -> None:
             if not end.done():
                 end.set_result(error)
 
@@ -48,14 +55,17 @@ class Dialing:
         address = address or host
         where = host_port(address, port)
         raw, transport = await connect(
-            lambda: TlsTransport(context, lambda _: None, shaken, name), address, port, source
+            lambda: TlsTransport(context, lambda _: None, on_handshake_done, name),
+            address,
+            port,
+            source,
         )
         try:
             error = await end
             if error is not None:
                 raise ConnectionError(f"{where}: {reason_of(error)}")
             if transport.is_closing():
-                raise ConnectionResetError(f"{where}: closed by the other side")
+                raise ConnectionResetError(f"{where}: closed by the remote peer")
             self._admission.check_names(transport.ssl)
         except BaseException:
             raw.abort()

@@ -1,6 +1,7 @@
-"""TLS of one side of a member: for its clients, or for other members.
+"""Sets up TLS for the client endpoint and the peer endpoint.
 
-`rusd.tls.config.check` has already checked the flags. The files are checked here.
+`rusd.tls.config.validate_tls_flags` has already validated the flags. This module loads and checks
+the files.
 """
 
 import ssl
@@ -29,12 +30,15 @@ from rusd.tls.self_signed import self_signed
 from rusd.tls.verify import Admission
 
 _PEERS_PENDING: Final = 64
-"""Handshakes at a time on the peer URLs. The bound is low, so that strangers cannot take all file
-descriptors that are kept for members."""
+"""Maximum concurrent handshakes on the peer URLs. It is low so that unauthenticated clients cannot
+use up the file descriptors reserved for peers.
+"""
 
 
 def open_clients(config: Config, log: Logger) -> Handshakes | None:
-    """None when all URLs for clients and metrics are plain. Raises TlsError."""
+    """Returns the TLS acceptor for the client and metrics URLs, or None if none uses TLS. Raises
+    TlsError.
+    """
     settings = client_settings(config)
     urls = (*config.listen_client_urls, *config.listen_metrics_urls)
     if config.auto_tls:
@@ -42,14 +46,17 @@ def open_clients(config: Config, log: Logger) -> Handshakes | None:
     _tell(settings, urls, log)
     if not secure_urls(urls):
         return None
-    if settings.dial_cert_file:  # never shown
+    if settings.dial_cert_file:  # validated, although it is never presented
         with suppress(ExpiredError):
             check_pair(settings.dial_cert_file, settings.dial_key_file)
     return _handshakes(settings, Admission(settings, log), log)
 
 
 def open_peers(config: Config, log: Logger) -> tuple[Handshakes | None, Dialing]:
-    """For listening, None when all peer URLs are plain; and for dialing. Raises TlsError."""
+    """Returns the TLS acceptor and dialer for peer connections. Raises TlsError.
+
+    The acceptor is None if no peer listen URL uses TLS.
+    """
     settings = peer_settings(config)
     urls = config.listen_peer_urls
     if config.peer_auto_tls:
@@ -99,12 +106,12 @@ def _made(settings: Settings, config: Config, urls: Sequence[Url], log: Logger) 
 
 
 def _tell(settings: Settings, urls: Sequence[Url], log: Logger) -> None:
-    """Warn of TLS settings that have no effect."""
+    """Logs a warning for each TLS setting that has no effect."""
     for notice, url in plain_url_notices(settings, urls):
         log.warn(notice, **{f"{settings.side}-url": url})
     named = settings.allowed_common_names or settings.allowed_hostnames or settings.crl_file
     if named and not settings.asks_certificate:
         log.warn(
-            f"no certificate is asked of a {settings.side}, so the names that it may have and the "
-            "list of revoked ones do nothing; a trusted CA file is missing"
+            f"{settings.side} certificates are not required, so the allowed names and the CRL have "
+            "no effect; set a trusted CA file"
         )

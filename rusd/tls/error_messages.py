@@ -1,9 +1,10 @@
-"""Handshake errors in words that help an operator who reads the log."""
+"""Formats TLS errors for the log, in wording close to Go's and etcd's."""
 
 import ssl
 
 
 def reason_of(error: Exception) -> str:
+    """Returns a readable description of a TLS handshake or connection error."""
     if not isinstance(error, ssl.SSLError):
         return str(error) or type(error).__name__
     if isinstance(error, ssl.SSLCertVerificationError):

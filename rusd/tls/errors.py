@@ -1,11 +1,13 @@
-"""The error of a TLS configuration."""
+"""Errors raised for an unusable TLS configuration."""
 
 from rusd.config import ConfigError
 
 
 class TlsError(ConfigError):
-    """TLS cannot work as configured; the text names the file or the flag."""
+    """The TLS configuration is unusable. The message names the file or flag."""
 
 
 class ExpiredError(TlsError):
-    """A certificate of this member has expired. It can be shown, but other ends will refuse it."""
+    """One of this member's own certificates has expired. It can be presented, but verifiers will
+    reject it.
+    """

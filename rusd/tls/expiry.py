@@ -1,4 +1,4 @@
-"""Tells in time when a certificate of this member ends."""
+"""Warns before this member's certificates expire."""
 
 import asyncio
 from collections.abc import Iterable, Iterator
@@ -10,14 +10,16 @@ from rusd.tls.reload import Reloaded, read_certificates
 
 _DAY: Final = 24 * 3600.0
 _SOON: Final = 30
-"""Days before the end from which on the log has a line about it each day."""
+"""A daily warning is logged for a certificate that expires within this many days."""
 
 
 class Expiry:
-    """The ends of a member's own certificates."""
+    """Tracks when this member's certificates expire, and logs a daily warning for those that expire
+    soon.
+    """
 
     def __init__(self, files: Iterable[str], log: Logger) -> None:
-        """Raises TlsError."""
+        """Raises TlsError if a certificate file cannot be read."""
         self._files, self._log = sorted({*files} - {""}), log
         self._ends = Reloaded(self._read, self._files, log)
         self._look()
@@ -29,7 +31,9 @@ class Expiry:
         }
 
     def ends(self) -> dict[tuple[str, ...], float]:
-        """When each certificate ends, in seconds since 1970, by its file."""
+        """Returns each certificate's expiry as a Unix timestamp, keyed by a 1-tuple of its file
+        path.
+        """
         return self._ends.get()
 
     def expiring(self) -> Iterator[tuple[str, bool]]:
@@ -42,7 +46,7 @@ class Expiry:
                 yield f"the certificate {file} {when}", days < 0
 
     def _look(self) -> None:
-        """Warns once a day."""
+        """Logs a warning for each certificate that expires soon, and repeats after a day."""
         asyncio.get_running_loop().call_later(_DAY, self._look)
         for message, _ in self.expiring():
             self._log.warn(f"{message}; a renewed file is reloaded without a restart")

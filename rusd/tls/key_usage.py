@@ -1,6 +1,8 @@
-"""Extended key usage. OpenSSL refuses certificates for "any" usage, although they are good for TLS
-(RFC 5280, section 4.2.1.12), and Python's `ssl` cannot tell it otherwise: so its own function is
-called.
+"""Checks the extended key usage of certificates in place of OpenSSL.
+
+OpenSSL rejects certificates with anyExtendedKeyUsage, although they are valid for TLS (RFC 5280
+section 4.2.1.12). Python's `ssl` module cannot turn that check off, so this module calls OpenSSL
+through ctypes.
 """
 
 import ctypes
@@ -16,8 +18,11 @@ _ANY_PURPOSE: Final = 7  # X509_PURPOSE_ANY
 
 
 def leave_purpose(context: ssl.SSLContext) -> None:
-    """Has OpenSSL not look at the usage: `is_good_for` must be asked after each handshake. Changes
-    nothing where OpenSSL's functions are out of reach; then it refuses "any", as by default.
+    """Disables OpenSSL's key usage check. The caller must then call `allows_usage` after each
+    handshake.
+
+    Does nothing if OpenSSL's functions are not accessible, in which case anyExtendedKeyUsage is
+    still rejected.
     """
     if sys.implementation.name != "cpython":
         return
@@ -32,14 +37,17 @@ def leave_purpose(context: ssl.SSLContext) -> None:
     options.argtypes, options.restype = [ctypes.c_void_p], ctypes.c_uint64
     param.argtypes, param.restype = [ctypes.c_void_p], ctypes.c_void_p
     set_purpose.argtypes = [ctypes.c_void_p, ctypes.c_int]
-    # The first field of a context is OpenSSL's.
+    # The first field of CPython's SSLContext object is the pointer to OpenSSL's SSL_CTX.
     inner = ctypes.c_void_p.from_address(id(context) + object.__basicsize__).value
     if inner and options(inner) == context.options:
         set_purpose(param(inner), _ANY_PURPOSE)
 
 
 def is_good_for(chain: Iterable[x509.Certificate], usage: x509.ObjectIdentifier) -> bool:
-    """Whether all certificates of a chain allow a usage: to name none, or "any", allows it."""
+    """Returns whether every certificate in `chain` allows the extended key usage `usage`.
+
+    A certificate without the extension, or with anyExtendedKeyUsage, allows every usage.
+    """
     for certificate in chain:
         try:
             usages = certificate.extensions.get_extension_for_class(x509.ExtendedKeyUsage).value

@@ -1,5 +1,5 @@
-"""TLS for a member's listeners and connections. What it needs is imported only where URLs ask for
-it.
+"""The entry point for a member's TLS setup. The TLS libraries are imported only if a URL
+uses TLS.
 """
 
 from functools import partial
@@ -17,7 +17,9 @@ if TYPE_CHECKING:
 
 
 class Tls(NamedTuple):
-    """TLS where URLs ask for it."""
+    """A member's TLS acceptors, peer dialer and expiry monitor. Each is None if it is not
+    needed.
+    """
 
     clients: "Handshakes | None" = None
     peers: "Handshakes | None" = None
@@ -25,14 +27,18 @@ class Tls(NamedTuple):
     expiry: "Expiry | None" = None
 
     def for_clients(self, place: Place) -> Wrap | None:
-        """The TLS side of a client listener; None where it has no TLS."""
+        """Returns the TLS wrapper for a client listener, or None if `address` is plaintext."""
         return _wrap(self.clients, place)
 
     def for_peers(self, place: Place, refusal: bytes) -> Wrap | None:
-        """The same for members. One whose certificate is not accepted gets `refusal`."""
+        """Returns the TLS wrapper for a peer listener, or None if `address` is plaintext.
+
+        `rejection` is sent to peers whose certificate is not accepted.
+        """
         return _wrap(self.peers, place, refusal)
 
     def stop(self) -> None:
+        """Aborts all pending handshakes."""
         for handshakes in (self.clients, self.peers):
             if handshakes is not None:
                 handshakes.stop()
@@ -46,12 +52,12 @@ def _wrap(handshakes: "Handshakes | None", place: Place, refusal: bytes = b"") -
 
 
 def open_tls(config: Config, log: Logger) -> Tls:
-    """Reads certificates and keys. Raises TlsError."""
+    """Validates the TLS flags and loads the certificates and keys. Raises TlsError."""
     if not config.uses_tls:
         return Tls()
     from rusd.tls.config import check
     from rusd.tls.endpoint import open_clients, open_peers
-    from rusd.tls.expiry import Expiry  # a tenth of a second
+    from rusd.tls.expiry import Expiry  # these imports take 0.1 s
 
     check(config)
     files = config.cert_file, config.client_cert_file, config.peer_cert_file

@@ -1,4 +1,4 @@
-"""Reads and checks certificates, keys and revocation lists, again whenever a file changes."""
+"""Loads certificates, keys and revocation lists, and reloads them when their files change."""
 
 import datetime
 import os
@@ -21,8 +21,9 @@ _Stamp = tuple[int, int, int, int] | None
 
 
 class Reloaded(Generic[T]):
-    """An object made from files, and made again by `get` when one has changed. If the new content
-    cannot be used, the old object stays, and the error is logged once.
+    """Caches an object built from files, and rebuilds it in `get` when one of them has changed.
+
+    If the new contents are unusable, the previous object stays in use and the error is logged once.
     """
 
     def __init__(
@@ -32,8 +33,10 @@ class Reloaded(Generic[T]):
         log: Logger,
         make_expired: Callable[[], T] | None = None,
     ) -> None:
-        """Raises the TlsError that `make` raises. `make_expired` replaces it if a certificate has
-        expired and there is no old object: the member works for all who do not look at it.
+        """Builds the first object, and raises any TlsError from `build`.
+
+        If a certificate has already expired, `build_expired` is used instead when it is given, so
+        that the member still serves clients that do not verify it.
         """
         self._make, self._files, self._log = make, files, log
         self._stamps = self._look()
@@ -46,7 +49,7 @@ class Reloaded(Generic[T]):
             self._made = make_expired()
 
     def get(self) -> T:
-        """The object made from the files' latest usable content."""
+        """Returns the object built from the latest usable contents of the files."""
         stamps = self._look()
         if stamps != self._stamps:
             self._stamps = stamps
@@ -55,7 +58,7 @@ class Reloaded(Generic[T]):
                 self._log.info("loaded changed TLS files", files=list(self._files))
             except TlsError as error:
                 self._log.error(
-                    "changed TLS files cannot be used; the former content stays in use",
+                    "failed to reload changed TLS files; keeping the previous contents",
                     files=list(self._files),
                     error=error,
                 )
@@ -74,7 +77,7 @@ def _stamp(file: str) -> _Stamp:
 
 
 def read(file: str) -> bytes:
-    """The file's content. Raises a TlsError that names the file."""
+    """Returns a file's contents. Raises TlsError, naming the file, if it cannot be read."""
     try:
         with open(file, "rb") as opened:
             return opened.read()
@@ -83,7 +86,7 @@ def read(file: str) -> bytes:
 
 
 def read_certificates(file: str) -> list[x509.Certificate]:
-    """All certificates of a PEM file, at least one. Raises TlsError."""
+    """Returns all certificates in a PEM file. Raises TlsError if there are none."""
     content = read(file)
     try:
         return x509.load_pem_x509_certificates(content)
@@ -92,7 +95,10 @@ def read_certificates(file: str) -> list[x509.Certificate]:
 
 
 def check_pair(cert_file: str, key_file: str) -> None:
-    """Raise a TlsError unless they are a certificate and its key, or an ExpiredError."""
+    """Checks that the files hold a certificate and its private key.
+
+    Raises TlsError if they do not, and CertificateExpiredError if the certificate has expired.
+    """
     certificate = read_certificates(cert_file)[0]
     content = read(key_file)
     try:
@@ -112,7 +118,7 @@ def check_pair(cert_file: str, key_file: str) -> None:
 
 
 def read_revocations(file: str) -> x509.CertificateRevocationList:
-    """A list of revoked certificates, PEM or DER. Raises TlsError."""
+    """Loads a certificate revocation list (CRL) from a PEM or DER file. Raises TlsError."""
     content = read(file)
     try:
         if b"-----BEGIN" in content:

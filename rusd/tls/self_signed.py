@@ -1,5 +1,6 @@
-"""Certificates that a member makes for itself (`--auto-tls`, `--peer-auto-tls`), and keeps where
-etcd does. They encrypt, but prove no identity.
+"""Generates self-signed certificates for `--auto-tls` and `--peer-auto-tls`.
+
+They are stored at the same paths as etcd's. They provide encryption, but prove no identity.
 """
 
 import datetime
@@ -24,8 +25,9 @@ from rusd.tls.reload import check_pair
 def self_signed(
     settings: Settings, data_dir: Path, hosts: Iterable[str], years: int, log: Logger
 ) -> Settings:
-    """Settings with the stored self-signed certificate, or with a new one for `hosts` and `years`.
-    Raises TlsError.
+    """Returns `settings` with the stored self-signed certificate, generating one if none is usable.
+
+    A new certificate is valid for `hosts` and for `years` years. Raises TlsError.
     """
     folder = data_dir.absolute() / "fixtures" / settings.side
     certificate, key = folder / "cert.pem", folder / "key.pem"
@@ -35,7 +37,7 @@ def self_signed(
         except OSError as error:
             raise TlsError(f"cannot write a self-signed certificate: {error}") from None
         except (ValueError, OverflowError) as error:
-            raise TlsError(f"cannot make a self-signed certificate: {error}") from None
+            raise TlsError(f"cannot generate a self-signed certificate: {error}") from None
     return settings.with_self_signed(str(certificate), str(key))
 
 
@@ -45,7 +47,9 @@ def _is_usable(certificate: Path, key: Path, log: Logger) -> bool:
     try:
         check_pair(str(certificate), str(key))
     except TlsError as error:
-        log.warn("the self-signed certificate cannot be used any more", error=error)
+        log.warn(
+            "the stored self-signed certificate is unusable; generating a new one", error=error
+        )
         return False
     return True
 
@@ -76,7 +80,8 @@ def _make(
         .sign(private, SHA256())
     )
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-    # The key first: if the certificate is missing at the next start, both are made again.
+    # Write the key first: if the certificate is missing at the next start, both are generated
+    # again.
     certificate.unlink(missing_ok=True)
     pem = private.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
     _write(key, pem, 0o600)
@@ -86,7 +91,7 @@ def _make(
 
 
 def _write(path: Path, content: bytes, mode: int) -> None:
-    """Write the whole file, or none."""
+    """Writes a file atomically, through a synced temporary file and a rename."""
     part = path.with_suffix(".part")
     part.unlink(missing_ok=True)
     descriptor = os.open(part, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)

@@ -1,5 +1,7 @@
-"""TLS between a TCP transport and its protocol. Other than asyncio's, a handshake can be watched
-and ended, a thread can take over the connection, and one buffer has all unsent bytes.
+"""A TLS layer between a TCP transport and its protocol.
+
+Unlike asyncio's, it lets the caller observe and abort handshakes, lets a thread take over the
+connection, and keeps all unsent bytes in one buffer.
 """
 
 import asyncio
@@ -26,9 +28,9 @@ class _Phase(Enum):
 
 
 class TlsTransport(asyncio.Protocol, asyncio.Transport):
-    """The protocol of a TCP transport, and the transport of the protocol inside TLS.
+    """Acts as the protocol of a TCP transport, and as the transport of the protocol inside TLS.
 
-    It reports the end of the handshake once, and reads nothing further until `open`.
+    It reports the result of the handshake once, and then reads nothing until `open` is called.
     """
 
     def __init__(
@@ -39,11 +41,11 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         server_hostname: str | None = None,
         rotation: Rotation | None = None,
     ) -> None:
-        """`made` is called when the TCP connection is made, `shaken` when the handshake has ended:
-        with None, or with an error, after which the connection is gone. `rotation` shares the
-        loop's time among handshakes.
+        """`on_connected` is called when TCP connects. `on_handshake_done` is called with None on
+        success, or with the error after which the connection is closed.
 
-        With `server_hostname` this is the client's end. Raises ssl.SSLError, ValueError.
+        `scheduler` shares event loop time among handshakes. With `server_hostname`, this is the
+        client side. Raises ssl.SSLError or ValueError.
         """
         super().__init__()
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
@@ -54,9 +56,9 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             server_hostname=server_hostname,
         )
         self.address = self.remote = ""
-        """The other end's IP address; `remote` has the port too, for logs."""
+        """`address` is the remote IP address. `remote` also includes the port, for logs."""
         self.names_user = False
-        """Whether the common name in the other end's certificate is the name of a user."""
+        """Whether the common name in the remote certificate authenticates a user."""
         self._made, self._shaken, self._rotation = made, shaken, rotation
         self._phase = _Phase.HANDSHAKE
         self._raw: asyncio.Transport
@@ -64,11 +66,13 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         self._error: Exception | None = None
         self._sends = True
         self._ended = self._stays = False
-        # An SSL object must not be used by two threads at a time; see `take_over`.
+        # An SSL object must not be used by two threads at a time; see `to_blocking_socket`.
         self._lock = Lock()
 
     def open(self, protocol: asyncio.Protocol) -> None:
-        """The other end is accepted: `protocol` gets its data."""
+        """Attaches `protocol` and starts delivering data, after the remote certificate has been
+        accepted.
+        """
         if self._phase is not _Phase.SHAKEN:
             return
         self._phase = _Phase.OPEN
@@ -102,12 +106,12 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
                 self._rotation.wait(self)
 
     def handle_next(self) -> bool:
-        """Go on with the handshake; for the rotation."""
+        """Continues the handshake. Implements `Schedulable`."""
         self._shake()
         return False
 
     def eof_received(self) -> bool:
-        """Called for the end of TLS and for the end of TCP; the protocol is told once."""
+        """Passes a TLS close_notify or a TCP EOF to the protocol, at most once."""
         if not self._ended and self._phase is _Phase.OPEN and self._protocol is not None:
             self._ended = True
             self._stays = bool(self._protocol.eof_received())
@@ -141,8 +145,8 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             self._flush()  # sends the TLS alert
             self._phase = _Phase.CLOSED
             self._raw.close()
-            # Its traceback refers to this object. If the error is kept, that is a circle, and its
-            # 70 KB are only freed when the garbage collector runs, after thousands of them.
+            # The traceback refers to this object. If the error is kept, that is a reference cycle,
+            # and its 70 KB are freed only when the garbage collector runs, after thousands of them.
             self._shaken(self, error.with_traceback(None))
             return
         self._flush()
@@ -191,7 +195,7 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             return
         with self._lock:
             sent, size = self.ssl.write(data), len(data)
-            if sent < size:  # each call makes one record
+            if sent < size:  # each call writes one TLS record
                 view = memoryview(data)
                 while sent < size:
                     sent += self.ssl.write(view[sent:])
@@ -209,7 +213,9 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
             self._raw.write_eof()
 
     def close(self) -> None:
-        """asyncio: close when everything is sent. Does not wait for the other end to close TLS."""
+        """Sends close_notify and closes once the buffer is flushed, without waiting for the peer's
+        close_notify.
+        """
         self._end_sending()
         self._raw.close()
 
@@ -247,11 +253,13 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
         return self._raw.get_write_buffer_limits()
 
     def get_write_buffer_size(self) -> int:
-        """asyncio: encrypted bytes that the kernel has not taken."""
+        """Returns the number of encrypted bytes that the kernel has not accepted yet."""
         return self._raw.get_write_buffer_size()
 
     def get_extra_info(self, name: str, default: Any = None) -> Any:
-        """asyncio: facts about the connection. `common_name` is the user in its certificate."""
+        """Returns transport information. The extra key `common_name` gives the user in the client's
+        certificate.
+        """
         if name == "ssl_object":
             return self.ssl
         if name == "common_name":
@@ -276,14 +284,18 @@ class TlsTransport(asyncio.Protocol, asyncio.Transport):
     # --- for a thread ------------------------------------------------------------------------
 
     def take_over(self) -> "TlsSocket":
-        """Stop reading, and return a socket with which a thread can read and write."""
+        """Pauses reading, and returns a blocking socket through which a thread can use the
+        connection.
+        """
         self._raw.pause_reading()
         connection = socket.socket(fileno=os.dup(self._raw.get_extra_info("socket").fileno()))
         return TlsSocket(connection, self.ssl, self._incoming, self._outgoing, self._lock)
 
 
 class TlsSocket:
-    """A blocking connection with TLS, for one thread. Others may call `shutdown` and `close`."""
+    """A blocking TLS socket for use by one thread. Other threads may call only `shutdown` and
+    `close`.
+    """
 
     def __init__(
         self,
@@ -298,11 +310,11 @@ class TlsSocket:
         self._buffer = bytearray(_READ_BYTES)
 
     def settimeout(self, seconds: float | None) -> None:
-        """The longest time for each wait; None for no limit."""
+        """Sets the timeout of each blocking operation, or None for no timeout."""
         self._connection.settimeout(seconds)
 
     def sendmsg(self, buffers: Iterable[bytes | memoryview]) -> int:
-        """Send all buffers. Returns their size in bytes. Raises OSError."""
+        """Sends all buffers, and returns their total size in bytes. Raises OSError."""
         size = 0
         for data in buffers:
             view = memoryview(data)
@@ -317,6 +329,7 @@ class TlsSocket:
         return size
 
     def sendall(self, data: bytes | memoryview) -> None:
+        """Sends all of `data`. Raises OSError."""
         self.sendmsg((data,))
 
     def _flush(self) -> None:
@@ -325,7 +338,9 @@ class TlsSocket:
         self._connection.sendall(encrypted)
 
     def recv_into(self, view: memoryview) -> int:
-        """Receive at least one byte; 0 is the end. Raises OSError."""
+        """Reads at least one byte into `view`, and returns the count, or 0 at EOF. Raises
+        OSError.
+        """
         while True:
             try:
                 with self._lock:
@@ -341,8 +356,9 @@ class TlsSocket:
                 self._incoming.write(memoryview(self._buffer)[:count])
 
     def shutdown(self, how: int) -> None:
+        """Shuts down the underlying TCP socket, which interrupts a blocked read or write."""
         self._connection.shutdown(how)
 
     def close(self) -> None:
-        """Close this socket. The transport has a file descriptor of its own."""
+        """Closes this socket. The transport has its own file descriptor, which stays open."""
         self._connection.close()

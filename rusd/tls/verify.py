@@ -1,4 +1,4 @@
-"""Checks a certificate after the TLS handshake, by etcd's rules: common name, host names, address
+"""Applies etcd's certificate checks after a TLS handshake: key usage, allowed names, source address
 and revocation.
 """
 
@@ -24,14 +24,14 @@ _DER = 2  # ENCODING_DER in Python's module _ssl
 
 
 class RefusedError(OSError):
-    """The other end's certificate is not accepted; the text says why."""
+    """The remote certificate was rejected. The message gives the reason."""
 
 
 class Admission:
-    """The checks that one side's settings ask for."""
+    """Verifies remote certificates against one endpoint's settings, after OpenSSL's own checks."""
 
     def __init__(self, settings: Settings, log: Logger) -> None:
-        """Raises TlsError when the list of revoked certificates cannot be read."""
+        """Raises TlsError if the CRL file cannot be read."""
         self._settings = settings
         self._revocations: Reloaded[x509.CertificateRevocationList] | None = None
         if settings.crl_file:
@@ -40,11 +40,14 @@ class Admission:
 
     @property
     def wants_address(self) -> bool:
-        """Whether `check_address` must be called too."""
+        """Whether inbound connections must also pass `check_address`."""
         return self._settings.checks_address and self._settings.asks_certificate
 
     def check(self, connection: ssl.SSLObject) -> None:
-        """Check the certificate of an incoming connection. Raises RefusedError."""
+        """Checks an inbound certificate's expiry, key usage, names and revocation status.
+
+        Raises CertificateRejectedError.
+        """
         certificate = _shown(connection)
         if certificate is not None:
             _check_time(certificate)
@@ -53,13 +56,18 @@ class Admission:
             self._check_revoked(connection)
 
     async def check_address(self, connection: ssl.SSLObject, address: str) -> None:
-        """Check an incoming connection's IP address. Raises RefusedError."""
+        """Checks that an inbound certificate matches the source IP address. Raises
+        CertificateRejectedError.
+        """
         certificate = _shown(connection)
         if certificate is not None:
             await _check_address(certificate, address)
 
     def check_names(self, connection: ssl.SSLObject) -> None:
-        """Check an outgoing connection: usage and names, as in etcd. Raises RefusedError."""
+        """Checks the key usage and names of a dialed server's certificate, as etcd does.
+
+        Raises CertificateRejectedError.
+        """
         certificate = _shown(connection)
         if certificate is not None:
             if not self._settings.self_signed:
@@ -89,7 +97,9 @@ def _shown(connection: ssl.SSLObject) -> x509.Certificate | None:
 
 
 def _check_time(certificate: x509.Certificate) -> None:
-    """Needed for resumed sessions only: a full handshake has already checked the time."""
+    """Rejects an expired certificate. Only resumed sessions need this, since a full handshake
+    checks it.
+    """
     if certificate.not_valid_after_utc < datetime.datetime.now(datetime.UTC):
         raise RefusedError("tls: failed to verify certificate: certificate has expired")
 
@@ -106,7 +116,11 @@ def _common_name(certificate: x509.Certificate) -> str:
 
 
 def _chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]:
-    """The other end's certificates, its own first: as it sent them, or up to the trusted one."""
+    """Returns the remote certificate chain, leaf first.
+
+    `which` is "unverified" for the chain as it was sent, or "verified" for the chain up to the
+    trusted CA.
+    """
     if sys.version_info >= (3, 13):
         chain = getattr(connection, f"get_{which}_chain")()
     else:
@@ -117,7 +131,9 @@ def _chain(connection: ssl.SSLObject, which: str) -> list[x509.Certificate]:
 
 
 def is_for(certificate: x509.Certificate, host: str) -> bool:
-    """Whether a certificate's alternative names include a host name or IP address (RFC 6125)."""
+    """Returns whether a certificate's subject alternative names match a hostname or IP address (RFC
+    6125).
+    """
     names, addresses = _alternatives(certificate)
     try:
         return ipaddress.ip_address(host.strip("[]")) in addresses
@@ -141,7 +157,9 @@ def _alternatives(
 
 
 def _matches(pattern: str, host: str) -> bool:
-    """A star stands for the whole first label, and for nothing else."""
+    """Returns whether `host` matches a DNS name pattern. A wildcard matches only the whole first
+    label.
+    """
     wanted = host.lower().removesuffix(".").split(".")
     given = pattern.lower().removesuffix(".").split(".")
     if len(wanted) != len(given) or "" in wanted:
@@ -152,7 +170,9 @@ def _matches(pattern: str, host: str) -> bool:
 
 
 async def _check_address(certificate: x509.Certificate, address: str) -> None:
-    """Accept a certificate that names hosts or addresses from those only."""
+    """Raises CertificateRejectedError if the certificate has subject alternative names and none
+    matches `address`.
+    """
     names, addresses = _alternatives(certificate)
     if not names and not addresses:
         return
@@ -175,7 +195,9 @@ async def _check_address(certificate: x509.Certificate, address: str) -> None:
 
 
 async def _is_host_in(address: str, names: Sequence[str]) -> bool:
-    """Whether the address resolves to one of the names, or one of the names to the address."""
+    """Returns whether `address` reverse-resolves to one of `names`, or one of `names` resolves to
+    it.
+    """
     loop = asyncio.get_running_loop()
     try:
         host, _ = await loop.getnameinfo((address, 0), socket.NI_NAMEREQD)

@@ -1,4 +1,4 @@
-"""Network addresses. A host that begins with a slash is the path of a Unix socket."""
+"""Helpers for network addresses. A host that contains a slash is the path of a Unix socket."""
 
 import asyncio
 import ipaddress
@@ -7,15 +7,16 @@ from typing import Any
 
 
 def is_path(host: str) -> bool:
-    """Whether it is a Unix socket."""
+    """Returns whether `host` is the path of a Unix socket."""
     return "/" in host
 
 
 async def connect(
     make: Callable[[], Any], host: str, port: int, source: str = ""
 ) -> tuple[Any, Any]:
-    """Connects the protocol that `make` returns. Returns its transport, and the protocol. `source`
-    is the own IP address to connect from; empty for the system's choice.
+    """Opens a TCP or Unix socket connection, and returns its transport and protocol.
+
+    `source` is the local IP address to bind; if it is empty, the OS chooses one. Raises OSError.
     """
     loop = asyncio.get_running_loop()
     if is_path(host):
@@ -26,21 +27,23 @@ async def connect(
 
 
 def host_port(host: str, port: int) -> str:
-    """`host:port`; `[host]:port` for IPv6; the path of a Unix socket."""
+    """Formats an address as `host:port`, as `[host]:port` for IPv6, or as a Unix socket path."""
     if is_path(host):
         return host
     return f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
 
 
 def remote_address(transport: asyncio.BaseTransport) -> str:
-    """The address of a connection's other side; empty when it is not known."""
+    """Returns the address of the connection's remote end, or "" if it is unknown."""
     address = transport.get_extra_info("peername")
     return host_port(*address[:2]) if isinstance(address, tuple) else str(address or "")
 
 
 def network(remote: str) -> str:
-    """The addresses that one client can use at will, from its `remote_address`: an IPv4 address, or
-    the 64-bit network of an IPv6 address. Any other text is returned as it is.
+    """Returns the network that identifies a client, given its `remote_address`.
+
+    This is the IPv4 address, or the /64 prefix of an IPv6 address, because one client can use any
+    address in its prefix. Input that is not an IP address is returned unchanged.
     """
     host = remote.rpartition(":")[0].strip("[]")
     try:

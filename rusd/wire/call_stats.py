@@ -1,5 +1,7 @@
-"""Counts the calls of each method, their status codes and their messages: a whole batch at a time,
-and only failed ones singly.
+"""Counts gRPC calls, status codes and stream messages per method, for the metrics.
+
+To keep the hot path cheap, calls are counted once per batch. Only failures are counted
+individually.
 """
 
 from collections import Counter
@@ -10,53 +12,56 @@ from rusd.wire.grpc import Code
 
 
 class Tallied(Protocol):
-    """A connection whose calls are counted."""
+    """A connection that contributes open calls and byte counts to `CallStats`."""
 
     @property
     def bytes_received(self) -> int:
-        """Bytes of DATA received since the connection was made."""
+        """Total bytes received in DATA frames on this connection."""
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes of DATA sent since the connection was made."""
+        """Total bytes sent in DATA frames on this connection."""
 
     def add_open(self, counts: "Counts") -> None:
         """Adds the open calls, and the messages of open streaming calls, to `counts`."""
 
 
 class Counts(NamedTuple):
-    """Numbers of calls and messages, by the method's path."""
+    """A snapshot of the call and message counters, keyed by method path."""
 
     started: Counter[bytes]
     ended: Counter[tuple[bytes, int]]
-    """By path and status code."""
+    """Finished calls, keyed by method path and gRPC status code."""
     open: Counter[bytes]
     received: Counter[bytes]
-    """Messages of streaming calls."""
+    """Request messages received on streaming calls."""
     sent: Counter[bytes]
 
 
 class Tally:
-    """Counts the calls of all connections, and those from inside the process."""
+    """Cumulative gRPC call counters for all connections and for in-process calls."""
 
     def __init__(self) -> None:
         self.started: Counter[bytes] = Counter()
-        """Calls handed over, unary ones and streams."""
+        """Unary and streaming calls dispatched to a service, by method path."""
         self.batches: Counter[bytes] = Counter()
-        """Batches of unary calls."""
+        """Number of batches of unary calls dispatched, by method path."""
         self.failed: Counter[tuple[bytes, int]] = Counter()
-        """Started calls that did not end with OK, by path and status code."""
+        """Started calls that finished with an error, by method path and status code."""
         self.inside: Counter[bytes] = Counter()
-        """Open calls from inside the process."""
+        """In-process calls that are still open, by method path."""
         self.received: Counter[bytes] = Counter()
-        """Messages of streaming calls that are over."""
+        """Request messages of finished streaming calls, by method path."""
         self.sent: Counter[bytes] = Counter()
         self.bytes_received = 0
-        """Bytes of DATA on connections that are gone."""
+        """Bytes received in DATA frames on connections that have closed."""
         self.bytes_sent = 0
 
     def ended(self, path: bytes, code: int, received: int = 0, sent: int = 0) -> None:
-        """A started call has ended. `received` and `sent` are messages of a streaming call."""
+        """Records that a started call finished with the status `code`.
+
+        `received` and `sent` are the message counts of a streaming call.
+        """
         if code != Code.OK:
             self.failed[path, code] += 1
         if received:
@@ -65,12 +70,14 @@ class Tally:
             self.sent[path] += sent
 
     def gone(self, connection: Tallied) -> None:
-        """A connection has ended; its calls have ended before."""
+        """Adds a closed connection's byte counts to the totals. Its calls are already recorded."""
         self.bytes_received += connection.bytes_received
         self.bytes_sent += connection.bytes_sent
 
     def counts(self, connections: Iterable[Tallied], waiting: Mapping[bytes, Sized]) -> Counts:
-        """With the open calls of `connections`, and the calls `waiting` for their services."""
+        """Returns the current counters, including the open calls of `connections` and the calls in
+        `queued`, which have not been dispatched yet.
+        """
         counts = Counts(
             self.started.copy(),
             Counter(self.failed),

@@ -1,4 +1,4 @@
-"""Raises the limit of file descriptors, and reserves some, so that clients cannot take all."""
+"""Raises the file descriptor limit and divides it up, so that clients cannot exhaust it."""
 
 import resource
 import sys
@@ -10,20 +10,20 @@ from rusd.runtime.log import Logger
 from rusd.wire.listener import Share
 
 _FEWEST: Final = 150
-"""With this limit or a lower one a member does not start, as in etcd."""
+"""A member refuses to start unless its file descriptor limit is above this, as etcd does."""
 _MACOS_MOST: Final = 10_240
 """OPEN_MAX: macOS accepts no higher limit, even if it reports an infinite one."""
 _DATABASE: Final = (20, 512)
-"""The fewest and the most open files of a database."""
+"""Minimum and maximum number of files that one RocksDB database keeps open."""
 _OWN: Final = 32
-"""For the log, connections to other members, and files that are open for a moment."""
+"""Descriptors reserved for the WAL, outbound peer connections and short-lived files."""
 _PEERS: Final = 128
 _MONITORING: Final = 32
 _QUIET_SECONDS: Final = 60.0
 
 
 def raise_limit() -> int:
-    """Raise the soft limit to the hard one, as Go's runtime does; return the new limit."""
+    """Raises the soft RLIMIT_NOFILE to the hard limit, as Go's runtime does, and returns it."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
     most = _MACOS_MOST if sys.platform == "darwin" and hard == resource.RLIM_INFINITY else hard
     if soft != resource.RLIM_INFINITY and (most == resource.RLIM_INFINITY or soft < most):
@@ -33,24 +33,26 @@ def raise_limit() -> int:
 
 
 def limit() -> int:
-    """The number of descriptors that this process may have open now."""
+    """Returns the process's current soft limit on open file descriptors."""
     soft = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     return sys.maxsize if soft == resource.RLIM_INFINITY else soft
 
 
 def database_files() -> int:
-    """Table files that a database may keep open. Twice as many are reserved, because a snapshot
-    from the leader is a second database until it replaces the first.
+    """Returns how many SST files a database may keep open.
+
+    Twice as many descriptors are reserved, because a snapshot from the leader is a second database
+    until it replaces the first.
     """
     fewest, most = _DATABASE
     return max(fewest, min(limit() // 16, most))
 
 
 class Descriptors:
-    """Shares the process's descriptors out to the listeners of each kind."""
+    """Divides the process's file descriptors among the client, metrics and peer listeners."""
 
     def __init__(self, log: Logger) -> None:
-        """Raises OSError when there are too few for a member."""
+        """Raises OSError if the file descriptor limit is too low to run a member."""
         self._limit = limit()
         if self._limit <= _FEWEST:
             raise OSError(
@@ -67,7 +69,7 @@ class Descriptors:
         self.clients = self._share("client", free - int(scale * _MONITORING))
 
     def full_seconds(self) -> dict[tuple[str, ...], float]:
-        """Seconds during which new connections had to wait, by kind of listener."""
+        """Returns the seconds for which accepting was paused, by listener type."""
         shares = {"client": self.clients, "metrics": self.monitoring, "peer": self.peers}
         return {(kind,): share.full_seconds for kind, share in shares.items()}
 
@@ -80,6 +82,6 @@ class Descriptors:
             return
         self._quiet[kind] = now + _QUIET_SECONDS
         self._log.warn(
-            "too many open file descriptors; new connections wait until others have ended",
+            "too many open file descriptors; not accepting connections until some are closed",
             **{"listener": kind, "file-descriptor-limit": self._limit},
         )

@@ -1,4 +1,4 @@
-"""gRPC's status codes and timeouts (PROTOCOL-HTTP2 of gRPC)."""
+"""gRPC status codes and timeout parsing (PROTOCOL-HTTP2.md in the gRPC repository)."""
 
 from enum import IntEnum
 from typing import Final, NamedTuple
@@ -27,7 +27,7 @@ class Code(IntEnum):
 
 
 class Status(NamedTuple):
-    """How a call ended."""
+    """The outcome of a gRPC call: a status code and an error message."""
 
     code: Code
     message: str = ""
@@ -37,7 +37,10 @@ _UNITS: Final = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"
 
 
 def parse_timeout(value: bytes) -> float:
-    """Seconds in a grpc-timeout: digits, and a unit of H M S m u n. Raises ValueError."""
+    """Parses a grpc-timeout header (digits, then one of H M S m u n) into seconds.
+
+    Raises ValueError if the value is malformed.
+    """
     digits = value[:-1]
     unit = _UNITS.get(value[-1:])
     if unit is None or not 1 <= len(digits) <= 8 or not digits.isdigit():

@@ -1,4 +1,4 @@
-"""Plain HTTP requests and their answers, the same for HTTP/1.1 and HTTP/2."""
+"""Request, response and handler types for plain HTTP, shared by HTTP/1.1 and HTTP/2."""
 
 from collections.abc import Callable, Mapping, Sequence
 from types import MappingProxyType
@@ -8,68 +8,74 @@ HeaderFields: TypeAlias = Sequence[tuple[str, str]]
 
 
 class HttpRequest(NamedTuple):
+    """A complete HTTP request, including its body."""
+
     method: str
     path: str
-    """Decoded, without the query."""
+    """The percent-decoded path, without the query string."""
     query: str = ""
-    """Not decoded, without the question mark."""
+    """The raw query string, without the question mark."""
     headers: Mapping[str, str] = MappingProxyType({})
-    """Names in lower case; equal names joined with ", ". The authority is "host"."""
+    """Headers by lowercase name. Repeated headers are joined with ", ", and HTTP/2's `:authority`
+    appears as "host".
+    """
     body: bytes = b""
 
 
 class HttpResponse(NamedTuple):
-    """An answer; content-length, date and connection are added."""
+    """A complete HTTP response. The server adds Content-Length, Date and Connection."""
 
     status: int
     body: bytes = b""
     content_type: str = "text/plain; charset=utf-8"
-    """Empty for an answer without this header."""
+    """The Content-Type header, or "" to omit it."""
     headers: HeaderFields = ()
 
 
 class HttpListener(Protocol):
-    """The callbacks of a handler that sends its answer in parts. Called on the event loop."""
+    """Event loop callbacks for a handler that streams its HTTP response."""
 
     def closed(self) -> None:
-        """The client is gone; nothing can be sent any more. Not called after `end`."""
+        """Called when the client disconnects. Not called after `HttpExchange.end`."""
 
     def writable(self) -> None:
-        """The client has read enough: `congested` is False again. May be called without need."""
+        """Called when the exchange is no longer congested. Spurious calls are possible."""
 
 
 class HttpExchange(Protocol):
-    """The answering half of one request: `respond` once, or `begin`, `write`s and `end`, also after
-    the handler has returned. They do nothing when the client is gone.
+    """Sends the response to one HTTP request.
+
+    Call `respond` once, or `begin`, any number of `write`s and then `end`. These methods may be
+    called after the handler has returned, and do nothing once the client has disconnected.
     """
 
     headers: list[tuple[str, str]]
-    """Added to the headers of the answer."""
+    """Extra headers to add to the response."""
     listener: HttpListener | None
     secure: bool
-    """The request came over TLS."""
+    """Whether the request arrived over TLS."""
     remote: str
-    """The client's address and port; empty when they are not known."""
+    """The client's address and port, or "" if unknown."""
 
     @property
     def answered(self) -> bool:
-        """The answer is complete, or the client is gone."""
+        """Whether the response is complete or the client has disconnected."""
 
     @property
     def congested(self) -> bool:
-        """Too many bytes wait for the client to read them: stop writing until `writable`."""
+        """Whether the send buffer is full. If so, stop writing until `writable` is called."""
 
     def respond(self, response: HttpResponse) -> None:
-        """Send the whole answer."""
+        """Sends a complete response."""
 
     def begin(self, status: int, headers: HeaderFields) -> None:
-        """Begin an answer whose length is not known."""
+        """Starts a streamed response of unknown length."""
 
     def write(self, data: bytes) -> None:
-        """Send a part of the body."""
+        """Sends a chunk of a streamed response's body."""
 
     def end(self) -> None:
-        """End the body."""
+        """Completes a streamed response."""
 
 
 HttpHandler: TypeAlias = Callable[[HttpRequest, HttpExchange], None]

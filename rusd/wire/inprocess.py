@@ -1,5 +1,6 @@
-"""Calls of the server's own methods from inside the process, for the JSON gateway and services.
-They are handled like calls from clients, so the gate sees them too.
+"""Calls the server's gRPC methods from inside the process, for the JSON gateway and services.
+
+These calls take the same path as calls from network clients, including the admission interceptor.
 """
 
 from __future__ import annotations
@@ -14,55 +15,57 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.service import RequestHead, StreamHandler, StreamMethod
 
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
-_NO_ANSWER: Final = Status(Code.INTERNAL, "the call ended without an answer")
+_NO_ANSWER: Final = Status(Code.INTERNAL, "the call finished without a response")
 
 Answered: TypeAlias = Callable[["bytes | Status"], None]
-"""Takes a unary call's answer: the message, or the error's status. Called once, at any time."""
+"""Callback that receives a unary call's response message or error status, exactly once."""
 
 _SHORTEST: Final = 0.0001
-"""Seconds: in less time no call is answered."""
+"""No call completes faster than this, so a call with a shorter timeout is not dispatched."""
 
 
 class Origin:
-    """Takes the place of the connection for calls from inside the process."""
+    """The identity of an in-process caller. Services use it in place of a connection."""
 
     __slots__ = ("common_name", "remote")
 
     def __init__(self, common_name: str | None = None, remote: str = "") -> None:
         self.common_name = common_name
-        """The user that the caller's client certificate names."""
+        """The common name in the caller's client certificate, or None."""
         self.remote = remote
-        """The caller's address and port; empty when they are not known."""
+        """The caller's address and port, or "" if unknown."""
 
 
 class Receiver(Protocol):
-    """The caller's side of a streaming call."""
+    """Receives the response messages and final status of an in-process streaming call."""
 
     @property
     def congested(self) -> bool:
-        """The caller takes no more messages until it has called `LoopbackStream.drained`."""
+        """Whether the caller cannot accept more messages. It calls
+        `InProcessStream.notify_writable` when it can again.
+        """
 
     def message(self, data: bytes, /) -> None:
-        """One response message."""
+        """Receives one response message."""
 
     def finished(self, status: Status | None, /) -> None:
-        """The call ended, None for OK. Not called after `cancel`."""
+        """Receives the call's final status, or None for OK. Not called after `cancel`."""
 
 
 class Handle(Protocol):
-    """A call under way."""
+    """A handle for cancelling an in-flight in-process call."""
 
     def cancel(self) -> None:
-        """Give up the call: its answer is no longer needed."""
+        """Cancels the call. No response is delivered afterwards."""
 
 
 class Loopback:
-    """Makes calls of the methods that `turn` and `streams` have, by path."""
+    """A gRPC channel to the server's own unary and streaming methods, without a socket."""
 
     def __init__(self, turn: Turn, streams: Mapping[bytes, StreamMethod]) -> None:
         self._turn, self._streams = turn, dict(streams)
         self.rotation = turn.messages
-        """Shares the loop's time among those that have many messages for a stream."""
+        """Shares event loop time among callers that send many messages on a stream."""
 
     @property
     def dispatcher(self) -> Turn:
@@ -74,13 +77,15 @@ class Loopback:
         self._streams.update({method.path.encode(): method for method in streams})
 
     def knows(self, path: bytes) -> bool:
-        """Whether there is such a method."""
+        """Returns whether the server has a method with this path."""
         return path in self._turn.batches or path in self._streams
 
     def call(
         self, head: RequestHead, message: bytes, answered: Answered, origin: Origin | None = None
     ) -> Handle:
-        """Calls the method `head.path` with one message, for one answer."""
+        """Calls the method `head.path` with one request, and passes the response to
+        `on_response`.
+        """
         if head.path in self._streams:
             stream = self.stream(head, _Once(answered), origin)
             stream.message(message)
@@ -90,13 +95,13 @@ class Loopback:
         if head.timeout is not None:
             call.expire_in(head.timeout)
             if head.timeout < _SHORTEST:
-                return call  # its time is over before a service could begin
+                return call  # it expires before a service could handle it
         self._turn.batches[head.path].append((call, 0, head, message))
         self._turn.wake()
         return call
 
     async def in_turn(self, work: Callable[[], None]) -> None:
-        """Does `work`, which sends messages, when the loop has time for it."""
+        """Runs `work`, which sends stream messages, as soon as the scheduler has time for it."""
         if self.rotation.has_time():
             work()
             return
@@ -107,7 +112,7 @@ class Loopback:
     def stream(
         self, head: RequestHead, receiver: Receiver, origin: Origin | None = None
     ) -> LoopbackStream:
-        """Opens the streaming method `head.path`."""
+        """Starts a call to the streaming method `head.path`."""
         turn, timer = self._turn, self._turn.timer
         ended = None if timer is None else timer.began(head.path)
         stream = LoopbackStream(head, receiver, origin or Origin(), turn.tally, ended)
@@ -116,7 +121,7 @@ class Loopback:
 
 
 class _Waiting:
-    """Work that waits for its turn; it is dropped when its task is cancelled."""
+    """A function queued in the round-robin scheduler. It is skipped if its task is cancelled."""
 
     def __init__(self, work: Callable[[], None]) -> None:
         self._work = work
@@ -134,7 +139,7 @@ class _Waiting:
 
 
 class _Call(Origin):
-    """A unary call, in the place of the connection on which the service answers."""
+    """An in-process unary call. The service responds to it as it would to a connection."""
 
     __slots__ = ("_answered", "_path", "_tally", "_timer")
 
@@ -155,7 +160,7 @@ class _Call(Origin):
         self._finish(_DEADLINE_EXCEEDED, Code.DEADLINE_EXCEEDED)
 
     def may_make(self, _stream_id: int) -> bool:
-        return True  # the caller is in this process, and takes the whole answer
+        return True  # an in-process caller applies no backpressure
 
     def wants(self, _stream_id: int) -> bool:
         return self._answered is not None
@@ -190,7 +195,7 @@ def _forget(_: bytes | Status) -> None:
 
 
 class LoopbackStream:
-    """Both ends of a streaming call: the service's `ServerStream`, and the caller's handle."""
+    """An in-process streaming call: both the service's `ServerStream` and the caller's handle."""
 
     def __init__(
         self,
@@ -200,7 +205,7 @@ class LoopbackStream:
         tally: Tally,
         ended: Callable[[], None] | None,
     ) -> None:
-        """`ended` is called when the call ends, for any reason."""
+        """`on_finished` is called when the call finishes, for any reason."""
         self.head = head
         self._tally, self._ended = tally, ended
         tally.started[head.path] += 1
@@ -209,7 +214,7 @@ class LoopbackStream:
         self.connection = origin
         self.closed = False
         self.ending: Status | None = None
-        """How the service has finished the call."""
+        """The status with which the service finished the call, or None if it has not."""
         self._receiver = receiver
         self._handler: StreamHandler | None = None
         self._timer: asyncio.TimerHandle | None = None
@@ -222,7 +227,7 @@ class LoopbackStream:
             self._receiver.message(b"".join(parts))
 
     def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
-        """A message for each start: the start and the rest."""
+        """Sends one message per prefix, each followed by the same suffix."""
         for start in starts:
             self.send(start, rest)
 
@@ -239,7 +244,7 @@ class LoopbackStream:
     # --- the caller's end --------------------------------------------------------------------
 
     def open(self, method: StreamMethod) -> None:
-        """Begins the call."""
+        """Starts the call and its deadline timer."""
         if self.head.timeout is not None:
             loop = asyncio.get_running_loop()
             self._timer = loop.call_later(self.head.timeout, self._expire)
@@ -254,17 +259,17 @@ class LoopbackStream:
             self._handler.message(data)
 
     def half_close(self) -> None:
-        """Says that no more messages come."""
+        """Tells the service that the caller will send no more messages."""
         if self._handler is not None:
             self._handler.half_closed()
 
     def drained(self) -> None:
-        """The caller takes messages again."""
+        """Tells the service that the caller accepts messages again."""
         if self._handler is not None:
             self._handler.writable()
 
     def cancel(self) -> None:
-        """Gives up the call; the handler's `closed` is called."""
+        """Cancels the call, and calls the handler's `closed`."""
         self._give_up(Code.CANCELLED)
 
     def _give_up(self, code: int) -> None:
@@ -285,7 +290,7 @@ class LoopbackStream:
         self._tally.inside[self.head.path] -= 1
         self._tally.ended(self.head.path, code, self._received, self._sent)
         self._handler = None
-        # The receiver usually refers to this stream: this breaks the cycle.
+        # The observer usually refers to this stream, so drop it to break the reference cycle.
         self._receiver = _NO_RECEIVER
         if self._ended is not None:
             self._ended()
@@ -295,7 +300,7 @@ class LoopbackStream:
 
 
 class _NoReceiver:
-    """The receiver of a stream that has ended: it ignores everything."""
+    """A no-op observer that replaces the real one after a stream has closed."""
 
     congested = False
 
@@ -310,7 +315,7 @@ _NO_RECEIVER: Final = _NoReceiver()
 
 
 class _Once:
-    """Takes the one answer of a streaming method."""
+    """Adapts a streaming call that returns a single message to a unary response callback."""
 
     congested = False
 

@@ -1,4 +1,4 @@
-"""A listening socket that takes connections only while file descriptors are left for them."""
+"""A listening socket that stops accepting connections when file descriptors run low."""
 
 import asyncio
 import errno
@@ -17,40 +17,44 @@ from rusd.wire.address import host_port, is_path
 
 Factory = Callable[[], asyncio.Protocol]
 Wrap = Callable[[Factory], Factory]
-"""Adds TLS to a factory: its protocols get their connections after the handshake."""
+"""Wraps a protocol factory in TLS. Its protocols are connected after the handshake."""
 
 _QUEUED: Final = 1024
-"""Connections that the kernel holds until they are taken."""
+"""Maximum connections that the kernel queues until they are accepted."""
 _PAUSE: Final = 0.1
-"""Seconds between two checks whether descriptors are free again."""
+"""How often a paused listener checks whether file descriptors are available again."""
 _TLS_HANDSHAKE: Final = 0x16
 """The first byte of a TLS connection: the record type (RFC 8446, section 5.1)."""
 _KEEPALIVE: Final = {"TCP_KEEPIDLE": 30, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 9}
-"""Seconds, seconds and a count, as in etcd: if a client's machine vanishes, the client's descriptor
-is free again after five minutes."""
+"""etcd's TCP keepalive settings (seconds, seconds, probe count). They free the descriptor of a
+client whose machine has vanished after five minutes.
+"""
 
 _KEEPS_PATH: Final[dict[str, Any]] = (
     {"cleanup_socket": False} if sys.version_info >= (3, 13) else {}
 )
-"""A loop that pauses would remove the path, from Python 3.13 on."""
+"""Since Python 3.13, asyncio unlinks a Unix socket when its server closes, which would break
+pausing.
+"""
 
 
 @dataclass(slots=True, eq=False)
 class Share:
-    """The file descriptors that the connections of some listeners may use."""
+    """The range of file descriptors available to the connections of a group of listeners."""
 
     below: int = sys.maxsize
-    """Connections are taken only while new descriptors have numbers below this. A new descriptor
-    gets the lowest free number, so all numbers from here up to the process's limit stay free for
-    other uses."""
+    """Connections are accepted only while new descriptors are numbered below this. The kernel
+    assigns the lowest free number, so the numbers from here to the process's limit stay free for
+    other uses.
+    """
     on_full: Callable[[], None] = lambda: None
-    """Called when a listener has to stop taking connections."""
+    """Called when a listener pauses because the quota is exhausted."""
     full_seconds: float = 0.0
-    """Total time in which listeners took no connections because descriptors were short."""
+    """Total time for which listeners were paused because the quota was exhausted."""
 
 
 class Listener:
-    """Takes the connections of one address."""
+    """Accepts connections on one address, within a file descriptor quota."""
 
     def __init__(
         self,
@@ -60,33 +64,35 @@ class Listener:
         share: Share | None = None,
         bound: socket.socket | None = None,
     ) -> None:
-        """`host` is an IP address, or the path of a Unix socket; `make` gives the protocol of a
-        connection. Port 0 takes a free one. `bound` is a socket that already listens there; it is
-        duplicated. Raises OSError when the address cannot be bound.
+        """Binds `host`, which is an IP address or a Unix socket path. Port 0 picks a free port.
+
+        If `bound` is given, it must already listen on that address, and is duplicated instead.
+        Raises OSError if the address cannot be bound.
         """
         self._make = make
         self._share = share or Share()
         self._path = host if is_path(host) else ""
         bind = partial(_bound_to_path, host) if self._path else partial(bind_tcp, host, port)
         self._socket = bind() if bound is None else bound.dup()
-        """Stays open, so that connections can wait in its queue while the loop takes none. The loop
-        gets duplicates of it."""
+        """The listening socket. The event loop gets duplicates, and this one stays open so that
+        connections queue up while accepting is paused.
+        """
         self._server: asyncio.Server | None = None
         self._resuming: asyncio.Task[None] | None = None
         self._timer: asyncio.Handle | None = None
-        """Set while no connections are taken, or when that is about to begin."""
+        """Set while accepting is paused or about to be paused."""
         self._full_since = 0.0
 
     @property
     def address(self) -> tuple[str, int]:
-        """Host and port; for a Unix socket, its path and 0."""
+        """The bound host and port, or the path and 0 for a Unix socket."""
         if self._path:
             return self._path, 0
         host, port = self._socket.getsockname()[:2]
         return host, port
 
     async def start(self) -> None:
-        """Take connections, including those that already wait."""
+        """Starts accepting connections, including those already in the backlog."""
         loop = asyncio.get_running_loop()
         # asyncio's own loop accepts up to `backlog` connections before it does anything else.
         server: asyncio.Server
@@ -103,7 +109,7 @@ class Listener:
         self._server = server
 
     def close(self) -> None:
-        """Take no more connections. Open connections stay."""
+        """Stops accepting connections. Established connections stay open."""
         if self._path and self._socket.fileno() >= 0:
             with suppress(OSError):
                 os.unlink(self._path)
@@ -115,12 +121,12 @@ class Listener:
 
     def _arrived(self) -> asyncio.Protocol:
         if self._timer is None and not self._are_free(1):
-            # Not now: the loop is still working with the socket.
+            # Pause in a later callback, because the event loop is still using the socket.
             self._timer = asyncio.get_running_loop().call_soon(self._pause)
         return self._make()
 
     def _are_free(self, count: int) -> bool:
-        """Whether `count` new descriptors would be within this share."""
+        """Returns whether `count` more file descriptors fit in the quota."""
         probes: list[int] = []
         try:
             for _ in range(count):
@@ -161,7 +167,7 @@ class Listener:
 
 
 def bind_tcp(host: str, port: int) -> socket.socket:
-    """A listening socket. Raises OSError, with the address in its text."""
+    """Returns a listening TCP socket. Raises OSError with the address in its message."""
     family = socket.AF_INET6 if ":" in host else socket.AF_INET
     listening = socket.socket(family, socket.SOCK_STREAM)
     try:
@@ -184,8 +190,9 @@ def bind_tcp(host: str, port: int) -> socket.socket:
 
 
 def _bound_to_path(path: str) -> socket.socket:
-    """A listening Unix socket. Raises OSError, with the path in its text. The file that a killed
-    process has left there is replaced; one at which a process listens is not.
+    """Returns a listening Unix socket. Raises OSError with the path in its message.
+
+    A stale socket file left by a killed process is replaced, but one that is in use is not.
     """
     listening = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
@@ -205,8 +212,10 @@ def _bound_to_path(path: str) -> socket.socket:
 
 
 def accepting(make: Factory, secure: Wrap | None, plain: bool, seconds: float) -> Factory:
-    """A factory for accepted connections, with TLS if `secure` is given. With `plain` too, the
-    first byte tells, which must arrive within `seconds`.
+    """Returns the protocol factory for a listener, wrapped in TLS if `secure` is given.
+
+    If `plain` is also true, both TLS and plaintext are accepted. The first byte decides, and must
+    arrive within `timeout` seconds.
     """
     if secure is None:
         return make
@@ -215,7 +224,7 @@ def accepting(make: Factory, secure: Wrap | None, plain: bool, seconds: float) -
 
 
 class _Unknown(asyncio.Protocol):
-    """A connection that has not sent its first byte."""
+    """Waits for a connection's first byte to choose between TLS and plaintext."""
 
     def __init__(self, plain: Factory, secured: Factory, seconds: float) -> None:
         self._plain, self._secured, self._seconds = plain, secured, seconds

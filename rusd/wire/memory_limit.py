@@ -1,5 +1,6 @@
-"""One bound on the memory that all clients' connections hold. At the bound, the one that holds most
-is closed first. Sizes are counted exactly only when they may have become much.
+"""Limits the total memory buffered by client connections, closing the largest consumers first.
+
+Usage is measured exactly only after enough bytes were added that the limit may have been reached.
 """
 
 import asyncio
@@ -8,24 +9,26 @@ from collections.abc import Callable, Iterable
 from typing import Final, Protocol
 
 _LOOKS: Final = 16
-"""Looks at all connections while they take as much as they may hold."""
+"""Usage is measured each time connections have added 1/16 of the limit."""
 
 
 class Holder(Protocol):
+    """A client connection whose buffers count towards the memory limit."""
+
     @property
     def held(self) -> int:
-        """Bytes that it holds."""
+        """Approximate bytes of memory that the connection uses."""
 
     @property
     def peer(self) -> str:
         """The client's address."""
 
     def abort(self) -> None:
-        """End the connection, and free its memory."""
+        """Closes the connection immediately and frees its buffers."""
 
 
 class Memory:
-    """The memory of some connections together."""
+    """Enforces one memory limit, in bytes, across a set of connections."""
 
     def __init__(
         self, most: int, connections: Callable[[], Iterable[Holder]], log: logging.Logger
@@ -35,13 +38,13 @@ class Memory:
         self._taken = 0
 
     def take(self, size: int) -> None:
-        """A connection holds so many more bytes, perhaps only for a moment."""
+        """Records that a connection has buffered `size` more bytes, possibly only briefly."""
         before, self._taken = self._taken, self._taken + size
         if before * _LOOKS < self._most <= self._taken * _LOOKS:
             self._loop.call_soon(self.look)
 
     def look(self) -> None:
-        """Close the connections that hold most, until the others are within the bound."""
+        """Closes the connections that use the most memory until the total is within the limit."""
         self._taken = 0
         sizes = [(each.held, each) for each in self._connections()]
         total = sum(size for size, _ in sizes)
@@ -49,7 +52,9 @@ class Memory:
             return
         for size, connection in sorted(sizes, key=lambda each: each[0], reverse=True):
             extra = {"peer": connection.peer, "bytes": size, "all": total, "limit": self._most}
-            self._log.warning("clients hold too much memory: closing a connection", extra=extra)
+            self._log.warning(
+                "client connections exceed the memory limit; closing the largest one", extra=extra
+            )
             connection.abort()
             total -= size
             if total <= self._most:

@@ -1,6 +1,4 @@
-"""The event loop's time for one kind of work: a slice in each turn, shared among the senders, who
-are served one after the other.
-"""
+"""Round-robin scheduling of one kind of work, within a time slice per event loop iteration."""
 
 from __future__ import annotations
 
@@ -10,27 +8,27 @@ from typing import Final, Protocol
 
 
 class Sender(Protocol):
-    """A connection or a request that has something waiting: frames, or messages."""
+    """A connection or request with pending work that can be done in small steps."""
 
     def handle_next(self) -> bool:
-        """Handle a small part of it. Returns whether another part can be handled now."""
+        """Does one small step of work. Returns whether another step is ready."""
 
 
 class Rotation:
-    """The senders that wait, in the order in which they are served."""
+    """Runs pending work in round-robin order, for a bounded time per event loop iteration."""
 
     SLICE: Final = 0.002
-    """Seconds that one turn spends on what arrives, and again on what waits."""
+    """Time per event loop iteration for newly arrived work. Queued work gets the same again."""
 
     def __init__(self, wake: Callable[[], None]) -> None:
-        """`wake` is to have `serve` called in this turn of the event loop, or in the next."""
+        """`wake` must arrange for `run` to be called in this event loop iteration or the next."""
         self._wake = wake
         self._until = 0.0
-        """When this turn's time for what arrives is over; 0 before it has begun."""
+        """Monotonic time at which the slice for new work expires, or 0 if it has not started."""
         self._waiting: dict[Sender, None] = {}
 
     def has_time(self) -> bool:
-        """Whether to handle at once what has arrived. If not, call `wait`."""
+        """Returns whether new work may run immediately. If not, the caller must `enqueue` it."""
         if self._until:
             return monotonic() < self._until
         self._until = monotonic() + self.SLICE
@@ -38,16 +36,16 @@ class Rotation:
         return True
 
     def wait(self, sender: Sender) -> None:
-        """Have the sender's `handle_next` called when its turn has come."""
+        """Queues `item`, so that `run` calls its `run_step`."""
         self._waiting[sender] = None
         self._wake()
 
     def hold(self) -> None:
-        """Leave all that arrives until the next turn."""
+        """Marks the time slice as used up, so that new work is queued until the next `run`."""
         self._until = -1.0
 
     def serve(self) -> None:
-        """Let the senders handle what waits, in turn, for a slice of time."""
+        """Runs queued work in round-robin order for one time slice."""
         self._until = 0.0
         if not self._waiting:
             return

@@ -1,4 +1,4 @@
-"""The server: listens, detects the protocol of each connection, and enforces timeouts."""
+"""The gRPC and HTTP server: listens, detects each connection's protocol, and enforces timeouts."""
 
 import asyncio
 import logging
@@ -72,7 +72,7 @@ class Server:
             Protocols.GRPC: self.router,
             Protocols.HTTP: Router({}, (), limits, plain),
         }
-        """Routers for HTTP/2 over TLS, by the protocols of the listener."""
+        """Routers for HTTP/2 over TLS, keyed by the protocols that the listener accepts."""
         self._loop = asyncio.get_running_loop()
         self._listeners: list[Listener] = []
         self._arrivals: set[_Arrival] = set()
@@ -80,7 +80,7 @@ class Server:
         most = limits.max_held_bytes or syscalls.memory() // 4
         self._memory = Memory(most, lambda: self._connections, log)
         self.holds = self._memory.take
-        """Takes the bytes that a connection begins to hold."""
+        """Callback through which connections report newly buffered bytes to the memory limiter."""
         self._empty = asyncio.Event()
         self._empty.set()
         self._next_deadline = _NEVER
@@ -99,8 +99,10 @@ class Server:
         share: Share | None = None,
         bound: socket | None = None,
     ) -> None:
-        """Serve on an IP address; port 0 takes a free one. With `secure`, connections have TLS,
-        with `plain` as well they may. `bound` is as in `Listener`. Raises OSError.
+        """Starts listening on an address. Port 0 picks a free port.
+
+        With `secure`, connections must use TLS, unless `plain` also allows plaintext. `bound` is an
+        already listening socket to use. Raises OSError if the address cannot be bound.
         """
         make: Factory = partial(_Arrival, self, protocols)
         make = accepting(make, secure, plain, self.limits.handshake_timeout)
@@ -117,26 +119,30 @@ class Server:
 
     @property
     def connections(self) -> list[Connection]:
+        """The open HTTP/2 connections."""
         return [each for each in self._connections if isinstance(each, Connection)]
 
     @property
     def bytes_received(self) -> int:
-        """Bytes of DATA received until now, on open and closed connections."""
+        """Total bytes received in DATA frames, on open and closed connections."""
         here = sum(connection.bytes_received for connection in self.connections)
         return self.turn.tally.bytes_received + here
 
     @property
     def bytes_sent(self) -> int:
-        """Bytes of DATA sent until now, on open and closed connections."""
+        """Total bytes sent in DATA frames, on open and closed connections."""
         here = sum(connection.bytes_sent for connection in self.connections)
         return self.turn.tally.bytes_sent + here
 
     def counts(self) -> Counts:
-        """The calls until now, including those that services get later in this turn."""
+        """Returns the call counters, including calls that are queued for dispatch."""
         return self.turn.tally.counts(self.connections, self.turn.batches)
 
     def send_away(self) -> None:
-        """Stop listening, and ask clients to go to other members. Only unary calls are begun."""
+        """Stops listening and sends GOAWAY, so that clients move to other members.
+
+        New streaming calls are rejected from now on. Unary calls are still served.
+        """
         for listener in self._listeners:
             listener.close()
         for arrival in list(self._arrivals):
@@ -145,7 +151,9 @@ class Server:
             connection.drain()
 
     async def drain(self, timeout: float) -> None:
-        """Send clients away, let open calls finish for up to `timeout` seconds, then close."""
+        """Shuts down gracefully: sends GOAWAY, waits up to `timeout` seconds for open calls, then
+        closes.
+        """
         self.send_away()
         try:
             await asyncio.wait_for(self._empty.wait(), timeout)
@@ -154,7 +162,7 @@ class Server:
         await self.close()
 
     async def close(self) -> None:
-        """Stop listening and close every connection; open calls are lost."""
+        """Stops listening and closes every connection, dropping open calls."""
         for listener in self._listeners:
             listener.close()
         for arrival in list(self._arrivals):
@@ -174,11 +182,11 @@ class Server:
     # --- called by connections ---------------------------------------------------------------
 
     def arrived(self, arrival: "_Arrival") -> None:
-        """`arrival` is a new connection whose protocol is not known yet."""
+        """Tracks a new connection whose protocol has not been detected yet."""
         self._arrivals.add(arrival)
 
     def departed(self, arrival: "_Arrival") -> None:
-        """The protocol of `arrival` is known now, or the connection is gone."""
+        """Stops tracking a connection whose protocol was detected, or that has closed."""
         self._arrivals.discard(arrival)
 
     def joined(self, connection: _Any) -> None:
@@ -191,8 +199,9 @@ class Server:
             self._empty.set()
 
     def expect(self, deadline: float) -> None:
-        """Call `expire` on the connections that are due at `deadline` (monotonic seconds). One
-        timer serves all calls, and is not changed when one is answered.
+        """Schedules a check for expired calls at `deadline` (monotonic seconds).
+
+        One timer serves all calls, and it is not rescheduled when a call completes.
         """
         if deadline < self._next_deadline:
             self._next_deadline = deadline
@@ -217,8 +226,8 @@ class Server:
         late = now - self._checked > 2 * self.limits.check_interval
         self._checked = _NEVER if late else now
         if late:
-            # The process was suspended, or the loop was blocked. Bytes that clients sent meanwhile
-            # are not read yet, so the clients seem silent: wait for the next check.
+            # The process was suspended or the event loop was blocked. Data that clients sent
+            # meanwhile is still unread, so they only appear idle. Skip this check.
             self._check_timer = self._loop.call_later(self.limits.check_interval, self._check)
             return
         self._memory.look()
@@ -230,14 +239,14 @@ class Server:
 
 
 class _Arrival(asyncio.Protocol):
-    """A connection whose first bytes are not enough to tell HTTP/2 from HTTP/1.1."""
+    """Reads a new connection's first bytes to choose between HTTP/2 and HTTP/1.1."""
 
     def __init__(self, server: Server, protocols: Protocols) -> None:
         self._server, self._protocols = server, protocols
         self._transport: asyncio.Transport | None = None
         self._data = b""
         self._waits = False
-        """The protocol is known, but this turn had no time to begin it."""
+        """Whether the protocol is detected, but the switch to it is waiting in the scheduler."""
         self._since = monotonic()
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -262,7 +271,7 @@ class _Arrival(asyncio.Protocol):
             frames.wait(self)
 
     def handle_next(self) -> bool:
-        """Begin the protocol that the client speaks; for the rotation."""
+        """Switches the transport to the detected protocol. Implements `Schedulable`."""
         server, transport = self._server, self._transport
         if transport is None or transport.is_closing():
             return False
@@ -291,11 +300,12 @@ class _Arrival(asyncio.Protocol):
         return False
 
     def check(self, now: float) -> None:
-        """Close the connection if its first bytes are overdue."""
+        """Closes the connection if the handshake timeout has expired."""
         if now - self._since > self._server.limits.handshake_timeout:
             if self._transport is not None:
                 self._server.log.info(
-                    "no request in time", extra={"peer": remote_address(self._transport)}
+                    "closing connection: timed out waiting for the first request",
+                    extra={"peer": remote_address(self._transport)},
                 )
             self.abort()
 

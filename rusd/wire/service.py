@@ -1,7 +1,7 @@
-"""The interface between wire/ and the services: calls, methods and streams.
+"""The interface between the gRPC server and its services: calls, methods and streams.
 
-A unary request is a tuple. A service gets all requests of a method that arrived in the same turn of
-the event loop together. A streaming call is a `ServerStream` with a `StreamHandler`.
+A unary call is a tuple. A service receives, as one batch, all calls of a method that arrived in the
+same event loop iteration. A streaming call is a `ServerStream` paired with a `StreamHandler`.
 """
 
 from __future__ import annotations
@@ -14,39 +14,41 @@ from rusd.wire.grpc import Status
 
 
 class Caller(Protocol):
-    """Takes the answers to unary calls. The tag says which call is answered."""
+    """Receives the responses to unary calls. `tag` identifies the call."""
 
     def reply(self, tag: int, message: bytes, /) -> None:
-        """The call succeeded."""
+        """Completes the call `tag` successfully, with a serialized response message."""
 
     def fail(self, tag: int, status: Status, /) -> None:
-        """The call failed."""
+        """Completes the call `tag` with an error status."""
 
 
 class Named(Protocol):
-    """The client of a call, which may have shown a certificate."""
+    """The TLS identity of the client that made a call."""
 
     @property
     def common_name(self) -> str | None:
-        """The name in the client's certificate; None without one."""
+        """The common name in the client's certificate, or None if there is none."""
 
 
 class Client(Caller, Named, Protocol):
-    """The client of a unary call, on a connection or inside the process."""
+    """The source of unary calls: a network connection or an in-process caller."""
 
     def may_make(self, tag: int, /) -> bool:
-        """Whether a service may make a long answer now; if not, the service calls `defer`."""
+        """Returns whether the service may build a large response now. If not, it must call
+        `defer`.
+        """
 
     def wants(self, tag: int, /) -> bool:
-        """Whether the client still waits for the answer."""
+        """Returns whether the client is still waiting for the response to the call `tag`."""
 
     def defer(self, tag: int, again: Callable[[], None], /) -> None:
-        """Calls `again` when the client has read enough of the other answers."""
+        """Calls `resume` once the client has read enough of its earlier responses."""
 
 
 class ObservedClient:
-    """A client whose answers a function sees first, to measure or to trace them: messages, or the
-    status of a call that failed.
+    """Wraps a client and passes each response message or error status to a callback first, for
+    latency metrics and tracing.
     """
 
     __slots__ = ("_client", "_observe")
@@ -81,36 +83,40 @@ class ObservedClient:
 
 
 class RequestHead(NamedTuple):
-    """A call's headers, shared between calls with equal ones. A named tuple is made in a fifth of a
-    dataclass's time.
+    """The parsed headers of a gRPC request. Calls with identical headers share one instance.
+
+    This is a named tuple because that is five times faster to create than a dataclass.
     """
 
     path: bytes
     metadata: Mapping[bytes, bytes]
-    """Every regular header but grpc-timeout, names in lower case; of equal names the first."""
+    """All regular headers except grpc-timeout, by lowercase name. The first of repeated headers
+    wins.
+    """
     timeout: float | None = None
-    """The client's grpc-timeout, seconds. wire/ enforces it."""
+    """The client's grpc-timeout in seconds. The server enforces it, so services need not."""
     encoding: bytes = b"identity"
-    """grpc-encoding of the request's messages."""
+    """The grpc-encoding (compression) of the request messages."""
     content_length: int | None = None
 
 
 Call: TypeAlias = tuple[Client, int, RequestHead, bytes]
-"""A complete unary request: the client, the tag for the answer, the head and the message. Answered
-with `client.reply(tag, message)` or `client.fail(tag, status)`, at any time."""
+"""A complete unary request: (client, tag, headers, serialized message). The service responds at any
+later time with `client.reply(tag, message)` or `client.fail(tag, status)`.
+"""
 
 
 @dataclass(frozen=True, slots=True)
 class UnaryMethod:
-    """A method with one request and one response."""
+    """A unary gRPC method, and the function that handles a batch of its calls."""
 
     path: str
-    """As in `:path`: "/package.Service/Method"."""
+    """The method's `:path`, such as "/package.Service/Method"."""
     handle: Callable[[list[Call]], None]
 
 
 class ServerStream(Protocol):
-    """The sending half of a streaming call. Used on the event loop only."""
+    """The sending half of a streaming gRPC call. Use it only on the event loop."""
 
     @property
     def head(self) -> RequestHead: ...
@@ -120,51 +126,59 @@ class ServerStream(Protocol):
 
     @property
     def closed(self) -> bool:
-        """Nothing can be sent any more."""
+        """Whether the stream is closed, so that nothing more can be sent."""
 
     @property
     def ending(self) -> object | None:
-        """How the service has finished the call; None while it has not."""
+        """None until the service finishes the call, and an opaque value afterwards."""
 
     @property
     def congested(self) -> bool:
-        """Too much waits to be sent: stop sending until the handler's `writable` is called."""
+        """Whether the send backlog is full. If so, stop sending until the handler's `writable` is
+        called.
+        """
 
     def send(self, *parts: bytes) -> None:
-        """Sends one message, whose body is the parts joined. Does nothing after the end."""
+        """Sends the concatenation of `parts` as one message. Does nothing if the call has
+        finished.
+        """
 
     def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
-        """Sends a message for each start: the start and the rest. For many short messages that end
-        alike: it takes a fifth of the time that `send` takes for each.
+        """Sends one message per prefix, each followed by the same `suffix`.
+
+        For many short messages this is five times faster than calling `send` for each.
         """
 
     def finish(self, status: Status | None = None) -> None:
-        """Ends the call with `status`, None for OK, after the messages that were sent before."""
+        """Finishes the call with `status` (None for OK), after any queued messages."""
 
 
 class StreamHandler(Protocol):
     """The receiving half of a streaming call. Called on the event loop, never concurrently."""
 
     def message(self, data: bytes) -> None:
-        """One request message arrived."""
+        """Handles one request message."""
 
     def half_closed(self) -> None:
-        """The client sends no more; the server may."""
+        """Called when the client has finished sending. The server may still send."""
 
     def closed(self) -> None:
-        """Nothing can be sent any more: the client reset the stream, its deadline passed, or the
-        connection is gone. Called exactly once, unless `finish` was called first.
+        """Called when the client resets the stream, the deadline expires or the connection closes.
+
+        It is called exactly once, unless the service called `finish` first.
         """
 
     def writable(self) -> None:
-        """The backlog drained below the low-water mark. May be called without need."""
+        """Called when the backlog falls below the low-water mark. Spurious calls are possible."""
 
 
 @dataclass(frozen=True, slots=True)
 class StreamMethod:
-    """A method that streams, in one direction or both."""
+    """A streaming gRPC method, and the function that creates a handler for each call."""
 
     path: str
     open: Callable[[ServerStream], StreamHandler]
     plain: bool = False
-    """Plain HTTP instead of gRPC: the only message is the body, the handler writes the answer."""
+    """Whether this serves plain HTTP instead of gRPC. The request body is then the only message,
+    and the handler writes the HTTP response.
+    """

@@ -1,20 +1,21 @@
-"""Functions on asyncio transports, for the connections of both protocols."""
+"""Graceful shutdown of asyncio transports, shared by HTTP/1.1 and HTTP/2."""
 
 import asyncio
 from typing import Final
 
 LINGER: Final = 1.0
-"""Seconds that the client has to close the connection."""
+"""How long the server waits for the client to close a half-closed connection."""
 
 
 def end_sending(transport: asyncio.Transport) -> bool:
-    """Send the bytes already written, then end the sending side.
+    """Half-closes the transport after the buffered bytes have been sent.
 
-    If the server closed at once, bytes that the client has under way would make the kernel reset
-    the connection, and the last answer would be lost. So the client gets a moment to close first.
+    If the server closed the socket immediately, in-flight bytes from the client would make the
+    kernel reset the connection, and the last response would be lost. So the client gets time to
+    close first.
 
-    True if the connection is still open for reading: the caller ends it after `LINGER` seconds.
-    False if it is closed, or about to be.
+    Returns True if the connection is still open for reading, in which case the caller must abort it
+    after `LINGER_S`. Returns False if it is closed or closing.
     """
     if transport.is_closing():
         return False

@@ -1,1 +1,1 @@
-"""HTTP/1.1 for servers (RFC 9112)."""
+"""The server side of HTTP/1.1 (RFC 9112)."""

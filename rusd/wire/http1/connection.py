@@ -1,6 +1,6 @@
-"""HTTP/1.1 on the same port, for health checks, metrics and the JSON gateway (RFC 9112). `reader`
-parses requests, strictly: one that could be read in two ways is answered 400, and the connection
-ends.
+"""HTTP/1.1 connections on the client port, for health checks, metrics and the JSON gateway.
+
+Parsing is strict (RFC 9112): an ambiguous request gets a 400 response and the connection is closed.
 """
 
 from __future__ import annotations
@@ -21,21 +21,21 @@ from rusd.wire.transport import LINGER, end_sending
 
 
 class Registry(Protocol):
-    """The server, as its connections use it."""
+    """The part of the server that an HTTP/1.1 connection depends on."""
 
     def joined(self, connection: Http1Connection) -> None:
-        """`connection` can have requests now."""
+        """Registers a newly established connection."""
 
     def left(self, connection: Http1Connection) -> None:
-        """`connection` is gone."""
+        """Unregisters a closed connection."""
 
     @property
     def holds(self) -> Callable[[int], None]:
-        """Called with the bytes that a connection begins to hold."""
+        """Callback for reporting newly buffered bytes to the memory limiter."""
 
 
 class Http1Exchange:
-    """The answering half of one HTTP/1.1 request."""
+    """Sends the response to one HTTP/1.1 request. Implements `HttpExchange`."""
 
     def __init__(self, connection: Http1Connection, arrived: Arrived) -> None:
         self.headers: list[tuple[str, str]] = []
@@ -44,12 +44,12 @@ class Http1Exchange:
         self.keep_alive = arrived.keep_alive
         self.begun = False
         self.size = len(arrived.request.body)
-        """Bytes of the request, which a streaming call may keep until it ends."""
+        """Size of the request body, which a streaming call may retain until it finishes."""
         self._connection: Http1Connection | None = connection
         self._head_only = arrived.request.method == "HEAD"
         self._chunked = arrived.minor == "1"
         self._begun_with = b""
-        """The answer's head, which waits for the first chunk to go in one packet, as in Go."""
+        """The response head, held back to share a packet with the first chunk, as in Go."""
 
     @property
     def answered(self) -> bool:
@@ -75,7 +75,7 @@ class Http1Exchange:
         self._over(connection)
 
     def begin(self, status: int, headers: HeaderFields) -> None:
-        """Begin a chunked answer. For HTTP/1.0 the end of the connection ends the body."""
+        """Starts a chunked response. For HTTP/1.0, closing the connection ends the body instead."""
         connection = self._connection
         if connection is None or self.begun:
             return
@@ -89,7 +89,7 @@ class Http1Exchange:
         asyncio.get_running_loop().call_soon(self._send_head)
 
     def _send_head(self) -> None:
-        """Send the head alone if no chunk was written at once."""
+        """Sends the response head on its own, unless a chunk has already carried it."""
         head, self._begun_with = self._begun_with, b""
         if head and self._connection is not None:
             self._connection.write(head)
@@ -129,6 +129,7 @@ class Http1Exchange:
         connection.answered(self)
 
     def lost(self) -> None:
+        """Detaches from the closed connection and notifies the listener."""
         self._connection = None
         listener, self.listener = self.listener, None
         if listener is not None:
@@ -136,12 +137,12 @@ class Http1Exchange:
 
 
 class Http1Connection(asyncio.Protocol):
-    """The server's end of one HTTP/1.1 connection; requests are answered one after another."""
+    """The server side of one HTTP/1.1 connection. Pipelined requests are handled in order."""
 
     FEED_BYTES: Final = 16384
-    """Bytes parsed at a time. Bounds the number of parsed requests that wait to be answered."""
+    """Maximum bytes parsed per step. This bounds the queue of parsed requests."""
     LEAST_RATE: Final = 1024
-    """Bytes a second that a request must average if it takes longer than `handshake_timeout`."""
+    """Average upload rate that a request must sustain once it exceeds `handshake_timeout`."""
 
     def __init__(
         self,
@@ -151,7 +152,7 @@ class Http1Connection(asyncio.Protocol):
         limits: Limits,
         log: logging.Logger,
     ) -> None:
-        """`rotation` shares the loop's time between connections that send many requests."""
+        """`scheduler` shares event loop time among connections that send many requests."""
         self._handle = handle
         self._rotation = rotation
         self._registry = registry
@@ -161,20 +162,22 @@ class Http1Connection(asyncio.Protocol):
         self._unread = b""
         self._reader = RequestReader(limits)
         self._refusal: HttpResponse | None = None
-        """The answer to a malformed request. The exception is not kept: it refers back to self."""
+        """The error response to a malformed request. The exception itself is not kept, because it
+        would form a reference cycle with this connection.
+        """
         self._exchange: Http1Exchange | None = None
         self._since = monotonic()
         self._served = 0
         self._serving = self._scheduled = False
         self._closing = False
         self._ended = False
-        """The client sends no more."""
+        """Whether the client has half-closed the connection."""
         self.draining = False
-        """No further request will be answered."""
+        """Whether the connection closes after the current response."""
         self.write_paused = False
-        """The peer does not read its answers."""
+        """Whether the write buffer is full because the client is not reading."""
         self.secure = False
-        """Whether the connection has TLS."""
+        """Whether the connection uses TLS."""
         self.remote = ""
         """The client's address and port."""
 
@@ -209,28 +212,31 @@ class Http1Connection(asyncio.Protocol):
         self._serve()
 
     def eof_received(self) -> bool:
-        """asyncio: the client sends no more. It gets its answers, and then the connection ends."""
+        """Handles the client's half-close: pending responses are sent, then the connection
+        closes.
+        """
         self._ended = True
         self._serve()
         return not self._closing and not self._is_left
 
     @property
     def _is_left(self) -> bool:
-        """Whether the client counts as gone, because it sends no more. Only answers that nothing
-        has to stop, those without a listener, are made nevertheless; etcd does the same.
+        """Whether the client half-closed during a streamed response, which counts as a disconnect.
+
+        Responses without a listener finish on their own and are still sent, as in etcd.
         """
         exchange = self._exchange
         return self._ended and exchange is not None and exchange.listener is not None
 
     def pause_writing(self) -> None:
-        """asyncio: the peer does not read its answers; take no more requests until it does."""
+        """Stops handling requests until the client reads its responses."""
         self.write_paused = True
         if self._transport is not None:
             self._registry.holds(self._transport.get_write_buffer_size())
         self._read_or_not()
 
     def resume_writing(self) -> None:
-        """asyncio: the peer reads again."""
+        """Resumes the streamed response and request handling after the write buffer has drained."""
         self.write_paused = False
         exchange = self._exchange
         if exchange is not None and exchange.listener is not None:
@@ -240,7 +246,9 @@ class Http1Connection(asyncio.Protocol):
     # --- requests ----------------------------------------------------------------------------
 
     def _serve(self) -> None:
-        """Starts requests until one is not answered at once, or the turn has no time for more."""
+        """Handles requests until one does not complete synchronously or the time slice is
+        used up.
+        """
         if self._serving or self._scheduled:
             return
         self._serving = True
@@ -254,7 +262,7 @@ class Http1Connection(asyncio.Protocol):
         self._rest()
 
     def _rest(self) -> None:
-        """Nothing more can be started now. Ends the connection if the client has ended its side."""
+        """Closes a half-closed connection that has no work left, and updates whether to read."""
         if self._ended and not (
             self._closing or self._scheduled or self.write_paused or self._exchange
         ):
@@ -267,7 +275,7 @@ class Http1Connection(asyncio.Protocol):
         return bool(self._reader.requests or self._unread or self._refusal)
 
     def handle_next(self) -> bool:
-        """Starts the next request, or parses more bytes; for the rotation."""
+        """Starts the next request or parses more input. Implements `Schedulable`."""
         self._serving = True
         if self._has_work():
             self._step()
@@ -313,7 +321,7 @@ class Http1Connection(asyncio.Protocol):
         self._linger()
 
     def answered(self, exchange: Http1Exchange) -> None:
-        """The answer to the request under way is complete."""
+        """Moves on to the next request, or closes, after the current response is complete."""
         self._exchange = None
         self._since = monotonic()
         self._served += 1
@@ -323,7 +331,7 @@ class Http1Connection(asyncio.Protocol):
             self.close()
 
     def _linger(self) -> None:
-        """Ends the connection after the client has had time to read the answer."""
+        """Closes the connection after giving the client time to read the response."""
         self._closing = True
         transport = self._transport
         if transport is not None and end_sending(transport):
@@ -331,26 +339,31 @@ class Http1Connection(asyncio.Protocol):
             asyncio.get_running_loop().call_later(LINGER, transport.abort)
 
     def write(self, data: bytes) -> None:
-        """Sends bytes of the answer."""
+        """Writes response bytes, unless the connection is closed."""
         if self._transport is not None:
             self._transport.write(data)
 
     def _read_or_not(self) -> None:
-        """Pauses reading only if it must: an open exchange must learn when the client is gone."""
+        """Pauses or resumes reading from the socket.
+
+        Reading is paused only when necessary, because an open exchange must notice a disconnect.
+        """
         transport = self._transport
         if transport is None or transport.is_closing() or self._closing or self._ended:
             return
         much = len(self._unread) > self._limits.max_http1_head_bytes
         exchange = self._exchange
         if much and exchange is not None and exchange.begun:
-            self._log.info("requests behind an answer without end")
+            self._log.info(
+                "closing connection: too many requests pipelined behind a streamed response"
+            )
             self.abort()
         elif self.write_paused or self._scheduled or much:
             transport.pause_reading()
         else:
             transport.resume_reading()
 
-    # --- the connection's life ---------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------
 
     @property
     def peer(self) -> str:
@@ -358,7 +371,7 @@ class Http1Connection(asyncio.Protocol):
 
     @property
     def held(self) -> int:
-        """Bytes of memory that the connection holds, about; 0 when it is over."""
+        """Approximate bytes buffered by the connection, or 0 once it is closing."""
         if self._closing or self._transport is None:
             return 0
         unsent = self._transport.get_write_buffer_size()
@@ -366,7 +379,7 @@ class Http1Connection(asyncio.Protocol):
         return len(self._unread) + self._reader.received + served + unsent
 
     def check(self, now: float) -> None:
-        """Look at the connection's timeouts; to be called about once a second."""
+        """Closes the connection if a timeout has expired. Called about once a second."""
         if self._is_left:
             self.close()
         if self._exchange is not None or self.write_paused:
@@ -380,18 +393,20 @@ class Http1Connection(asyncio.Protocol):
             self.close()
 
     def drain(self) -> None:
-        """Close when the request under way is answered."""
+        """Closes the connection after the in-flight request, if any, has completed."""
         self.draining = True
         if self._exchange is None and self._reader.between and not self._unread:
             self.close()
 
     def close(self) -> None:
+        """Closes the connection after flushing the write buffer."""
         self._closing = True
         self._unread = b""
         if self._transport is not None:
             self._transport.close()
 
     def abort(self) -> None:
+        """Closes the connection immediately, discarding the write buffer."""
         self._closing = True
         if self._transport is not None:
             self._transport.abort()

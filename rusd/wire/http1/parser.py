@@ -1,4 +1,4 @@
-"""Parses the requests of an HTTP/1.1 byte stream, strictly and within limits (RFC 9112)."""
+"""A strict HTTP/1.1 request parser with size limits (RFC 9112)."""
 
 from collections import deque
 from typing import NamedTuple
@@ -10,8 +10,8 @@ from rusd.wire.http import HttpRequest, HttpResponse
 from rusd.wire.limits import Limits
 
 
-class Bad(Exception):  # noqa: N818 - it carries an answer
-    """The byte stream cannot be parsed any further; `response` is the last answer."""
+class Bad(Exception):  # noqa: N818
+    """A request is malformed or too large. Send `response`, then close the connection."""
 
     def __init__(self, status: int, reason: str) -> None:
         super().__init__(reason)
@@ -19,27 +19,27 @@ class Bad(Exception):  # noqa: N818 - it carries an answer
 
 
 class Arrived(NamedTuple):
-    """A complete request, and how its answer is to be framed."""
+    """A complete request, with the connection properties that determine its response's framing."""
 
     request: HttpRequest
     minor: str
-    """Minor version of HTTP/1: "0" or "1"."""
+    """The minor HTTP version: "0" or "1"."""
     keep_alive: bool
 
 
 class RequestReader:
-    """Parses bytes into requests, within the limits. httptools calls the `on_` methods."""
+    """Parses a byte stream into HTTP/1.1 requests. httptools calls the `on_` methods by name."""
 
     def __init__(self, limits: Limits) -> None:
         self._limits = limits
         self.requests: deque[Arrived] = deque()
         """Complete requests that wait to be handled."""
         self.received = 0
-        """Bytes since the last complete request."""
+        """Bytes received since the last complete request."""
         self.between = True
-        """No request is in progress."""
+        """Whether the parser is between requests."""
         self.wants_continue = False
-        """The client waits for "100 Continue" before it sends the body."""
+        """Whether the client is waiting for "100 Continue" before it sends the body."""
         self._parser = httptools.HttpRequestParser(self)
         self._target = b""
         self._start()
@@ -52,13 +52,13 @@ class RequestReader:
         self._body = bytearray()
 
     def end(self) -> None:
-        """No more bytes come. Breaks the reference cycle with the parser, because the garbage
-        collector runs rarely (`rusd.server.run`).
+        """Releases the httptools parser. This breaks a reference cycle, which matters because the
+        garbage collector runs rarely (`rusd.server.run`).
         """
         del self._parser
 
     def feed(self, data: bytes) -> None:
-        """Parses the next bytes; raises Bad when the stream cannot be parsed any further."""
+        """Parses `data` and queues complete requests. Raises HttpParseError for invalid input."""
         self.received += len(data)
         self._parse(data)
         if self._in_head and self.received > self._limits.max_http1_head_bytes:
@@ -77,8 +77,9 @@ class RequestReader:
             raise Bad(400, f"malformed request: {error}") from None
 
     def _without_upgrade(self) -> bytes:
-        """The head of the last request again, without its Upgrade header: a server may ignore it,
-        but llhttp stops there.
+        """Re-encodes the last request's head without its Upgrade header, to be parsed again.
+
+        A server may ignore that header, but llhttp stops parsing at it.
         """
         self._parser = httptools.HttpRequestParser(self)
         request, target = self.requests.pop().request, self._last_target
@@ -116,7 +117,7 @@ class RequestReader:
         if version not in ("1.0", "1.1"):
             raise Bad(400, "malformed request line")
         coding = headers.get("transfer-encoding")
-        # llhttp refuses a request that has both a transfer coding and a length.
+        # llhttp rejects a request that has both Transfer-Encoding and Content-Length.
         if coding is not None and coding.lower() != "chunked":
             ends_well = coding.lower().rpartition(",")[2].strip() == "chunked"
             raise Bad(501 if ends_well else 400, "unsupported transfer coding")
@@ -148,7 +149,7 @@ class RequestReader:
 
 
 def _split(target: bytes) -> tuple[str, str]:
-    """Path and query of a request target (RFC 9112 section 3.2)."""
+    """Splits a request target into its decoded path and its query (RFC 9112 section 3.2)."""
     text = target.decode("ascii")
     if not text.startswith("/") and text != "*":
         parts = urlsplit(text)

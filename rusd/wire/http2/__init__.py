@@ -1,13 +1,13 @@
-"""HTTP/2 for servers (RFC 9113).
+"""The server side of HTTP/2 (RFC 9113).
 
-`connection` parses the client's frames, and `calls` has each call from its request to its end. Both
-use:
+`connection` parses the client's frames, and `calls` tracks each call from request to completion.
+They use:
 
-* `frames`, `hpack`, `messages`, `responses`: the formats of frames, headers and bodies;
-* `routing`: which method a request's headers ask for;
-* `streams`: the states of streams;
-* `receiving`, `sending`, `flow`: flow control in both directions;
-* `waiting`: calls that wait while the client does not read;
+* `frames`, `hpack`, `messages`, `responses`: encoding and decoding of frames, headers and bodies;
+* `router`: maps request headers to a gRPC method;
+* `streams`: stream states;
+* `inbound_flow`, `outbound_flow`, `windows`: flow control in both directions;
+* `backpressure`: delays calls while the client does not read its responses;
 * `control`: SETTINGS, PING and GOAWAY;
-* `plain`: plain HTTP requests over HTTP/2.
+* `http_exchange`: plain (non-gRPC) HTTP requests over HTTP/2.
 """

@@ -1,4 +1,4 @@
-"""Back-pressure on calls: they wait while the client does not read its answers (decision 0022)."""
+"""Backpressure: delays unary calls while the client does not read its responses (decision 0022)."""
 
 from __future__ import annotations
 
@@ -15,10 +15,16 @@ if TYPE_CHECKING:
 
 
 class WaitingCalls:
-    """The unary calls of one connection that wait until the client has read earlier answers."""
+    """Queues one connection's unary calls until the client has read earlier responses.
+
+    A held call has not been dispatched yet. A deferred call was dispatched, but its service must
+    wait before building a large response.
+    """
 
     SLICE: Final = 16
-    """Held calls that begin at a time: their answers may fill the queue again."""
+    """Maximum held calls released per step, because their responses may fill the send
+    queue again.
+    """
 
     def __init__(
         self, streams: Streams, incoming: Incoming, outgoing: Outgoing, limits: Limits
@@ -26,26 +32,29 @@ class WaitingCalls:
         self._streams, self._incoming, self._outgoing = streams, incoming, outgoing
         self._most_bytes, self._most_made = limits.max_waiting_replies, limits.long_replies
         self.held: dict[Stream, int] = {}
-        """The held calls, with their bytes."""
+        """Calls that have not been dispatched yet, each with its request size in bytes."""
         self.deferred: dict[int, Callable[[], None]] = {}
-        """The callback that resumes each deferred call, by stream."""
+        """The callback that resumes each deferred call, by stream ID."""
         self._making: set[int] = set()
-        """Calls whose services make a long answer. Answered calls stay until `_can_make` needs the
-        place."""
+        """Stream IDs of the calls for which a large response is being built. Completed calls are
+        removed lazily, by `_has_build_capacity`.
+        """
 
     @property
     def full(self) -> bool:
-        """Too many answers wait for the client to read them."""
+        """Whether the connection's unsent responses exceed `max_queued_response_bytes`."""
         outgoing, most = self._outgoing, self._most_bytes
         return outgoing.waiting > most and outgoing.waiting_beside > most
 
     @property
     def ready(self) -> bool:
-        """One of the calls can go on now."""
+        """Whether a held or deferred call can proceed now."""
         return bool(self.held and not self.full) or bool(self.deferred and self._can_make())
 
     def may_make(self, stream_id: int) -> bool:
-        """Whether a service may make a long answer to this call now."""
+        """Returns whether the service may build a large response for this call, and if so reserves
+        a slot.
+        """
         if stream_id not in self._making:
             if self.deferred or not self._can_make():
                 return False
@@ -59,32 +68,34 @@ class WaitingCalls:
         return len(making) < self._most_made and not self.full
 
     def hold(self, stream: Stream, size: int) -> None:
-        """Keep a call from its service. Its `size` bytes still count in the connection's window, so
-        the client cannot send much more.
+        """Delays dispatching a call. Its `size` bytes stay charged to the connection's flow-control
+        window, so the client cannot send much more.
         """
         self.held[stream] = size
         self._incoming.uncredited -= size
 
     def release(self, stream: Stream) -> None:
-        """The call waits no longer: its service gets it now, or its stream is closed."""
+        """Removes a held call, which is being dispatched or was closed, and returns its window
+        credit.
+        """
         self._incoming.uncredited += self.held.pop(stream)
         self._incoming.credit()
 
     def admit(self) -> list[Stream]:
-        """Release some of the held calls, if their services may begin."""
+        """Releases and returns the next held calls, unless the send queue is still full."""
         admitted = [] if self.full else list(islice(self.held, self.SLICE))
         for stream in admitted:
             self.release(stream)
         return admitted
 
     def resume(self) -> None:
-        """Let a service go on with the call that it deferred first."""
+        """Resumes the oldest deferred call, if there is capacity for another large response."""
         if self.deferred and self._can_make():
             stream_id = next(iter(self.deferred))
             self._making.add(stream_id)
             self.deferred.pop(stream_id)()
 
     def clear(self) -> None:
-        """The connection is over."""
+        """Drops all held and deferred calls when the connection closes."""
         self.held.clear()
         self.deferred.clear()

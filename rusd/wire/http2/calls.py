@@ -1,5 +1,7 @@
-"""The open calls of one connection: their requests, answers, deadlines and ends. `Connection`
-parses frames for `Calls`, which turns the services' answers into frames.
+"""Tracks the open calls of one HTTP/2 connection: requests, responses, deadlines and cancellation.
+
+`Http2Connection` parses frames and passes them to `CallTable`, which dispatches the requests and
+encodes the services' responses as frames.
 """
 
 from __future__ import annotations
@@ -56,9 +58,9 @@ if TYPE_CHECKING:
     from rusd.wire.limits import Limits
 
 _STREAM_BYTES: Final = 1024
-"""Memory of an open stream without its messages."""
+"""Estimated memory of a `Stream` object, excluding its messages."""
 _ENTRY_BYTES: Final = 100
-"""Memory of an entry in the tables of streams."""
+"""Estimated memory of one entry in the stream tables."""
 _DEADLINE_EXCEEDED: Final = Status(Code.DEADLINE_EXCEEDED, "context deadline exceeded")
 _INTERNAL_ERROR: Final = Status(Code.INTERNAL, "internal error")
 _UNEXPECTED_END: Final = Status(Code.INTERNAL, "unexpected EOF")
@@ -66,14 +68,17 @@ _NO_MESSAGE: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received none"
 )
 
-# A unary answer is three frames: HEADERS, DATA with the message after its prefix, HEADERS. Between
-# these parts of them comes the stream's id. To join such parts takes half as long as to pack them.
+# A unary response is three frames: HEADERS, DATA with the length-prefixed message, and HEADERS with
+# the trailers. The bytes between the stream IDs are precomputed, because joining them is twice as
+# fast as packing each frame.
 _BEGINNING: Final = frame_head(len(RESPONSE_HEADERS), HEADERS, END_HEADERS, 0)[:5]
 _END: Final = frame_head(len(OK_TRAILERS), HEADERS, END_HEADERS | END_STREAM, 0)[:5]
 
 
 def _around(size: int) -> tuple[bytes, bytes]:
-    """What comes before and after the id in the DATA frame of a message of `size` bytes."""
+    """Returns the bytes before and after the DATA frame's stream ID, for a unary response message
+    of `size` bytes.
+    """
     head = frame_head(size + PREFIX_BYTES, DATA, 0, 0)[:5]
     return RESPONSE_HEADERS + head, b"\0" + size.to_bytes(4, "big")
 
@@ -82,7 +87,7 @@ _SMALL: Final = [_around(size) for size in range(512)]
 
 
 class _Closing:
-    """A connection that is over, and has streams to close when its turn comes."""
+    """Closes the streams of a closed connection in batches. Implements `Schedulable`."""
 
     def __init__(self, calls: Calls) -> None:
         self._calls = calls
@@ -92,7 +97,7 @@ class _Closing:
 
 
 class _Expiring:
-    """The calls of a connection whose deadline has passed. They end when their turn has come."""
+    """Fails a connection's expired calls in batches. Implements `Schedulable`."""
 
     def __init__(self, calls: Calls, now: float) -> None:
         self._calls, self._now = calls, now
@@ -105,10 +110,12 @@ class _Expiring:
 
 
 class Calls:
-    """The open calls of one connection. For the services it is the `Client` of unary calls."""
+    """The open calls of one HTTP/2 connection. Services see it as the `UnaryClient` of its unary
+    calls.
+    """
 
     CLOSED_SLICE: Final = 50
-    """Streams of a lost connection that are closed at a time. Each may have a task to cancel."""
+    """Maximum streams closed or expired per step. Each may have a task to cancel."""
 
     def __init__(
         self,
@@ -119,26 +126,32 @@ class Calls:
         expect: Callable[[float], None],
         holds: Callable[[int], None],
     ) -> None:
-        """`mark` is called when a turn has its first bytes to write, `expect` with a deadline
-        before all others, for `expire`, and `holds` with the bytes that wait for the client.
+        """`mark_dirty` is called when the connection first has bytes to flush.
+
+        `schedule_expiry` is called with each new earliest deadline, at which `expire` must be
+        called. `on_buffered` is called with the size of newly buffered data.
         """
         self.limits = limits
         self.transport: asyncio.Transport | None = None
-        """None before the connection is made, and after it is lost."""
+        """The transport, or None before the connection is made and after it is lost."""
         self.outgoing = outgoing = Outgoing(mark, self._end, limits.send_ahead, holds)
         self.incoming = incoming = Incoming(outgoing, limits, holds)
         self.streams = streams = Streams(limits)
         self.waiting = WaitingCalls(streams, incoming, outgoing, limits)
         self.crowded = False
-        """Too many calls are abandoned: no frame is parsed until some of them are answered."""
+        """Whether too many calls are abandoned. Frame parsing pauses until services complete some
+        of them.
+        """
         self.next_deadline = NEVER
-        """No call's deadline comes before this time (monotonic seconds)."""
+        """A lower bound on the deadlines of all open calls, in monotonic seconds."""
         self._expect = expect
         self._calls = streams.calls
         self.congested: dict[Stream, None] = {}
-        """Streams whose handlers are to be told when they may send again."""
+        """Streams whose handlers must be notified when they become writable again."""
         self._in_turn: dict[Stream, None] = {}
-        """Streams with messages that wait for a later turn, in order."""
+        """Streams with received messages that are waiting for the scheduler, in
+        round-robin order.
+        """
         self._going_on = False
         self._turn = turn
         self._log = log
@@ -146,7 +159,9 @@ class Calls:
     # --- for the services --------------------------------------------------------------------
 
     def reply(self, stream_id: int, message: bytes) -> None:
-        """Answer a unary call with `message` and OK. Does nothing when the stream is gone."""
+        """Completes a unary call with `message` and status OK. Does nothing if the stream is
+        closed.
+        """
         call = self._calls.get(stream_id)
         size = len(message) + PREFIX_BYTES
         outgoing = self.outgoing
@@ -183,12 +198,14 @@ class Calls:
             outgoing.mark()
 
     def fail(self, stream_id: int, status: Status) -> None:
-        """Answer a unary call with an error. Does nothing when the stream is gone."""
+        """Completes a unary call with an error status. Does nothing if the stream is closed."""
         if (stream := self._answered(stream_id)) is not None:
             stream.finish(status)
 
     def _answered(self, stream_id: int) -> Stream | None:
-        """The stream of a unary call that its service answers now; None when it is gone."""
+        """Moves a unary call to `RESPONDING` and returns its stream, or returns None if the stream
+        is closed.
+        """
         streams, call = self.streams, self._calls.get(stream_id)
         if call is not None and call.state == WITH_SERVICE:
             stream = self._promoted(stream_id, call)
@@ -201,30 +218,33 @@ class Calls:
             self.go_on_later()
         if self.crowded and streams.abandoned <= self.limits.streams:
             self.crowded = False
-            self.outgoing.write(size=0)  # the connection parses the next frames after this turn
+            self.outgoing.write(size=0)  # triggers a flush, which resumes frame parsing
         return None
 
     def may_make(self, stream_id: int) -> bool:
-        """Whether a service may make a long answer now; if not, it calls `defer`. This bounds the
-        memory of one client's answers.
+        """Returns whether the service may build a large response now. If not, it must call `defer`.
+
+        This bounds the memory used by one client's responses.
         """
         if not self.outgoing.waiting and len(self._calls) <= self.limits.long_replies:
-            return True  # the usual case: so few calls need no record
+            return True  # common case: too few calls to reach the limit
         return self.waiting.may_make(stream_id)
 
     def wants(self, stream_id: int) -> bool:
-        """Whether the client still waits for the answer to a unary call."""
+        """Returns whether the client is still waiting for the response to a unary call."""
         call = self._calls.get(stream_id)
         return self.transport is not None and (call is None or call.state != ABANDONED)
 
     def defer(self, stream_id: int, again: Callable[[], None]) -> None:
-        """Call `again` when the client has read, and services have made, enough other answers."""
+        """Calls `resume` once enough other responses have been built and read by the client."""
         if self.transport is not None:
             self.waiting.deferred[stream_id] = again
 
     @property
     def common_name(self) -> str | None:
-        """The user that the client's certificate names; None if certificates do not name users."""
+        """The common name in the client's certificate, or None unless certificates authenticate
+        users.
+        """
         transport = self.transport
         return transport.get_extra_info("common_name") if transport is not None else None
 
@@ -237,19 +257,22 @@ class Calls:
 
     @property
     def remote(self) -> str:
-        """The client's address and port; empty when they are not known."""
+        """The client's address and port, or "" if unknown."""
         return remote_address(self.transport) if self.transport is not None else ""
 
     # --- requests ----------------------------------------------------------------------------
 
     def begin(self, stream_id: int, opening: Opening, now: float, *, end_stream: bool) -> None:
-        """Begin a call whose headers are here. `end_stream`: nothing else comes."""
+        """Starts a call whose request headers have arrived. `end_stream` means that it has
+        no body.
+        """
         head, method = opening.head, opening.method
         if method is None and end_stream:
             self.answer(stream_id, trailers_only(_NO_MESSAGE), end_stream=True)
             return
         if method is not None and self.streams.draining and not method.plain:
-            # It could last. gRPC's clients try such a stream again elsewhere, and tell nobody.
+            # A stream could delay the shutdown indefinitely. gRPC clients transparently retry a
+            # refused stream on another server.
             self.reset(stream_id, ErrorCode.REFUSED_STREAM)
             return
         if method is None:
@@ -279,16 +302,20 @@ class Calls:
             self.end_request(stream)
 
     def answer(self, stream_id: int, block: bytes, *, end_stream: bool) -> None:
-        """Send a whole response in one header block, on a stream that is not kept. `end_stream`:
-        the client has ended its request.
+        """Sends a response that consists of a single header block, on a stream that is not tracked.
+
+        `end_stream` says whether the client has finished its request. If not, the stream is also
+        reset.
         """
         self.outgoing.headers(stream_id, block, END_STREAM)
         if not end_stream:
             self._send_reset(stream_id, ErrorCode.NO_ERROR)
 
     def receiving(self, stream_id: int) -> Stream | None:
-        """The open stream that a DATA or HEADERS frame is for; None to ignore the frame. Raises
-        StreamFault or ConnectionFault (RFC 9113 section 5.1).
+        """Returns the stream for a DATA or HEADERS frame, or None if the frame must be ignored.
+
+        Raises Http2StreamError or Http2ConnectionError if the stream's state forbids the frame (RFC
+        9113 section 5.1).
         """
         streams, call = self.streams, self._calls.get(stream_id)
         if call is not None and call.state != ABANDONED:
@@ -301,7 +328,7 @@ class Calls:
         raise ConnectionFault(ErrorCode.STREAM_CLOSED, "stream is closed")
 
     def sending(self, stream_id: int) -> Stream | None:
-        """The open stream that a WINDOW_UPDATE frame is for; None to ignore the frame."""
+        """Returns the stream for a WINDOW_UPDATE frame, or None if the frame must be ignored."""
         self.streams.check_not_idle(stream_id)
         call = self._calls.get(stream_id)
         if call is None or call.state == ABANDONED:
@@ -309,7 +336,7 @@ class Calls:
         return self._promoted(stream_id, call)
 
     def _promoted(self, stream_id: int, call: OpenCall) -> Stream:
-        """The `Stream` of an open call, which is made if the call had none."""
+        """Returns the call's `Stream`, creating one if it is still a lightweight `OpenCall`."""
         if isinstance(call, Stream):
             return call
         state = RECEIVING if call.state == OPENED else call.state
@@ -318,7 +345,9 @@ class Calls:
         return stream
 
     def receive(self, stream: Stream, data: bytes) -> None:
-        """Take a part of a request's body; raises Refused."""
+        """Processes a chunk of a request body. Raises RequestRejectedError if it is invalid or too
+        large.
+        """
         reader = stream.reader
         if stream.batch is not None:
             reader.add(data)
@@ -334,7 +363,9 @@ class Calls:
             self.incoming.keep(stream)
 
     def end_request(self, stream: Stream) -> None:
-        """The client has ended its request; raises StreamFault if it is shorter than declared."""
+        """Handles the end of a request. Raises Http2StreamError if the body is shorter than its
+        content-length.
+        """
         stream.remote_closed = True
         declared = stream.head.content_length
         if declared is not None and stream.body_bytes != declared:
@@ -355,11 +386,11 @@ class Calls:
         else:
             self._hand_over(stream)
 
-    # Messages of streaming calls wait as bytes, in the stream's reader. They are handled as long as
-    # the turn has time for them and the client reads the answers.
+    # The messages of a streaming call are buffered as bytes in its reader. They are delivered while
+    # the time slice lasts and the client keeps reading the responses.
 
     def _handle(self, stream: Stream) -> None:
-        """Handle the messages that have arrived on a stream; raises Refused."""
+        """Delivers a stream's complete messages to its handler. Raises RequestRejectedError."""
         while not stream.waits and stream.reader.ready and stream.handler is not None:
             if stream.unread:
                 stream.waits = True
@@ -378,7 +409,9 @@ class Calls:
             self.tell(stream, stream.handler.message, message)
 
     def _handle_end(self, stream: Stream) -> None:
-        """The client has ended its request, and all its messages are handled."""
+        """Delivers the client's half-close to the handler, after all messages have been
+        delivered.
+        """
         self.incoming.release(stream)
         if stream.handler is None or stream.plain:
             return
@@ -388,12 +421,12 @@ class Calls:
             self.tell(stream, stream.handler.half_closed)
 
     def handle_later(self, stream: Stream) -> None:
-        """Handle the messages that wait on a stream when its turn has come."""
+        """Schedules a stream's buffered messages for later delivery."""
         self._in_turn[stream] = None
         self._turn.messages.wait(self)
 
     def handle_next(self) -> bool:
-        """Handle one message of the stream whose turn it is; for the rotation."""
+        """Delivers one message of the next scheduled stream. Implements `Schedulable`."""
         streams = self._in_turn
         if not streams:
             return False
@@ -420,7 +453,7 @@ class Calls:
         return bool(streams)
 
     def _hand_over(self, stream: Stream) -> None:
-        """Give a unary call to its service."""
+        """Adds a complete unary call to its method's batch, for dispatch to the service."""
         message, stream.request = stream.request, None
         assert message is not None
         assert stream.batch is not None
@@ -429,7 +462,7 @@ class Calls:
         self._turn.wake()
 
     def tell(self, stream: Stream, callback: Callable[..., None], *arguments: bytes) -> None:
-        """Call a stream's handler; its exception ends that stream alone."""
+        """Invokes a stream handler's callback. An exception aborts only that stream."""
         try:
             callback(*arguments)
         except Exception:
@@ -440,22 +473,23 @@ class Calls:
         path = stream.head.path.decode("latin-1")
         self._log.exception("handler failed", extra={"path": path})
 
-    # --- the ends of calls -------------------------------------------------------------------
+    # --- completion and cancellation ---------------------------------------------------------
 
     def _end(self, stream: Stream) -> None:
-        """Send the trailers and forget the stream: all its messages are sent."""
+        """Sends the trailers and closes a stream whose messages have all been sent."""
         assert stream.ending is not None
         if stream.ending:
             self.outgoing.headers(stream.id, stream.ending, END_STREAM)
         else:
             self.outgoing.write(frame(DATA, END_STREAM, stream.id), size=0)
         if not stream.remote_closed:
-            # RFC 9113 section 8.1: the answer is complete, the rest of the request is not needed.
+            # The response is complete, so the rest of the request is not needed (RFC 9113 section
+            # 8.1).
             self._send_reset(stream.id, ErrorCode.NO_ERROR)
         self._forget(stream)
 
     def abort(self, stream: Stream, status: Status) -> None:
-        """End a call with an error, and drop its queued messages."""
+        """Fails a call immediately with `status`, dropping its queued messages."""
         if stream.closed:
             return
         stream.code = status.code
@@ -471,8 +505,9 @@ class Calls:
         self._end(stream)
 
     def _end_after(self, stream: Stream, status: Status) -> None:
-        """End a call once its queued messages are sent, unless the client ends it before. A status
-        after half a message would be an internal error for clients in Go.
+        """Fails a call after its queued messages have been sent, unless the client resets it first.
+
+        Go clients would report trailers that follow a partial message as an internal error.
         """
         handler = stream.handler
         stream.finish(status)
@@ -480,12 +515,12 @@ class Calls:
             self.tell(stream, handler.closed)
 
     def reset(self, stream_id: int, code: ErrorCode) -> None:
-        """End a stream with RST_STREAM."""
+        """Sends RST_STREAM with `code` and closes the stream."""
         self._send_reset(stream_id, code)
         self._drop(stream_id)
 
     def cancelled(self, stream_id: int) -> None:
-        """The client has ended a stream with RST_STREAM."""
+        """Handles an RST_STREAM frame from the client."""
         self.streams.check_not_idle(stream_id)
         if self._drop(stream_id):
             self.streams.remember_reset(stream_id)
@@ -495,7 +530,7 @@ class Calls:
         self.streams.remember_reset(stream_id)
 
     def _drop(self, stream_id: int) -> bool:
-        """Forget a stream without an answer; False when it is not there."""
+        """Closes a stream without responding. Returns False if it was not open."""
         call = self._calls.get(stream_id)
         if call is None or call.state == ABANDONED:
             return False
@@ -509,11 +544,13 @@ class Calls:
         return True
 
     def _abandon(self, stream_id: int, opening: Opening) -> None:
-        """Count a call whose stream is gone until its service answers it: else a client that resets
-        streams could have any number of calls under way (CVE-2023-44487).
+        """Keeps counting a dispatched call whose stream has closed, until its service responds.
+
+        Otherwise a client that resets streams could have unlimited calls in flight (Rapid Reset,
+        CVE-2023-44487).
         """
         if self.waiting.deferred.pop(stream_id, None) is not None:
-            return  # its service has deferred it, and does no work for it
+            return  # the service deferred the call, so no work is in flight
         streams = self.streams
         self._calls[stream_id] = OpenCall(opening, ABANDONED)
         streams.abandoned += 1
@@ -522,7 +559,9 @@ class Calls:
             self.crowded = True
 
     def _forget(self, stream: Stream) -> None:
-        """Close a stream. Calls the handler's `closed`, unless the service finished the call."""
+        """Closes a stream and frees its resources. Calls the handler's `closed` unless the service
+        finished the call.
+        """
         if stream.closed:
             return
         stream.closed = True
@@ -549,7 +588,7 @@ class Calls:
                 self._log_failure(stream)
 
     def clear(self) -> None:
-        """End all calls without an answer: the connection is over."""
+        """Cancels all calls without responding, because the connection is closing."""
         streams = self.streams
         for call in self._calls.values():
             if call.state == WITH_SERVICE and not isinstance(call, Stream):
@@ -560,28 +599,28 @@ class Calls:
         streams.abandoned = 0
         self.waiting.clear()
         self.next_deadline = NEVER
-        # There may be thousands of streams, and each handler is called.
+        # Close in batches: there may be thousands of streams, each with a handler to call.
         messages = self._turn.messages
         if not messages.has_time() or self.close_some():
             messages.wait(_Closing(self))
 
     def close_some(self) -> bool:
-        """Close some streams of a connection that is over. Returns whether others are left."""
+        """Closes one batch of a closed connection's streams. Returns whether any remain."""
         for stream in list(islice(self._calls.values(), self.CLOSED_SLICE)):
-            assert isinstance(stream, Stream), "`clear` has left no others"
+            assert isinstance(stream, Stream), "`cancel_all` leaves only Stream objects"
             stream.state = ANSWERED
             self._forget(stream)
         return bool(self._calls)
 
     def expire_at(self, deadline: float, call: OpenCall) -> None:
-        """End a call at `deadline`, if it is still open then."""
+        """Sets the deadline of a call, in monotonic seconds."""
         call.deadline = deadline
         if deadline < self.next_deadline:
             self.next_deadline = deadline
             self._expect(deadline)
 
     def expire(self, now: float) -> None:
-        """End the calls whose deadline has passed, and find the next one."""
+        """Fails the calls whose deadline has passed, and schedules the next expiry."""
         self.next_deadline = NEVER
         # A client may have given thousands of calls the same deadline.
         messages, expiring = self._turn.messages, _Expiring(self, now)
@@ -589,7 +628,9 @@ class Calls:
             messages.wait(expiring)
 
     def take_due(self, now: float) -> list[int]:
-        """The calls whose deadline has passed: `expire_some` must end them."""
+        """Returns the stream IDs of expired calls and clears their deadlines. The caller must pass
+        them to `expire_batch`.
+        """
         due = []
         earliest = NEVER
         for stream_id, call in self._calls.items():
@@ -605,7 +646,9 @@ class Calls:
         return due
 
     def expire_some(self, due: list[int]) -> bool:
-        """End some calls, from the end of the list. Returns whether others are left in it."""
+        """Fails one batch of calls, popped from `due`, with DEADLINE_EXCEEDED. Returns whether any
+        remain.
+        """
         for _ in range(min(len(due), self.CLOSED_SLICE)):
             stream_id = due.pop()
             call = self._calls.get(stream_id)
@@ -621,12 +664,12 @@ class Calls:
                 self.abort(self._promoted(stream_id, call), _DEADLINE_EXCEEDED)
         return bool(due)
 
-    # --- calls that wait ---------------------------------------------------------------------
+    # --- backpressure ------------------------------------------------------------------------
 
     @property
     def unsent(self) -> int:
-        """Bytes of the connection that the kernel has not taken, without the unary answers of the
-        present turn.
+        """Bytes written but not yet accepted by the kernel, excluding the small unary responses of
+        the current event loop iteration.
         """
         transport = self.transport
         waiting = transport.get_write_buffer_size() if transport is not None else 0
@@ -634,17 +677,17 @@ class Calls:
 
     @property
     def held(self) -> int:
-        """Bytes of memory for the open calls, about."""
+        """Approximate bytes of memory used by the open calls."""
         requests = self.incoming.partial + sum(self.waiting.held.values())
         streams = _STREAM_BYTES * self.streams.objects + _ENTRY_BYTES * self.streams.entries
         return requests + self.outgoing.waiting + self.unsent + streams
 
     def congest(self, stream: Stream) -> None:
-        """Call the handler's `writable` when `stream` may send again."""
+        """Arranges for the handler's `writable` to be called when `stream` may send again."""
         self.congested[stream] = None
 
     def relieve(self) -> None:
-        """Call `writable` on the congested streams whose backlog has drained."""
+        """Calls `writable` on the congested streams whose backlog has drained."""
         low = self.limits.stream_low_water
         unsent = self.unsent
         if unsent > low:
@@ -656,13 +699,15 @@ class Calls:
                     self.tell(stream, stream.handler.writable)
 
     def go_on_later(self) -> None:
-        """Schedule `_go_on` for another turn, so that other connections are served in between."""
+        """Schedules `_resume` for the next event loop iteration, so that other connections run
+        first.
+        """
         if not self._going_on and (self.outgoing.ready or self.waiting.ready):
             self._going_on = True
             self._turn.later(self._go_on)
 
     def _go_on(self) -> None:
-        """Send more of the long answers, and let waiting calls begin."""
+        """Sends more queued response data, and resumes held and deferred calls."""
         self._going_on = False
         self.outgoing.spread()
         for stream in self.waiting.admit():

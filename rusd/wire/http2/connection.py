@@ -1,5 +1,7 @@
-"""One HTTP/2 connection: frames in, calls out; answers in, frames out (RFC 9113). `data_received`
-has a short way for the usual frames, and `_frame` handles any, with every rule.
+"""The server side of one HTTP/2 connection: parses frames and manages its lifecycle (RFC 9113).
+
+`_parse_frames` has a fast path for the most common frames. `_handle_frame` is the general path,
+which enforces every rule.
 """
 
 from __future__ import annotations
@@ -54,31 +56,31 @@ if TYPE_CHECKING:
 
 
 class Registry(Protocol):
-    """The server, as its connections use it."""
+    """The part of the server that an HTTP/2 connection depends on."""
 
     def joined(self, connection: Connection) -> None:
-        """`connection` can have calls now."""
+        """Registers a newly established connection."""
 
     def left(self, connection: Connection) -> None:
-        """`connection` is gone."""
+        """Unregisters a closed connection."""
 
     def expect(self, deadline: float) -> None:
-        """At `deadline` (monotonic seconds), call `expire` on the connections that are due."""
+        """Schedules a check for expired calls at `deadline` (monotonic seconds)."""
 
     @property
     def holds(self) -> Callable[[int], None]:
-        """Called with the bytes that a connection begins to hold."""
+        """Callback for reporting newly buffered bytes to the memory limiter."""
 
 
-# The phases of a connection. Plain integers, which compiled code compares without a look-up.
+# Connection states. These are plain integers, which compiled code compares without a lookup.
 _BEGUN: Final = 0
-"""The client's SETTINGS frame must come first."""
+"""The client's first frame, which must be SETTINGS, has not arrived yet."""
 _OPEN: Final = 1
 _CLOSED: Final = 2
 
 
 class _Block:
-    """A header block that goes on in CONTINUATION frames."""
+    """An incomplete header block that is waiting for CONTINUATION frames."""
 
     __slots__ = ("data", "end_stream", "frames", "since", "stream_id")
 
@@ -91,16 +93,17 @@ class _Block:
 
 
 class Connection:
-    """The server's end of one HTTP/2 connection, from the bytes after the client's preface on.
+    """The server side of one HTTP/2 connection, starting after the client's preface.
 
-    It has the methods of an asyncio.Protocol, but not that class: compiled code is faster without.
+    It implements the methods of `asyncio.Protocol` without inheriting from it, which makes the
+    compiled code faster.
 
-    It has fewer than 30 attributes: Python finds each of them faster then, which saves 6 % of the
-    time of a call that is alone in its turn.
+    Keep it below 30 attributes. CPython looks them up faster then, which saves 6 % of the time of
+    an unbatched call.
     """
 
     OPENING: Final = 8
-    """Cost of opening a streaming call, in ordinary frames."""
+    """Scheduling cost of opening a streaming call, in units of one ordinary frame."""
 
     def __init__(
         self,
@@ -123,11 +126,11 @@ class Connection:
         self._phase = _BEGUN
         self._started = self._heard = monotonic()
         self._sliced = False
-        """The buffer has frames that another turn is to parse."""
+        """Whether the buffer has frames whose parsing was deferred to a later time slice."""
         self._paused = False
-        """The transport reads nothing."""
+        """Whether reading from the transport is paused."""
         self._half_closed = False
-        """The transport's sending side has ended: a write would raise."""
+        """Whether the transport was closed for writing, so that a write would raise."""
         self._peer = ""
         """The remote address, for logs."""
         self._turn = turn
@@ -161,7 +164,7 @@ class Connection:
             self._die(ErrorCode.INTERNAL_ERROR, "internal error")
 
     def _frames(self) -> None:
-        """Parse the frames in the buffer, at most a slice of them."""
+        """Parses up to `frames_per_slice` buffered frames, and schedules the rest."""
         buffer = self._buffer
         size = len(buffer)
         position = received = 0
@@ -170,7 +173,7 @@ class Connection:
         work = 0 if calls.crowded else self._limits.frames_per_slice
         room = streams.room()
         arrived = False
-        # The short ways are closed: `_frame` handles the next frame.
+        # If set, the fast paths are disabled and `_handle_frame` handles the next frame.
         careful = (
             self._phase != _OPEN
             or self._block is not None
@@ -194,7 +197,8 @@ class Connection:
                 break
             work -= 1
             position = end
-            # A unary request's two frames, as nearly all clients send them.
+            # Fast path: the HEADERS and DATA frames of a unary request, as nearly all clients send
+            # them.
             if kind == DATA and not careful:
                 call = open_calls.get(stream_id)
                 if call is None:
@@ -270,16 +274,18 @@ class Connection:
                 self._turn.frames.wait(self)
 
     def handle_next(self) -> bool:
-        """Parse a slice of the frames that wait; for the rotation."""
+        """Parses one slice of the buffered frames. Implements `Schedulable`."""
         self._sliced = False
         if self._phase != _CLOSED:
             self._parse()
             if not self._sliced:
                 self._resume_reading()
-        return False  # the connection waits again, if it has to
+        return False  # `_parse_frames` requeues the connection if needed
 
     def _frame(self, kind: int, flags: int, stream_id: int, payload: bytes) -> int:
-        """Handle any frame, with every rule. Returns its extra cost, in ordinary frames."""
+        """Validates and handles a frame of any type. Returns its extra scheduling cost, in ordinary
+        frames.
+        """
         block = self._block
         if block is not None and (kind != CONTINUATION or stream_id != block.stream_id):
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "CONTINUATION expected")
@@ -298,7 +304,7 @@ class Connection:
                 self._window_update(stream_id, payload)
             elif kind == RST_STREAM:
                 if len(payload) != 4:
-                    text = "RST_STREAM of a wrong size"
+                    text = "invalid RST_STREAM length"
                     raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, text)
                 self.calls.cancelled(stream_id)
                 return 1
@@ -316,7 +322,7 @@ class Connection:
 
     def _headers_start(self, flags: int, stream_id: int, payload: bytes) -> None:
         if stream_id & 1 == 0:
-            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS on a stream not the client's")
+            raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "HEADERS with an even stream ID")
         if flags & PADDED:
             payload = unpadded(payload)
         if flags & PRIORITY_FLAG:
@@ -335,7 +341,7 @@ class Connection:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         block.frames += 1
         block.data += payload
-        # The block of a header list within the limit can be longer than the list, but not by much.
+        # An encoded block can be larger than its header list, but not by much.
         if (
             block.frames > self._limits.max_continuations
             or len(block.data) > 4 * self._limits.max_header_list_bytes
@@ -346,7 +352,8 @@ class Connection:
             self._headers_complete(block.stream_id, block.end_stream, bytes(block.data))
 
     def _headers_complete(self, stream_id: int, end_stream: bool, block: bytes) -> None:
-        # The block is decoded even if the stream is refused: it may change HPACK's table.
+        # Decode the block even if the stream is rejected, because it may update HPACK's dynamic
+        # table.
         if stream_id > self._streams.last:
             opening = self._headers.known.get(block) or self._headers.decode(block)
             self._begin(stream_id, opening, end_stream)
@@ -360,7 +367,7 @@ class Connection:
             self.calls.end_request(stream)
 
     def _begin(self, stream_id: int, opening: Opening, end_stream: bool) -> None:
-        """Begin the call that a request's headers ask for, or refuse it."""
+        """Starts the call that a request's headers were routed to, or rejects the request."""
         streams, calls, refusal = self._streams, self.calls, opening.refusal
         streams.last = stream_id
         if stream_id > streams.admitted:
@@ -401,12 +408,13 @@ class Connection:
                 calls.end_request(stream)
             else:
                 self._incoming.grant(stream)
-        # Decompression makes about 2 KiB in the time that an ordinary frame takes.
+        # Decompressing 2 KiB takes about as long as handling an ordinary frame.
         return (stream.reader.inflated - inflated) >> 11
 
     def _whole_message(self, stream: Stream, buffer: bytes, start: int, end: int) -> bool:
-        """Take a DATA frame that is one message of a streaming call, as nearly all are; False for
-        `_data` to handle it.
+        """Fast path for a DATA frame that carries exactly one message of a streaming call.
+
+        Returns False if the frame must take the general path, `_handle_data`.
         """
         handler, receive, size = stream.handler, stream.receive, end - start
         if (
@@ -431,21 +439,21 @@ class Connection:
 
     def _window_update(self, stream_id: int, payload: bytes) -> None:
         if len(payload) != 4:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "WINDOW_UPDATE of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid WINDOW_UPDATE length")
         increment = u32_at(payload, 0) & MAX_WINDOW
         if not stream_id:
             if not increment:
-                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+                raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
             self._outgoing.widen(increment)
             return
         stream = self.calls.sending(stream_id)
         if stream is None:
             return
         if not increment:
-            raise StreamFault(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE of 0")
+            raise StreamFault(ErrorCode.PROTOCOL_ERROR, "zero WINDOW_UPDATE increment")
         self._outgoing.widen_stream(stream, increment)
 
-    # --- the connection's life ---------------------------------------------------------------
+    # --- lifecycle ---------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         # uvloop's transports have the methods of asyncio.Transport without being one.
@@ -472,13 +480,15 @@ class Connection:
         self._registry.left(self)
 
     def eof_received(self) -> bool:
-        """asyncio: the client sends no more. Such a client is leaving: the transport closes."""
+        """Treats the client's half-close as a disconnect, so that asyncio closes the transport."""
         return False
 
     def flush(self) -> None:
-        """Write the frames that this turn produced."""
+        """Writes the buffered frames to the transport, then resumes any work that was waiting for
+        that.
+        """
         outgoing, calls = self._outgoing, self.calls
-        # Streams are closed in slices, so their services may still send after the half-close.
+        # Streams are closed in batches, so their services may still send after the half-close.
         transport = None if self._half_closed else calls.transport
         outgoing.flush(transport)
         if (
@@ -527,21 +537,27 @@ class Connection:
             transport.resume_reading()
 
     def check(self, now: float) -> None:
-        """Look at the connection's timeouts; to be called about once a second."""
+        """Enforces the handshake, header block and keepalive timeouts. Called about once a
+        second.
+        """
         limits = self._limits
         if self._phase == _CLOSED:
             return
         if self._phase != _OPEN:
             if now - self._started > limits.handshake_timeout:
-                self._die(ErrorCode.PROTOCOL_ERROR, "no HTTP/2 handshake in time")
+                self._die(ErrorCode.PROTOCOL_ERROR, "HTTP/2 handshake timed out")
         elif self._block is not None and now - self._block.since > limits.handshake_timeout:
-            self._die(ErrorCode.ENHANCE_YOUR_CALM, "header block not finished in time")
+            self._die(ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
         elif not self._paused and not self._control.keep_alive(now, self._heard):
-            self._log.info("keep-alive ping not answered", extra={"peer": self._peer})
+            self._log.info(
+                "closing connection: keepalive ping timed out", extra={"peer": self._peer}
+            )
             self.abort()
 
     def drain(self) -> None:
-        """Take no new calls; close when the open ones are finished."""
+        """Starts a graceful shutdown: sends GOAWAY, and closes once the open calls have
+        finished.
+        """
         if self._phase != _CLOSED:
             self._control.drain()
 
@@ -551,7 +567,7 @@ class Connection:
 
     @property
     def held(self) -> int:
-        """Bytes of memory that the connection holds, about; 0 when it is over."""
+        """Approximate bytes buffered by the connection, or 0 once it is closed."""
         return 0 if self._phase == _CLOSED else len(self._buffer) + self.calls.held
 
     @property
@@ -566,19 +582,19 @@ class Connection:
         self._streams.add_open(counts)
 
     def close(self) -> None:
-        """End the connection; open calls are lost."""
+        """Sends GOAWAY and closes the connection, dropping open calls."""
         if self._phase != _CLOSED:
             self._die(ErrorCode.NO_ERROR, "")
 
     def abort(self) -> None:
-        """End the connection at once, without GOAWAY."""
+        """Closes the connection immediately, without GOAWAY."""
         self._phase = _CLOSED
         self._clear()
         if self.calls.transport is not None:
             self.calls.transport.abort()
 
     def _die(self, code: ErrorCode, reason: str) -> None:
-        """Send GOAWAY, then close."""
+        """Cancels all calls and sends GOAWAY with `code`. The next flush closes the connection."""
         if self._phase == _CLOSED:
             return
         if code != ErrorCode.NO_ERROR:
@@ -593,7 +609,7 @@ class Connection:
         self.calls.clear()
 
     def _disconnect(self) -> None:
-        """Send the bytes already written, then end the connection."""
+        """Half-closes the transport after its buffered bytes, and aborts it after `LINGER_S`."""
         transport = self.calls.transport
         if transport is not None and not self._half_closed and end_sending(transport):
             self._half_closed = True

@@ -1,11 +1,12 @@
-"""Frames about the connection itself: SETTINGS, PING, GOAWAY, and others that carry no request.
+"""Handles HTTP/2 control frames: SETTINGS, PING, GOAWAY, and others that carry no request.
 
-`Control` answers them, and sends the server's own: a PING to a silent client, a GOAWAY when the
-server stops. It also protects against floods of such frames: a client that sends too many between
-two answers loses its connection (RFC 9113 section 10.5). Every answer starts the count again,
-because Go's gRPC and other clients send a PING in each round trip while data flows. These frames
-cost less than the calls beside them. Their cost to other connections is bounded, since the frames
-of a connection are parsed in slices.
+It also sends the server's own control frames: a keepalive PING to an idle client, and GOAWAY at
+shutdown.
+
+A client that sends too many control frames between two responses is disconnected (RFC 9113 section
+10.5). Every response resets the count, because grpc-go and other clients send a PING in each round
+trip while data flows. Those frames cost less than the calls that they accompany, and their effect
+on other connections is bounded because frames are parsed in time slices.
 """
 
 from __future__ import annotations
@@ -42,7 +43,7 @@ _OF_THE_CONNECTION: Final = {SETTINGS: "SETTINGS", PING: "PING", GOAWAY: "GOAWAY
 
 
 class TokenBucket:
-    """Counts events against a burst and a long-run rate (events a second)."""
+    """A token bucket that allows `burst` frames immediately, and then `rate` frames per second."""
 
     __slots__ = ("_burst", "_rate", "_tokens", "_updated")
 
@@ -53,11 +54,11 @@ class TokenBucket:
         self._updated = now
 
     def refill(self) -> None:
-        """Forget the events until now."""
+        """Resets the bucket to its full burst."""
         self._tokens = self._burst
 
     def take(self, now: float) -> bool:
-        """Count one event at `now` (seconds, monotonic); False when it is one too many."""
+        """Takes one token at `now` (monotonic seconds). Returns False if the bucket is empty."""
         grown = self._tokens + (now - self._updated) * self._rate
         self._updated = now
         self._tokens = min(self._burst, grown) - 1.0
@@ -65,10 +66,12 @@ class TokenBucket:
 
 
 class Control:
-    """The control frames of one connection. Times are monotonic seconds."""
+    """Handles and rate-limits the control frames of one connection. Times are monotonic seconds."""
 
     IDLE_PING_TIME: Final = 7200.0
-    """Least seconds between pings while no call is open: etcd permits no keep-alive then."""
+    """Minimum interval between client pings while no call is open. etcd permits no
+    keepalives then.
+    """
 
     def __init__(self, streams: Streams, outgoing: Outgoing, limits: Limits, now: float) -> None:
         self._streams = streams
@@ -79,10 +82,12 @@ class Control:
         self._last_ping = float("-inf")
         self._strikes = 0
         self._pinged: float | None = None
-        """When the server has sent a PING that waits for its answer."""
+        """When the outstanding keepalive PING was sent, or None if there is none."""
 
     def handle(self, kind: int, flags: int, stream_id: int, payload: bytes, now: float) -> None:
-        """Handle any frame that carries no request; raises ConnectionFault or StreamFault."""
+        """Handles a frame that carries no request. Raises Http2ConnectionError or
+        Http2StreamError.
+        """
         if stream_id and kind in _OF_THE_CONNECTION:
             text = f"{_OF_THE_CONNECTION[kind]} on a stream"
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, text)
@@ -100,7 +105,9 @@ class Control:
                 _check_priority(stream_id, payload)
 
     def count(self, now: float) -> None:
-        """Counts a cheap frame without a request; raises ConnectionFault after too many."""
+        """Charges one control frame to the rate limit. Raises Http2ConnectionError if it is
+        exceeded.
+        """
         served = self._outgoing.served
         if served != self._served_at_frame:
             self._served_at_frame = served
@@ -114,7 +121,7 @@ class Control:
                 raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS ACK with a payload")
             return
         if len(payload) % 6:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "SETTINGS of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid SETTINGS length")
         self.count(now)
         outgoing = self._outgoing
         initial_window, max_frame = outgoing.initial_window, outgoing.max_frame
@@ -131,14 +138,14 @@ class Control:
                     text = "bad SETTINGS_INITIAL_WINDOW_SIZE"
                     raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, text)
                 initial_window = value
-        # The ACK goes first: until the client reads it, the old window holds, and the DATA that
-        # the new one allows could overflow it.
+        # Send the ACK first. The client applies the old window until it reads the ACK, and DATA
+        # allowed by the new window could overflow the old one.
         outgoing.write(frame(SETTINGS, ACK, 0), size=0)
         outgoing.settle(initial_window, max_frame, self._streams.all())
 
     def _ping(self, flags: int, payload: bytes, now: float) -> None:
         if len(payload) != 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "PING of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid PING length")
         if flags & ACK:
             if payload == _DRAIN_PING and self._streams.draining:
                 self._admit_no_more()
@@ -148,7 +155,9 @@ class Control:
         self._outgoing.write(frame(PING, ACK, 0, payload), size=8)
 
     def _count_ping(self, now: float) -> None:
-        """grpc-go's rule against pings that come too often, with etcd's settings."""
+        """Applies grpc-go's keepalive enforcement policy, with etcd's settings, to a
+        client ping.
+        """
         limits, served = self._limits, self._outgoing.served
         if limits.keepalive_min_time <= 0:
             return
@@ -164,17 +173,17 @@ class Control:
 
     def _goaway(self, payload: bytes) -> None:
         if len(payload) < 8:
-            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "GOAWAY of a wrong size")
+            raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "invalid GOAWAY length")
         self._streams.admitted = self._streams.last
-        self._outgoing.write(size=0)  # the connection closes at the turn's end if no call is open
+        self._outgoing.write(size=0)  # the flush closes the connection if no call is open
 
     def drain(self) -> None:
-        """Ask the client to open no more streams (section 6.8)."""
+        """Starts a graceful shutdown with GOAWAY (RFC 9113 section 6.8)."""
         if self._streams.draining:
             return
         self._streams.draining = True
-        # New calls may be on their way. The answer to the PING shows that the client has read the
-        # GOAWAY; only then is the last stream known.
+        # New calls may be in flight. The last stream ID is known only once the PING's ACK shows
+        # that the client has read the GOAWAY.
         self._outgoing.write(goaway(MAX_STREAM_ID, ErrorCode.NO_ERROR), size=0)
         self._outgoing.write(frame(PING, 0, 0, _DRAIN_PING), size=8)
 
@@ -185,8 +194,9 @@ class Control:
             self._outgoing.write(goaway(streams.last, ErrorCode.NO_ERROR), size=0)
 
     def keep_alive(self, now: float, heard: float) -> bool:
-        """Send a PING if the client has been silent since `heard` for too long. False if the client
-        has not answered the last one in time.
+        """Sends a keepalive PING if nothing has arrived for `keepalive_interval`.
+
+        Returns False if the client has sent nothing within `keepalive_timeout` of that PING.
         """
         limits = self._limits
         if self._pinged is None:
@@ -204,4 +214,4 @@ def _check_priority(stream_id: int, payload: bytes) -> None:
     if not stream_id:
         raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "PRIORITY on the connection")
     if len(payload) != 5:
-        raise StreamFault(ErrorCode.FRAME_SIZE_ERROR, "PRIORITY of a wrong size")
+        raise StreamFault(ErrorCode.FRAME_SIZE_ERROR, "invalid PRIORITY length")

@@ -1,13 +1,13 @@
-"""HTTP/2 frames as bytes: types, flags, error codes, settings (RFC 9113 sections 4, 6 and 7)."""
+"""HTTP/2 frame encoding: types, flags, error codes and settings (RFC 9113 sections 4, 6 and 7)."""
 
 from enum import IntEnum
 from struct import Struct
 from typing import Final
 
 PREFACE: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
-"""The first bytes that a client sends (section 3.4)."""
+"""The client connection preface (RFC 9113 section 3.4)."""
 
-# Frame types. Plain integers: an enum member costs an attribute look-up a frame on the hot path.
+# Frame types. These are plain integers, because an enum would cost an attribute lookup per frame.
 DATA: Final = 0x0
 HEADERS: Final = 0x1
 PRIORITY: Final = 0x2
@@ -54,7 +54,7 @@ class Setting(IntEnum):
 
 
 class ErrorCode(IntEnum):
-    """Why a stream or a connection ended (section 7)."""
+    """Error codes of RST_STREAM and GOAWAY frames (RFC 9113 section 7)."""
 
     NO_ERROR = 0x0
     PROTOCOL_ERROR = 0x1
@@ -73,7 +73,7 @@ class ErrorCode(IntEnum):
 
 
 class ConnectionFault(Exception):  # noqa: N818 - the builtin has the RFC's name
-    """A connection error (section 5.4.1): GOAWAY with `code`, then close."""
+    """A connection error (RFC 9113 section 5.4.1): send GOAWAY with `code`, then close."""
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)
@@ -82,7 +82,9 @@ class ConnectionFault(Exception):  # noqa: N818 - the builtin has the RFC's name
 
 
 class StreamFault(Exception):  # noqa: N818
-    """A stream error (section 5.4.2): RST_STREAM with `code`; the connection lives on."""
+    """A stream error (RFC 9113 section 5.4.2): send RST_STREAM with `code`. The connection stays
+    open.
+    """
 
     def __init__(self, code: ErrorCode, reason: str) -> None:
         super().__init__(reason)
@@ -91,7 +93,7 @@ class StreamFault(Exception):  # noqa: N818
 
 
 def u32_at(data: bytes, position: int) -> int:
-    """A number of four bytes: in compiled modules, in a tenth of the time that `Struct` takes."""
+    """Reads a big-endian 32-bit integer. When compiled, this is ten times faster than `Struct`."""
     return (
         data[position] << 24
         | data[position + 1] << 16
@@ -101,36 +103,41 @@ def u32_at(data: bytes, position: int) -> int:
 
 
 def frame(kind: int, flags: int, stream_id: int, payload: bytes = b"") -> bytes:
-    """One whole frame. The payload must fit the peer's maximum frame size."""
+    """Encodes a complete frame. The payload must fit the peer's maximum frame size."""
     size = len(payload)
     return _pack_head(size >> 8, size & 0xFF, kind, flags, stream_id) + payload
 
 
 def frame_head(size: int, kind: int, flags: int, stream_id: int) -> bytes:
-    """The nine bytes before a payload of `size` bytes."""
+    """Encodes the 9-byte header of a frame with a payload of `size` bytes."""
     return _pack_head(size >> 8, size & 0xFF, kind, flags, stream_id)
 
 
 def settings(values: dict[Setting, int]) -> bytes:
+    """Encodes a SETTINGS frame."""
     return frame(SETTINGS, 0, 0, b"".join(_pack_setting(*item) for item in values.items()))
 
 
 def window_update(stream_id: int, increment: int) -> bytes:
-    """A WINDOW_UPDATE frame; stream 0 is the connection."""
+    """Encodes a WINDOW_UPDATE frame. Stream ID 0 means the whole connection."""
     return frame(WINDOW_UPDATE, 0, stream_id, pack_u32(increment))
 
 
 def rst_stream(stream_id: int, code: ErrorCode) -> bytes:
+    """Encodes an RST_STREAM frame."""
     return frame(RST_STREAM, 0, stream_id, pack_u32(code))
 
 
 def goaway(last_stream: int, code: ErrorCode, debug: bytes = b"") -> bytes:
-    """A GOAWAY frame; streams above `last_stream` were not and will not be processed."""
+    """Encodes a GOAWAY frame. Streams above `last_stream` were not and will not be processed."""
     return frame(GOAWAY, 0, 0, _pack_u64(last_stream, code) + debug)
 
 
 def unpadded(payload: bytes) -> bytes:
-    """The payload of a PADDED frame without its padding (section 6.1)."""
+    """Strips the padding from a PADDED frame's payload (RFC 9113 section 6.1).
+
+    Raises Http2ConnectionError if the padding is invalid.
+    """
     if not payload:
         raise ConnectionFault(ErrorCode.FRAME_SIZE_ERROR, "padded frame without a pad length")
     if payload[0] >= len(payload):

@@ -1,11 +1,11 @@
-"""HPACK, the compression of header blocks (RFC 7541), with caches of decoded blocks.
+"""Decodes HPACK header blocks (RFC 7541), and caches the results.
 
-A connection remembers the opening of a block while the dynamic table does not change, so the same
-call of the same client is decoded once.
+Each connection caches the route of a header block for as long as the dynamic table does not change,
+so a client's repeated calls are decoded once.
 
-grpc-go sends a new grpc-timeout with each call, inserted into the dynamic table, so its blocks
-never repeat. Such a block has indexed fields and one or two short literals, and is decoded here in
-a few microseconds. Longer or rarer fields go to the `hpack` library, which uses the same table.
+grpc-go inserts a new grpc-timeout into the dynamic table with each call, so its blocks never
+repeat. Such a block has indexed fields and one or two short literals, and is decoded here in a few
+microseconds. Longer or rarer fields go to the `hpack` library, which shares the same table.
 """
 
 import re
@@ -37,11 +37,11 @@ _TIMEOUT_NAMES: Final = tuple(
 """The name `grpc-timeout` as a string literal, plain and Huffman-coded."""
 
 _INDEXED = bytes(range(0x81, 0xFF))
-"""Each of these bytes is a whole field: an index into the table (RFC 7541 section 6.1)."""
+"""The bytes that each encode a complete indexed header field (RFC 7541 section 6.1)."""
 _all_indexed = re.compile(rb"[\x81-\xfe]*").fullmatch
 
 
-# Bytes that serve as numbers of dynamic entries. 0x81 to 0xbd stand for the static table.
+# Byte values available as IDs of dynamic entries. 0x81 to 0xbd denote the static table.
 _NUMBERS: Final = bytes(byte for byte in range(255) if not 0x81 <= byte <= 0xBD)
 _STATIC_NUMBERS: Final = bytes(range(0xBE))
 _NO_ENTRY: Final = b"\xff" * 66
@@ -49,14 +49,15 @@ _ADDRESSABLE: Final = 65  # dynamic entries that a one-byte index reaches: 62 to
 
 
 class _Table(HeaderTable):
-    """HPACK's dynamic table, and caches of the header blocks that were decoded with it.
+    """HPACK's dynamic table, with caches of the header blocks that were decoded against it.
 
-    Each insertion shifts the indexes of all entries, so indexes cannot be keys of a cache. Instead
-    each entry has a number of one byte, which stays the same. `numbers` translates one-byte indexes
-    to these numbers: a run of indexes gives the same key as long as it means the same entries.
+    Each insertion shifts the indexes of all entries, so indexes cannot be cache keys. Instead each
+    entry gets a stable one-byte ID. `entry_ids` translates one-byte indexes to these IDs, so a run
+    of indexes yields the same key for as long as it refers to the same entries.
 
-    A number is used again after 194 insertions, and an index reaches 65 entries back. So the caches
-    with such keys are cleared every 97 insertions, before a key could mean other entries.
+    An ID is reused after 194 insertions, and a one-byte index can address the 65 newest entries.
+    The caches keyed by IDs are therefore cleared every 97 insertions, before a key could become
+    ambiguous.
     """
 
     def __init__(self) -> None:
@@ -64,15 +65,17 @@ class _Table(HeaderTable):
         self.changes = 0
         self.known: dict[bytes, Opening] = {}
         self.prefixes: dict[bytes, list[Field]] = {}
-        """The fields before a grpc-timeout, by the numbers of their entries."""
+        """Cache of the header fields that precede a grpc-timeout, keyed by their entry IDs."""
         self.templates: dict[bytes, Opening] = {}
-        """The opening of a block without its grpc-timeout, by the numbers of its entries."""
+        """Cache of the routes of header blocks, ignoring their grpc-timeout, keyed by entry IDs."""
         self._recent = b""
         self._next = 0
         self.numbers = _STATIC_NUMBERS + _NO_ENTRY
 
     def add(self, name: bytes, value: bytes) -> None:
-        """Insert an entry (RFC 7541 section 4.4). hpack's own takes three times as long."""
+        """Inserts an entry (RFC 7541 section 4.4). This is three times faster than the inherited
+        method.
+        """
         entries = self.dynamic_entries
         size = self._current_size + len(name) + len(value) + FIELD_OVERHEAD
         entries.appendleft((name, value))
@@ -88,13 +91,15 @@ class _Table(HeaderTable):
         self.settle()
 
     def forget(self) -> None:
-        """Clear the caches whose keys are numbers of entries."""
+        """Clears the caches that are keyed by entry IDs."""
         self.changes += 1
         self.prefixes.clear()
         self.templates.clear()
 
     def settle(self) -> None:
-        """Update `numbers` and clear `known`: an index may mean another entry now."""
+        """Rebuilds `entry_ids` and clears `route_cache`, because the table's indexes have
+        shifted.
+        """
         self._recent = self._recent[: min(len(self.dynamic_entries), _ADDRESSABLE)]
         self.numbers = _STATIC_NUMBERS + (self._recent + _NO_ENTRY)[:66]
         if self.known:
@@ -102,22 +107,25 @@ class _Table(HeaderTable):
 
 
 class HeaderDecoder:
-    """Decodes the header blocks of one connection, and remembers blocks that come again."""
+    """Decodes and routes the header blocks of one connection, caching repeated blocks."""
 
     KNOWN_BLOCKS: Final = 256
 
     def __init__(self, router: Router, limits: Limits) -> None:
         self._router = router
         self._table = _Table()
-        # Beyond the limit the request is refused, and the table stays in step. Beyond four times
-        # the limit the connection ends: no ordinary client sends such a list.
+        # A header list over the limit is still decoded, to keep the dynamic table in sync, and its
+        # request is rejected. At four times the limit the connection is closed, since no ordinary
+        # client sends that much.
         self._decoder = Decoder(max_header_list_size=4 * limits.max_header_list_bytes)
         self._decoder.header_table = self._table
         self.known = self._table.known
-        """Openings by header block. Always the same dict; cleared when the table changes."""
+        """Cached routes by encoded header block. The dict is cleared in place when the table
+        changes.
+        """
 
     def decode(self, block: bytes) -> Opening:
-        """The opening that a request's header block asks for; raises ConnectionFault."""
+        """Decodes a request's header block and returns its route. Raises Http2ConnectionError."""
         table = self._table
         cut = len(block) - len(block.lstrip(_INDEXED))
         prefix = block[:cut].translate(table.numbers)
@@ -144,8 +152,9 @@ class HeaderDecoder:
         return opening
 
     def _timeout_literal(self, block: bytes, start: int) -> tuple[bytes, int, int] | None:
-        """The value of a literal grpc-timeout at `start`, its end, and whether to insert it; None
-        for any other field.
+        """Parses a literal grpc-timeout field at `start`, or returns None for any other field.
+
+        Returns the value, the end offset, and whether the field must be added to the dynamic table.
         """
         try:
             byte = block[start]
@@ -193,8 +202,10 @@ class HeaderDecoder:
         return timed(opening, value)
 
     def fields(self, block: bytes) -> list[Field]:
-        """The fields of any header block; raises ConnectionFault. From the first field without
-        short integers on, `hpack` decodes it, with the same table.
+        """Decodes any header block into its fields. Raises Http2ConnectionError if it is invalid.
+
+        From the first field that needs a long integer, the `hpack` library decodes the rest of the
+        block.
         """
         table, dynamic = self._table, self._table.dynamic_entries
         fields: list[Field] = []
@@ -238,7 +249,7 @@ class HeaderDecoder:
                 fields.append((name, value))
                 position = position_after
         except (IndexError, HPACKError):
-            pass  # hpack finds the same fault at the same place, and names it
+            pass  # the library hits the same error below and describes it
         if position < len(block):
             if block[position] & 0xE0 == 0x20:
                 if position:
@@ -263,7 +274,10 @@ class HeaderDecoder:
 
 
 def _short_string(block: bytes, position: int) -> tuple[bytes, int]:
-    """The string literal at `position`, and its end; IndexError when it is long or cut short."""
+    """Returns the string literal at `position` and its end offset.
+
+    Raises IndexError if it is truncated or its length does not fit in one byte.
+    """
     length = block[position]
     start = position + 1
     end = start + (length & 0x7F)
@@ -277,7 +291,9 @@ _huffman_steps: Final[dict[int, tuple[int, int, bytes]]] = {}
 
 
 def _huffman_step(state: int, byte: int) -> tuple[int, int, bytes]:
-    """The decoder's next state, its flags and the symbols after one more byte."""
+    """Advances the Huffman decoder by one byte. Returns its new state, its flags and the decoded
+    symbols.
+    """
     symbols = bytearray()
     flags = 0
     for half in (byte >> 4, byte & 0xF):
@@ -290,7 +306,7 @@ def _huffman_step(state: int, byte: int) -> tuple[int, int, bytes]:
 
 
 def _huffman_decoded(data: bytes) -> bytes:
-    """A Huffman-coded string, a byte at a time, by remembered steps; raises HPACKError."""
+    """Decodes a Huffman-coded string, using cached per-byte transitions. Raises HPACKError."""
     state = 0
     flags = HUFFMAN_COMPLETE
     decoded = b""

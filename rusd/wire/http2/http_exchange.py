@@ -1,4 +1,4 @@
-"""Plain HTTP requests over HTTP/2, for clients with TLS (RFC 9113 section 8)."""
+"""Plain (non-gRPC) HTTP requests over HTTP/2, for TLS clients (RFC 9113 section 8)."""
 
 from __future__ import annotations
 
@@ -13,16 +13,16 @@ from rusd.wire.service import RequestHead, ServerStream, StreamHandler, StreamMe
 
 
 def plain_method(handle: HttpHandler) -> StreamMethod:
-    """The streaming method that gives plain HTTP requests to `handle`."""
+    """Returns a pseudo streaming method that passes plain HTTP requests to `handler`."""
 
     def opened(stream: ServerStream) -> StreamHandler:
-        return _Exchange(cast(Stream, stream), handle)  # no other stream has plain answers
+        return _Exchange(cast(Stream, stream), handle)  # only HTTP/2 streams use this method
 
     return StreamMethod("", opened, plain=True)
 
 
 class _Exchange:
-    """One plain request: the stream's handler, and the `HttpExchange` for the answer."""
+    """One plain HTTP request over HTTP/2. Implements both `StreamHandler` and `HttpExchange`."""
 
     secure = True
 
@@ -36,11 +36,11 @@ class _Exchange:
     # Called by the connection.
 
     def message(self, data: bytes) -> None:
-        """The whole body has arrived: handle the request."""
+        """Passes the request to the HTTP handler. `data` is its complete body."""
         self._handle(_request(self._stream.head, data), self)
 
     def half_closed(self) -> None:
-        """Never called for plain requests."""
+        """Does nothing: this callback is never invoked for plain HTTP requests."""
 
     def closed(self) -> None:
         if self.listener is not None:
@@ -62,7 +62,7 @@ class _Exchange:
 
     def respond(self, response: HttpResponse) -> None:
         fields = [*response.headers]
-        if response.status != 304:  # there it would be the length of the content that is not sent
+        if response.status != 304:  # in a 304 it would describe the omitted body
             fields.append(("content-length", str(len(response.body))))
         if response.content_type:
             fields.append(("content-type", response.content_type))

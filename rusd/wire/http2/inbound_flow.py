@@ -1,5 +1,5 @@
-"""The receiving side of one connection: the bytes that the client may send, on each stream and in
-all (RFC 9113 section 5.2), and those that unfinished messages may take.
+"""Inbound HTTP/2 flow control (RFC 9113 section 5.2), and the memory limits on incomplete
+messages.
 """
 
 from __future__ import annotations
@@ -20,38 +20,44 @@ if TYPE_CHECKING:
 
 
 class Incoming:
-    """The receiving side of a connection. It sends the WINDOW_UPDATE frames."""
+    """Manages one connection's receive windows, and sends its WINDOW_UPDATE frames."""
 
     def __init__(self, outgoing: Outgoing, limits: Limits, holds: Callable[[int], None]) -> None:
-        """`holds` is called with further bytes of unfinished messages."""
+        """`on_buffered` is called with the size of newly buffered message data."""
         self._holds = holds
         self._outgoing = outgoing
         self.window = ReceiveWindow(limits.receive_window)
-        """Bytes that the client may send on all streams together."""
+        """The connection-level receive window."""
         self.uncredited = 0
-        """Bytes that were processed. `credit` opens the window again by as many."""
+        """Processed bytes that `return_credit` has yet to add back to the window."""
         self.partial = 0
-        """Bytes of unfinished messages."""
+        """Total buffered bytes of incomplete messages, on all streams."""
         self._most_partial = limits.max_partial_bytes
         self._large: Budget[Stream] = Budget(
             max(limits.large_message_budget, limits.max_message_bytes + PREFIX_BYTES)
         )
 
     def take(self, size: int) -> None:
-        """The client has sent `size` bytes of DATA; raises ConnectionFault if it may not."""
+        """Charges `size` bytes of DATA to the connection window. Raises Http2ConnectionError on
+        overflow.
+        """
         if not self.window.take(size):
             raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "connection window overrun")
         self.uncredited += size
 
     def credit(self) -> None:
-        """Open the connection's window again by the bytes that were processed."""
+        """Adds the processed bytes back to the connection window, sending WINDOW_UPDATE when it is
+        due.
+        """
         increment = self.window.consumed(self.uncredited)
         self.uncredited = 0
         if increment:
             self._outgoing.write(window_update(0, increment), size=4)
 
     def keep(self, stream: Stream) -> None:
-        """Counts bytes of an unfinished message; raises Refused when there are too many."""
+        """Updates the count of a stream's buffered bytes. Raises RequestRejectedError if the
+        connection is over its limit.
+        """
         partial = stream.reader.partial
         if partial > stream.partial:
             self._holds(partial - stream.partial)
@@ -62,11 +68,12 @@ class Incoming:
             raise Refused(Code.RESOURCE_EXHAUSTED, text)
 
     def grant(self, stream: Stream) -> None:
-        """Let the client send more on `stream`, as far as the budget for large messages allows."""
+        """Extends a stream's receive window, as far as the budget for large messages allows."""
         window, reader = stream.receive, stream.reader
         missing = reader.missing
         if not missing:
-            # Messages that wait keep their part of the window. A plain body is one, of any length.
+            # Undelivered messages keep their share of the window. A plain HTTP body does not,
+            # because it is a single message that may exceed the window.
             free = DEFAULT_WINDOW - (0 if stream.plain else reader.partial)
             if free > 0:
                 self._release_budget(stream)
@@ -78,7 +85,7 @@ class Incoming:
                 self._open(stream, missing)
 
     def release(self, stream: Stream) -> None:
-        """The stream's request is over: others may take its place."""
+        """Frees the memory accounted to a stream whose request is complete or closed."""
         self.partial -= stream.partial
         stream.partial = 0
         self._release_budget(stream)
@@ -88,7 +95,7 @@ class Incoming:
             self._open(admitted, admitted.reader.missing)
 
     def _open(self, stream: Stream, window: int) -> None:
-        """Open the stream's window to so many bytes."""
+        """Sends a WINDOW_UPDATE that extends the stream's receive window to `window` bytes."""
         increment = window - stream.receive.available
         stream.receive.extend(increment)
         self._outgoing.write(window_update(stream.id, increment), size=4)

@@ -1,4 +1,4 @@
-"""Bodies of requests: gRPC messages, each after a prefix with its length, and plain HTTP bodies."""
+"""Reassembles request bodies: length-prefixed gRPC messages, and plain HTTP bodies."""
 
 import zlib
 from struct import Struct
@@ -7,13 +7,15 @@ from typing import Final
 from rusd.wire.grpc import Code, Status
 
 PREFIX_BYTES: Final = 5
-"""Before each message: one byte "compressed", four bytes length."""
+"""Size of gRPC's message prefix: a 1-byte compressed flag and a 4-byte length."""
 
 unpack_prefix: Final = Struct(">BI").unpack_from
 
 
-class Refused(Exception):  # noqa: N818 - it carries an answer, not a defect
-    """A request that is answered with `status` before any method sees it."""
+class Refused(Exception):  # noqa: N818
+    """A request message is invalid or too large. The call fails with `status`, and no service sees
+    the message.
+    """
 
     def __init__(self, code: Code, message: str) -> None:
         super().__init__(message)
@@ -24,12 +26,15 @@ ACCEPTED_ENCODINGS: Final = (b"identity", b"gzip")
 
 
 _MOST_MEMBERS: Final = 16
-"""Members of a gzip file. Clients send one. Each further one costs a copy of all that follow it, so
-100,000 empty ones would take many seconds."""
+"""Maximum concatenated gzip members per message. Clients send one. Each further member costs a copy
+of the remaining input, so 100,000 empty ones would take many seconds.
+"""
 
 
 def decompress(encoding: bytes, data: bytes, limit: int) -> bytes:
-    """The message in `data`, at most `limit` bytes; raises Refused when it is bad or larger."""
+    """Decompresses a gzip message. Raises RequestRejectedError if it is invalid or exceeds `limit`
+    bytes.
+    """
     if encoding != b"gzip":
         raise Refused(Code.INTERNAL, "grpc: compressed flag set with identity or empty encoding")
     out = bytearray()
@@ -60,7 +65,7 @@ def decompress(encoding: bytes, data: bytes, limit: int) -> bytes:
 
 
 class MessageReader:
-    """Puts the messages of one stream together from DATA payloads, each at most `limit` bytes."""
+    """Reassembles one stream's gRPC messages, of up to `limit` bytes each, from DATA payloads."""
 
     __slots__ = ("_buffer", "_encoding", "_limit", "inflated")
 
@@ -69,16 +74,16 @@ class MessageReader:
         self._encoding = encoding
         self._limit = limit
         self.inflated = 0
-        """Bytes that decompression made, in all: the caller's measure of work done."""
+        """Total bytes produced by decompression. The caller uses this to estimate CPU cost."""
 
     @property
     def partial(self) -> int:
-        """Bytes of messages that are not complete, or were not taken."""
+        """Buffered bytes of incomplete or undelivered messages."""
         return len(self._buffer)
 
     @property
     def missing(self) -> int:
-        """Bytes until the first message is complete; 0 while its length is not known."""
+        """Bytes still needed to complete the first message, or 0 while its length is unknown."""
         if len(self._buffer) < PREFIX_BYTES:
             return 0
         length: int = unpack_prefix(self._buffer)[1]
@@ -86,7 +91,7 @@ class MessageReader:
 
     @property
     def ready(self) -> bool:
-        """`take` would return a message, or raise."""
+        """Whether `pop_message` would return a message or raise."""
         buffer = self._buffer
         if len(buffer) < PREFIX_BYTES:
             return False
@@ -94,11 +99,14 @@ class MessageReader:
         return PREFIX_BYTES + length <= len(buffer) or length > self._limit
 
     def add(self, data: bytes) -> None:
-        """Keep the next bytes."""
+        """Appends a DATA payload to the buffer."""
         self._buffer += data
 
     def take(self) -> bytes | None:
-        """Remove and return the first message, or None until it is complete; raises Refused."""
+        """Removes and returns the first message, or returns None if it is incomplete.
+
+        Raises RequestRejectedError if it is too large or cannot be decompressed.
+        """
         buffer = self._buffer
         if len(buffer) < PREFIX_BYTES:
             return None
@@ -123,7 +131,7 @@ class MessageReader:
 
 
 class BodyReader:
-    """Collects the body of a plain HTTP request, at most `limit` bytes."""
+    """Collects a plain HTTP request body of up to `limit` bytes. Mirrors `MessageReader`."""
 
     __slots__ = ("_buffer", "_limit", "inflated", "missing", "ready")
 
@@ -132,20 +140,21 @@ class BodyReader:
         self._limit = limit
         self.inflated = self.missing = 0
         self.ready = False
-        """The body is complete, and was not taken."""
+        """Whether the body is complete and has not been delivered yet."""
 
     @property
     def partial(self) -> int:
-        """Bytes kept until the body is complete."""
+        """Bytes of the body buffered so far."""
         return len(self._buffer)
 
     def add(self, data: bytes) -> None:
-        """Keep the next bytes; raises Refused when the body is too large."""
+        """Appends a DATA payload. Raises RequestRejectedError if the body exceeds the limit."""
         self._buffer += data
         if len(self._buffer) > self._limit:
             raise Refused(Code.RESOURCE_EXHAUSTED, "body too large")
 
     def take(self) -> bytes:
+        """Removes and returns the complete body."""
         self.ready = False
         body = bytes(self._buffer)
         self._buffer.clear()

@@ -1,11 +1,11 @@
-"""The sending side of one connection: the frames of the present turn, and the messages that wait
-for the peer's flow-control windows (RFC 9113 sections 5.2 and 6.9).
+"""Outbound HTTP/2 flow control and write batching (RFC 9113 sections 5.2 and 6.9).
 
-Streams that wait for the connection's window send one frame each, in turn. A stream that waits for
-its own window is skipped until that window opens.
+Streams that are blocked on the connection window send one frame each, in round-robin order. A
+stream that is blocked on its own window is skipped until that window opens.
 
-The transport gets a long answer in portions, each when the earlier ones are sent. It writes in
-order: if it had 100 MB of one answer, a short answer or a PING's acknowledgement would wait behind.
+A large response is passed to the transport in chunks, each after the earlier ones were sent. The
+transport writes in order, so if it held 100 MB of one response, small responses and PING ACKs would
+wait behind it.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ if TYPE_CHECKING:
 
 _LARGE: Final = 128 << 10
 _MEAN: Final = 1 << 10
-"""More bytes than the first, in pieces that have more than the second on average, are written as
-they are: to join them would take longer.
+"""A write of more than `_WRITELINES_MIN_BYTES`, in chunks that average more than this, uses
+`writelines`, because joining the chunks would be slower.
 """
 
 
@@ -44,12 +44,12 @@ def _nothing(*_: object) -> None:
 
 
 class Outgoing:
-    """The sending side of a connection. `mark` is called when a turn has its first bytes to write,
-    `drained` when a finished stream has sent all.
-    """
+    """Buffers one connection's outgoing frames, and queues DATA that exceeds the send windows."""
 
     LARGEST_FRAME: Final = 65536
-    """Largest frame, even if the peer accepts larger ones: other streams need their turn."""
+    """Maximum payload sent in one frame, even if the peer accepts more, so that streams
+    interleave.
+    """
 
     def __init__(
         self,
@@ -58,8 +58,11 @@ class Outgoing:
         ahead: int,
         holds: Callable[[int], None],
     ) -> None:
-        """`ahead` is how many bytes of queued answers one turn may give to the transport. `holds`
-        is called with the bytes that stay queued.
+        """`mark_dirty` is called when there first are bytes to flush, and `on_drained` when a
+        finished stream has sent all its data.
+
+        `max_flush_bytes` limits the queued data passed to the transport per flush. `on_buffered` is
+        called with the size of data that stays queued.
         """
         self._holds = holds
         self.mark = mark
@@ -67,59 +70,63 @@ class Outgoing:
         self.pieces: list[bytes | memoryview] = []
         self.dirty = False
         self.window = DEFAULT_WINDOW
-        """Bytes that the peer lets us send on the connection."""
+        """The connection-level send window, in bytes."""
         self.initial_window = DEFAULT_WINDOW
-        """Bytes that the peer lets us send on a new stream."""
+        """The send window of a new stream, in bytes (the peer's SETTINGS_INITIAL_WINDOW_SIZE)."""
         self.max_frame = MAX_FRAME_BYTES
         self.simple = min(self.max_frame, self.initial_window)
-        """Largest message, with its prefix, that fits one frame and a new stream's window."""
+        """Size of the largest length-prefixed message that fits in one frame and in a new stream's
+        window.
+        """
         self.stuck = False
-        """The transport's buffer is over its high-water mark: queued bytes stay here."""
+        """Whether the transport's buffer is over its high-water mark, so that DATA stays queued."""
         self.waiting = 0
-        """Bytes that are queued: for windows, or for the transport."""
+        """Total bytes in the streams' send queues, waiting for a window or for the transport."""
         self._longest: Stream | None = None
-        """The stream with the most queued bytes, as far as is known."""
+        """The stream with the largest send queue. This is only updated when data is enqueued."""
         self.unflushed = 0
-        """Bytes in `pieces`, not counting unary answers."""
+        """Payload bytes in `chunks`, excluding unary responses that took the fast path."""
         self.blocked: OrderedDict[Stream, None] = OrderedDict()
-        """Streams that could send if the connection could."""
+        """Streams that have queued data and an open window, and are waiting for the connection."""
         self._ahead = ahead
         self._blocks = 0
         self._credit = DEFAULT_WINDOW
 
     @property
     def flows(self) -> bool:
-        """The transport takes more bytes of streams in this turn."""
+        """Whether more DATA may be passed to the transport before the next flush."""
         return self.unflushed < self._ahead and not self.stuck
 
     @property
     def data_sent(self) -> int:
-        """Bytes of DATA in the life of the connection."""
+        """Total bytes sent in DATA frames on this connection."""
         return self._credit - self.window
 
     @property
     def served(self) -> int:
-        """Grows with every answer, or part of one, that is sent."""
+        """A counter that increases whenever response headers or data are sent."""
         return self._credit - self.window + self._blocks
 
     @property
     def waiting_beside(self) -> int:
-        """Bytes that are queued, without those of the longest answer."""
+        """Queued bytes, excluding the stream with the largest queue."""
         return self.waiting - (self._longest.queue.size if self._longest is not None else 0)
 
     @property
     def ready(self) -> bool:
-        """`spread` would send something in a new turn."""
+        """Whether `send_blocked` could send data after the next flush."""
         return bool(self.blocked) and self.window > 0 and not self.stuck
 
     def end(self) -> None:
-        """The connection is gone: drop its callbacks. This breaks a reference cycle, because the
-        garbage collector runs rarely (`rusd.server.run`).
+        """Drops the callbacks after the connection has closed. This breaks a reference cycle, which
+        matters because the garbage collector runs rarely (`rusd.server.run`).
         """
         self.mark, self.drained, self._holds = _nothing, _nothing, _nothing
 
     def write(self, *pieces: bytes | memoryview, size: int) -> None:
-        """Append pieces of frames, `size` bytes in all without the frame heads."""
+        """Buffers encoded frames for the next flush. `size` is their total payload size
+        in bytes.
+        """
         self.pieces += pieces
         self.unflushed += size
         if not self.dirty:
@@ -127,7 +134,7 @@ class Outgoing:
             self.mark()
 
     def flush(self, transport: asyncio.Transport | None) -> None:
-        """Write what was appended, if there is a transport."""
+        """Writes the buffered frames to `transport`, or discards them if it is None."""
         pieces, size = self.pieces, self.unflushed
         self.pieces, self.dirty, self.unflushed = [], False, 0
         if transport is None or not pieces:
@@ -138,14 +145,16 @@ class Outgoing:
             transport.write(b"".join(pieces))
 
     def headers(self, stream_id: int, block: bytes, flags: int) -> None:
-        """Write a HEADERS frame. Every block fits one frame, since status texts are bounded."""
+        """Buffers a HEADERS frame. Every block fits in one frame, because status messages are
+        truncated.
+        """
         assert len(block) <= MAX_FRAME_BYTES
         self._blocks += 1
         head = frame_head(len(block), HEADERS, END_HEADERS | flags, stream_id)
         self.write(head, block, size=len(block))
 
     def enqueue(self, stream: Stream, pieces: Iterable[bytes], size: int) -> None:
-        """Send bytes of a stream as the windows allow, now and later."""
+        """Queues `size` bytes of a stream's data, and sends as much as flow control allows."""
         stream.queue.push(pieces, size)
         if self._longest is None or stream.queue.size > self._longest.queue.size:
             self._longest = stream
@@ -155,7 +164,9 @@ class Outgoing:
             self._holds(size)
 
     def pump(self, stream: Stream, most: int | None = None) -> None:
-        """Sends queued bytes as far as windows and transport allow, and at most `most`."""
+        """Sends up to `max_bytes` of a stream's queued data, as far as the windows and the
+        transport allow.
+        """
         queue = stream.queue
         if not queue.size:
             return
@@ -180,14 +191,14 @@ class Outgoing:
             self.drained(stream)
 
     def spread(self) -> None:
-        """Let the streams that wait for the connection send a frame each, in turn."""
+        """Sends the blocked streams' data in round-robin order, one frame at a time."""
         while self.blocked and self.window > 0 and self.flows:
             stream = next(iter(self.blocked))
             self.blocked.move_to_end(stream)
             self.pump(stream, self.max_frame)
 
     def discard(self, stream: Stream) -> None:
-        """Drop the queued bytes of a stream."""
+        """Drops a stream's queued data."""
         self.waiting -= stream.queue.size
         stream.queue.clear()
         self.blocked.pop(stream, None)
@@ -195,7 +206,7 @@ class Outgoing:
             self._longest = None
 
     def widen(self, increment: int) -> None:
-        """The peer opened the connection's window."""
+        """Applies a connection-level WINDOW_UPDATE. Raises Http2ConnectionError on overflow."""
         window = widened(self.window, increment)
         if window is None:
             raise ConnectionFault(ErrorCode.FLOW_CONTROL_ERROR, "connection window too large")
@@ -204,7 +215,7 @@ class Outgoing:
         self.spread()
 
     def widen_stream(self, stream: Stream, increment: int) -> None:
-        """The peer opened a stream's window."""
+        """Applies a stream-level WINDOW_UPDATE. Raises Http2StreamError on overflow."""
         window = widened(stream.window, increment)
         if window is None:
             raise StreamFault(ErrorCode.FLOW_CONTROL_ERROR, "stream window too large")
@@ -212,7 +223,9 @@ class Outgoing:
         self.pump(stream)
 
     def settle(self, initial_window: int, max_frame: int, streams: Iterable[Stream]) -> None:
-        """Apply new settings of the peer, also to open streams (section 6.9.2)."""
+        """Applies the peer's new SETTINGS, and adjusts the windows of open streams (RFC 9113
+        section 6.9.2).
+        """
         change = initial_window - self.initial_window
         self.initial_window = initial_window
         self.max_frame = min(max_frame, self.LARGEST_FRAME)

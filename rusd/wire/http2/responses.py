@@ -1,5 +1,6 @@
-"""Header blocks of responses. They use neither HPACK's dynamic table nor Huffman coding, so the
-usual ones are constants.
+"""Encodes the header blocks of responses.
+
+They use neither HPACK's dynamic table nor Huffman coding, so the common ones are constants.
 """
 
 from typing import Final
@@ -8,7 +9,7 @@ from rusd.wire.grpc import Code, Status
 
 
 def header_field(name: bytes, value: bytes) -> bytes:
-    """A literal field without indexing (RFC 7541 section 6.2.2)."""
+    """Encodes a literal header field without indexing (RFC 7541 section 6.2.2)."""
     return b"\0" + _hpack_string(name) + _hpack_string(value)
 
 
@@ -26,13 +27,13 @@ def _hpack_string(value: bytes) -> bytes:
 
 
 RESPONSE_HEADERS: Final = b"\x88\x0f\x10\x10application/grpc"
-"""Header block: `:status` 200 (static table), content-type (static name, no indexing)."""
+"""The encoded headers of a gRPC response: `:status: 200` and `content-type: application/grpc`."""
 
 OK_TRAILERS: Final = header_field(b"grpc-status", b"0")
 
 
 def trailers(status: Status | None) -> bytes:
-    """The header block of a call's trailers; None is OK."""
+    """Encodes the gRPC trailers for `status`. None means OK."""
     if status is None or (status.code == Code.OK and not status.message):
         return OK_TRAILERS
     block = header_field(b"grpc-status", b"%d" % status.code)
@@ -43,17 +44,19 @@ def trailers(status: Status | None) -> bytes:
 
 
 def trailers_only(status: Status) -> bytes:
-    """The header block of a whole response that has no message, only the call's status."""
+    """Encodes a gRPC Trailers-Only response, which has a status but no message."""
     return b"\x88" + header_field(b"content-type", b"application/grpc") + trailers(status)
 
 
 def http_error(status: bytes) -> bytes:
-    """The header block of a whole response that has no body, only an HTTP status."""
+    """Encodes the headers of an HTTP error response with an empty body."""
     return header_field(b":status", status) + header_field(b"content-length", b"0")
 
 
 def percent_encode(text: str) -> bytes:
-    """A grpc-message value: printable ASCII but for '%' as it is, other UTF-8 bytes as %XX."""
+    """Percent-encodes a grpc-message value: '%' and all bytes outside printable ASCII
+    become %XX.
+    """
     raw = text.encode("utf-8", "replace")
     if raw.isascii() and text.isprintable() and b"%" not in raw:
         return raw

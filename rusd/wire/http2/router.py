@@ -1,5 +1,6 @@
-"""Routing: which call a request's headers ask for, or why the request gets no further. Each
-distinct header list is validated (RFC 9113 section 8) and resolved once.
+"""Maps request headers to a gRPC method, or to an error response.
+
+Each distinct header list is validated (RFC 9113 section 8) and resolved once, then cached.
 """
 
 import re
@@ -17,7 +18,7 @@ from rusd.wire.service import Call, RequestHead, StreamMethod
 Field = tuple[bytes, bytes]
 
 FIELD_OVERHEAD: Final = 32
-"""Counted for each field beside its bytes, in header lists and in HPACK's table."""
+"""Per-field overhead in the size of a header list and of HPACK's table (RFC 7541 section 4.1)."""
 TIMEOUT: Final = b"grpc-timeout"
 
 _valid_name = re.compile(rb"[!#$%&'*+\-.^_`|~0-9a-z]+").fullmatch
@@ -33,15 +34,18 @@ _NO_METADATA: Final[Mapping[bytes, bytes]] = MappingProxyType({})
 
 
 class Opening(NamedTuple):
-    """The result of a request's headers: the call of a method, or a refusal."""
+    """The result of routing a request's headers: a unary method, a streaming method, or a
+    rejection.
+    """
 
     head: RequestHead
     batch: list[Call] | None = None
-    """The list that collects the complete requests of a unary method."""
+    """For a unary method, the list that collects its complete calls for dispatch."""
     method: StreamMethod | None = None
     refusal: bytes | None = None
-    """The header block of the whole answer to a request that gets no further. Empty for a malformed
-    request: its stream is reset."""
+    """For a rejected request, the encoded headers of the error response. Empty if the request is
+    malformed, in which case its stream is reset.
+    """
 
 
 _UNSUPPORTED_MEDIA_TYPE: Final = header_field(b":status", b"415") + header_field(
@@ -51,7 +55,7 @@ _NO_HEAD: Final = RequestHead(b"", _NO_METADATA)
 
 
 class Router:
-    """Maps header lists to openings, and remembers the recent ones for all connections."""
+    """Routes request headers to methods, with a cache that all connections share."""
 
     REMEMBERED: Final = 4096
 
@@ -62,7 +66,7 @@ class Router:
         limits: Limits,
         plain: StreamMethod | None = None,
     ) -> None:
-        """`plain` handles plain HTTP requests; without it they are refused."""
+        """`plain_http` handles non-gRPC requests. Without it they are rejected."""
         self._plain = plain
         self._limit = limits.max_header_list_bytes
         self._batches = batches
@@ -71,7 +75,7 @@ class Router:
         self._known: dict[tuple[Field, ...], Opening] = {}
 
     def open(self, fields: list[Field]) -> Opening:
-        """The opening for `fields`, from which the caller has removed grpc-timeout."""
+        """Returns the route for `fields`. The caller must have removed grpc-timeout from them."""
         key = tuple(fields)
         opening = self._known.get(key)
         if opening is None:
@@ -136,12 +140,14 @@ def _is_grpc(content_type: bytes) -> bool:
 
 
 def content_length(metadata: Mapping[bytes, bytes]) -> int | None:
-    """The declared size of the request's body; raises StreamFault when it is not a number."""
+    """Returns the request's content-length, or None. Raises Http2StreamError if it is not a
+    number.
+    """
     value = metadata.get(b"content-length")
     if value is None:
         return None
     if not value.isdigit() or len(value) > 18:
-        raise _malformed("content-length is no number")
+        raise _malformed("content-length is not a number")
     return int(value)
 
 
@@ -150,7 +156,10 @@ def _malformed(reason: str) -> StreamFault:
 
 
 def validated(fields: list[Field]) -> tuple[dict[bytes, bytes], dict[bytes, bytes]]:
-    """Pseudo-header and regular fields of a request; raises StreamFault if it is malformed."""
+    """Validates request headers, and splits them into pseudo-header and regular fields.
+
+    Raises Http2StreamError if they are malformed (RFC 9113 section 8.1.1).
+    """
     pseudo: dict[bytes, bytes] = {}
     regular: dict[bytes, bytes] = {}
     for name, value in fields:
@@ -176,7 +185,7 @@ def validated(fields: list[Field]) -> tuple[dict[bytes, bytes], dict[bytes, byte
 
 
 def validate_trailers(fields: list[Field]) -> None:
-    """Raises StreamFault when a client's trailers are malformed (section 8.1)."""
+    """Raises Http2StreamError if a request's trailers are malformed (RFC 9113 section 8.1)."""
     for name, value in fields:
         if not _valid_name(name) or not _valid_value(value):
             raise _malformed("pseudo-header field or forbidden character in trailers")
@@ -185,7 +194,7 @@ def validate_trailers(fields: list[Field]) -> None:
 
 
 def timed(opening: Opening, timeout: bytes) -> Opening:
-    """The opening of a call that came with a grpc-timeout."""
+    """Returns `route` with the given grpc-timeout, or a rejection if the value is malformed."""
     head, batch, method, refusal = opening
     if refusal is not None:
         return opening

@@ -1,5 +1,7 @@
-"""The calls of a connection, by stream. Only one whose request or answer needs more than a frame is
-a `Stream`; others are an `OpenCall`.
+"""The per-stream state of the calls on an HTTP/2 connection.
+
+A unary call whose request and response each fit in one frame needs only a lightweight `OpenCall`.
+All other calls get a full `Stream`.
 """
 
 from __future__ import annotations
@@ -24,27 +26,29 @@ if TYPE_CHECKING:
     from rusd.wire.service import Call, RequestHead, StreamHandler
 
 _pack_prefix: Final = Struct(">BI").pack
-_pack_data: Final = Struct(">HBBBIBI").pack  # frame head and message prefix
+_pack_data: Final = Struct(">HBBBIBI").pack  # frame header and message prefix
 
 NEVER: Final = float("inf")
 
-# The states of a call. Plain integers, which compiled code compares without a look-up.
+# Call states. These are plain integers, which compiled code compares without a lookup.
 OPENED: Final = 0
-"""The headers of a unary call are here, and no part of its message. Not a `Stream`."""
+"""A unary call has received its headers but no data. A `Stream` is never in this state."""
 RECEIVING: Final = 1
-"""Parts of the request are here. A streaming call has this state all the time."""
+"""The request is being received. A streaming call stays in this state."""
 HELD: Final = 2
-"""The request of a unary call is here, and waits until the client has read other answers."""
+"""A unary request is complete, but is held back until the client has read earlier responses."""
 WITH_SERVICE: Final = 3
-"""A service has a unary call, and has not answered it."""
+"""A unary call was dispatched to its service, which has not responded yet."""
 ANSWERED: Final = 4
-"""The answer to a unary call is being sent."""
+"""The response to a unary call is being sent."""
 ABANDONED: Final = 5
-"""As `WITH_SERVICE`, but the stream is closed. Not a `Stream`."""
+"""A dispatched unary call's stream closed before the service responded. A `Stream` is never in this
+state.
+"""
 
 
 class OpenCall:
-    """A call whose stream is open, or whose service has not answered it."""
+    """The minimal state of a call whose stream is open or whose service has not responded yet."""
 
     __slots__ = ("deadline", "opening", "state")
 
@@ -52,11 +56,11 @@ class OpenCall:
         self.opening = opening
         self.state = state
         self.deadline = NEVER
-        """Monotonic seconds."""
+        """The call's deadline, in monotonic seconds."""
 
 
 class Stream(OpenCall):
-    """A streaming call, or a unary one with more than a frame each way; for services a
+    """The full state of a streaming call, or of a unary call that spans several frames. Implements
     `ServerStream`.
     """
 
@@ -100,15 +104,18 @@ class Stream(OpenCall):
         self.id = stream_id
         self.head: RequestHead = opening.head
         self.window = outgoing.initial_window
-        """Bytes that the client lets us send on this stream. Negative after the client has reduced
-        its initial window."""
+        """The stream's send window, in bytes. It can be negative after the client lowers
+        SETTINGS_INITIAL_WINDOW_SIZE.
+        """
         self.queue = SendQueue()
         self.ending: bytes | None = None
-        """Header block of the trailers, once the call is finished; empty for a plain answer."""
+        """The encoded trailers once the call has finished, or None before. Empty for a plain HTTP
+        response.
+        """
         self.headers_sent = False
         self.closed = False
         self.remote_closed = state == WITH_SERVICE
-        """The client has ended its request."""
+        """Whether the client has sent END_STREAM."""
         self.receive = ReceiveWindow()
         self.plain = plain = opening.method is not None and opening.method.plain
         limits = calls.limits
@@ -118,25 +125,29 @@ class Stream(OpenCall):
             else MessageReader(opening.head.encoding, limits.max_message_bytes)
         )
         self.partial = 0
-        """Bytes of an unfinished request message, as the connection has counted them."""
+        """Buffered request bytes of this stream that `InboundFlow` has accounted for."""
         self.body_bytes = 0
         self.request: bytes | None = None
-        """The message of a unary call, until its service gets it."""
+        """The request message of a unary call, until it is dispatched."""
         self.begun = state == WITH_SERVICE
-        """The call was given to its service, and is counted."""
+        """Whether the call was dispatched to its service, and so counts in the call statistics."""
         self.began = 0.0
-        """When a streaming call was opened, in monotonic seconds; 0 if calls are not timed."""
+        """When a streaming call was opened, in monotonic seconds, or 0 if latency is not
+        measured.
+        """
         self.code: int = Code.CANCELLED
-        """The call's status code: CANCELLED until it is known."""
+        """The call's gRPC status code. It is CANCELLED until the call finishes."""
         self.received = self.sent = 0
-        """Messages of a streaming call."""
+        """Numbers of messages received and sent on a streaming call."""
         self.waits = False
-        """Messages of a streaming call, or its end, wait to be handled."""
+        """Whether delivery of messages or of the half-close to the handler has been postponed."""
         self.batch: list[Call] | None = opening.batch
         self.handler: StreamHandler | None = None
 
     def send(self, *parts: bytes) -> None:
-        """Send one message, whose body is the parts joined, unless the stream is closed."""
+        """Sends the concatenation of `parts` as one message. Does nothing if the call has
+        finished.
+        """
         if self.closed or self.ending is not None:
             return
         self.sent += 1
@@ -161,7 +172,7 @@ class Stream(OpenCall):
             outgoing.enqueue(self, (_pack_prefix(0, length), *parts), size)
 
     def send_alike(self, starts: Sequence[bytes], rest: bytes) -> None:
-        """Send a message for each start: the start and the rest."""
+        """Sends one message per prefix, each followed by the same `suffix`."""
         if self.closed or self.ending is not None:
             return
         self.sent += len(starts)
@@ -174,7 +185,9 @@ class Stream(OpenCall):
         self._outgoing.enqueue(self, (messages,), len(messages))
 
     def finish(self, status: Status | None = None) -> None:
-        """End the call with `status`, None for OK, unless the stream is closed."""
+        """Finishes the call with `status` (None for OK). Does nothing if it has already
+        finished.
+        """
         if self.closed or self.ending is not None:
             return
         self.code = Code.OK if status is None else status.code
@@ -188,7 +201,9 @@ class Stream(OpenCall):
             self._outgoing.drained(self)
 
     def send_plain(self, block: bytes, body: bytes, *, last: bool) -> None:
-        """Send a part of the answer to a plain HTTP request, unless the stream is closed."""
+        """Sends the headers or a body chunk of a plain HTTP response. `last` completes the
+        response.
+        """
         if self.closed or self.ending is not None:
             return
         if block:
@@ -203,21 +218,25 @@ class Stream(OpenCall):
 
     @property
     def unread(self) -> bool:
-        """The client leaves so many answers of this stream unread that its next messages wait."""
+        """Whether the client has left so many responses unread that this stream's requests must
+        wait.
+        """
         size = self.queue.size
         calls = self.connection
         return size > calls.limits.stream_unread or (size > 0 and calls.waiting.full)
 
     @property
     def backlog(self) -> int:
-        """Bytes that the kernel must take before the next message of this stream: the stream's own
-        queue, and the unsent bytes of the whole connection.
+        """Bytes ahead of this stream's next message: its own send queue, plus the connection's
+        unsent bytes.
         """
         return self.queue.size + self.connection.unsent
 
     @property
     def congested(self) -> bool:
-        """The backlog is over the high-water mark: stop sending until `writable` is called."""
+        """Whether the backlog is over the high-water mark. If so, the handler's `writable` is
+        called when it drains.
+        """
         if self.backlog <= self.connection.limits.stream_high_water:
             return False
         self.connection.congest(self)
@@ -225,7 +244,7 @@ class Stream(OpenCall):
 
 
 class Streams:
-    """The streams of one connection, by state (RFC 9113 section 5.1)."""
+    """Tracks which streams of one connection are idle, open or reset (RFC 9113 section 5.1)."""
 
     __slots__ = (
         "_most",
@@ -241,67 +260,72 @@ class Streams:
 
     def __init__(self, limits: Limits) -> None:
         self._most = limits.streams
-        # As many as may have been open: each can have frames on their way.
+        # Every stream that could have been open may still have frames in flight.
         self._remembered = limits.stream_ceiling
         self.last = 0
-        """The highest stream that the client has opened."""
+        """The highest stream ID that the client has opened."""
         self.admitted = MAX_STREAM_ID
-        """The highest stream that the client may open. Less than all after a GOAWAY."""
+        """The highest stream ID that the server will process. GOAWAY lowers it."""
         self.draining = False
-        """Whether the server is ending the connection: only unary calls are begun."""
+        """Whether the server is shutting down the connection, and accepts only unary calls."""
         self.calls: dict[int, OpenCall] = {}
         self.objects = 0
-        """How many of the calls are a `Stream`."""
+        """Number of entries in `calls` that are full `Stream` objects."""
         self.abandoned = 0
-        """How many of the calls are abandoned."""
+        """Number of entries in `calls` that are in the `ABANDONED` state."""
         self._reset: OrderedDict[int, None] = OrderedDict()
-        """Streams that were reset: frames of the client may still be on their way."""
+        """IDs of recently reset streams, for which frames may still be in flight."""
 
     def add(self, stream: Stream) -> Stream:
-        """A call is a `Stream` from now on."""
+        """Registers and returns `stream`, replacing the call's `OpenCall` if it had one."""
         self.calls[stream.id] = stream
         self.objects += 1
         return stream
 
     def all(self) -> list[Stream]:
+        """Returns the calls that have a full `Stream` object."""
         return [call for call in self.calls.values() if isinstance(call, Stream)]
 
     @property
     def idle(self) -> bool:
+        """Whether the connection has no open streams."""
         return len(self.calls) == self.abandoned
 
     @property
     def entries(self) -> int:
-        """Streams without an object that the tables remember: a client can fill them at no cost."""
+        """Number of tracked streams that have no `Stream` object. A client can create these
+        cheaply, so they count towards the memory limit.
+        """
         return len(self.calls) - self.objects + len(self._reset)
 
     def room(self) -> int:
-        """How many streams the client may open now."""
+        """Returns how many more streams the client may open now."""
         if self.admitted <= self.last:
             return 0
         return self._most - len(self.calls) + self.abandoned
 
     def check_not_idle(self, stream_id: int) -> None:
-        """Raises ConnectionFault if the client has never opened this stream."""
+        """Raises Http2ConnectionError if the client has never opened this stream."""
         if stream_id & 1 == 0 or stream_id > self.last:
             raise ConnectionFault(ErrorCode.PROTOCOL_ERROR, "frame on an idle stream")
 
     def remember_reset(self, stream_id: int) -> None:
-        """The stream was reset. Further frames of the client may be on their way."""
+        """Records that a stream was reset, so that its in-flight frames are ignored."""
         self._reset[stream_id] = None
         if len(self._reset) > self._remembered:
             self._reset.popitem(last=False)
 
     def was_reset(self, stream_id: int) -> bool:
-        """Whether frames for this stream are to be ignored."""
+        """Returns whether the stream was reset recently, so that its frames must be ignored."""
         return stream_id in self._reset
 
     def is_unanswered(self, stream_id: int) -> bool:
-        """Whether a service has a unary call of this id, and has not answered it."""
+        """Returns whether this unary call was dispatched and its service has not responded yet."""
         call = self.calls.get(stream_id)
         return call is not None and call.state in (WITH_SERVICE, ABANDONED)
 
     def add_open(self, counts: Counts) -> None:
+        """Adds the open calls, and the message counts of open streams, to `counts`."""
         for call in self.calls.values():
             path = call.opening.head.path
             if not isinstance(call, Stream):

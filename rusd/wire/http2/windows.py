@@ -1,4 +1,4 @@
-"""HTTP/2 flow control (RFC 9113 sections 5.2 and 6.9): how many bytes each side may still send."""
+"""Building blocks for HTTP/2 flow control (RFC 9113 sections 5.2 and 6.9)."""
 
 from collections import deque
 from collections.abc import Hashable, Iterable
@@ -11,13 +11,13 @@ T = TypeVar("T", bound=Hashable)
 
 
 def widened(window: int, increment: int) -> int | None:
-    """A send window after WINDOW_UPDATE or a change of settings; None when it overflows."""
+    """Returns a send window increased by `increment`, or None if it would exceed the maximum."""
     window += increment
     return window if window <= MAX_WINDOW else None
 
 
 class ReceiveWindow:
-    """Bytes that the peer may still send, given back as they are consumed."""
+    """A receive window: the bytes that the peer may still send, replenished as data is consumed."""
 
     __slots__ = ("_consumed", "_granted", "_size", "available")
 
@@ -28,16 +28,19 @@ class ReceiveWindow:
 
     @property
     def received(self) -> int:
-        """Bytes that the peer has sent until now."""
+        """Total bytes that the peer has sent against this window."""
         return self._granted - self.available
 
     def take(self, size: int) -> bool:
-        """The peer sent `size` bytes; False when they exceed the window."""
+        """Charges `size` received bytes to the window. Returns False if they overflow it."""
         self.available -= size
         return self.available >= 0
 
     def consumed(self, size: int) -> int:
-        """`size` bytes are processed. Returns the increment to send to the peer now; mostly 0."""
+        """Marks `size` bytes as processed, and returns the WINDOW_UPDATE increment to send.
+
+        The increment is 0 until half of the window has been consumed.
+        """
         self._consumed += size
         if self._consumed * 2 < self._size:
             return 0
@@ -46,13 +49,13 @@ class ReceiveWindow:
         return increment
 
     def extend(self, size: int) -> None:
-        """Let the peer send `size` more bytes."""
+        """Allows the peer to send `size` more bytes."""
         self.available += size
         self._granted += size
 
 
 class SendQueue:
-    """Bytes that wait for a window, kept by reference and cut without copying."""
+    """A stream's outgoing data that is waiting for window space. It is split without copying."""
 
     __slots__ = ("_pieces", "cut", "size")
 
@@ -60,15 +63,17 @@ class SendQueue:
         self._pieces: deque[Piece] = deque()
         self.size = 0
         self.cut = False
-        """Whether the bytes may begin within a message: those before them are sent."""
+        """Whether the queue may start in the middle of a message whose beginning was
+        already sent.
+        """
 
     def push(self, pieces: Iterable[bytes], size: int) -> None:
-        """Append pieces of `size` bytes in all."""
+        """Appends chunks that total `size` bytes."""
         self._pieces.extend(pieces)
         self.size += size
 
     def pop(self, size: int) -> list[Piece]:
-        """Remove and return the first `size` bytes; the queue must have as many."""
+        """Removes and returns the first `size` bytes. The queue must hold at least that many."""
         self.size -= size
         self.cut = self.size > 0
         taken: list[Piece] = []
@@ -83,14 +88,16 @@ class SendQueue:
         return taken
 
     def clear(self) -> None:
-        """Drop all bytes."""
+        """Drops all queued data."""
         self._pieces.clear()
         self.size, self.cut = 0, False
 
 
 class Budget(Generic[T]):
-    """Memory for large messages, first come, first served: the whole size of one is taken before
-    its window opens further, so that every admitted message can be finished.
+    """A first-come, first-served memory budget for receiving large messages.
+
+    A message's full size is reserved before its window is extended, so every admitted message can
+    complete.
     """
 
     __slots__ = ("_free", "_granted", "_waiting")
@@ -101,7 +108,9 @@ class Budget(Generic[T]):
         self._waiting: dict[T, int] = {}
 
     def ask(self, owner: T, size: int) -> bool:
-        """True when `owner` has room for `size` bytes now; else `owner` waits in line."""
+        """Reserves `size` bytes for `owner` and returns True, or queues `owner` and
+        returns False.
+        """
         if owner in self._granted:
             return True
         if self._waiting or size > self._free:
@@ -111,7 +120,9 @@ class Budget(Generic[T]):
         return True
 
     def release(self, owner: T) -> list[T]:
-        """Give back the room of `owner`. Returns the waiting owners admitted now, in order."""
+        """Releases the reservation of `owner`. Returns the queued owners that this admits, in
+        order.
+        """
         self._waiting.pop(owner, None)
         self._free += self._granted.pop(owner, 0)
         admitted = []

@@ -5,6 +5,8 @@ import os
 import random
 from dataclasses import replace
 
+import pytest
+
 from rusd.pb import peer_pb2 as pb
 from rusd.peers.bootstrap_client import ask
 from rusd.peers.protocol import (
@@ -126,12 +128,31 @@ async def test_garbage_is_logged_once_a_minute_a_host() -> None:
         assert len(one.logged("rejected connection on peer URL")) in (1, 2)
 
 
+@pytest.mark.parametrize(
+    "sent",
+    [
+        b"GET /raft/stream/message/1 HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"POST /raft HTTP/1.1\r\nHost: x\r\n\r\n",
+        b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n",
+    ],
+    ids=["GET", "POST", "HTTP/2"],
+)
+async def test_peer_port_logs_http_request_with_etcd_hint(sent: bytes) -> None:
+    one = Node(1, limits=replace(QUICK, hello_timeout=2 * DEADLINE))
+    async with members(one):
+        await say(one, sent)
+        await eventually(lambda: one.logged("rejected connection on peer URL"))
+        (line,) = one.logged("rejected connection on peer URL")
+        assert "received an HTTP request on the peer port" in line["error"]
+        assert "etcd and rusd members cannot share a cluster" in line["error"]
+
+
 async def test_who_says_no_hello_is_sent_away() -> None:
     one = Node(1)
     async with members(one):
         assert await say(one) == b""
         assert await say(one, hello()[:-1]) == b""
-        assert one.logged("no hello in time")
+        assert one.logged("handshake timed out")
 
 
 async def test_who_says_no_hello_does_not_keep_members_out() -> None:

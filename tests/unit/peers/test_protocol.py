@@ -261,7 +261,7 @@ def test_a_message_of_too_many_entries_is_refused() -> None:
     for count, error in (
         (MAX_MESSAGE_ENTRIES, "unknown kind 0"),
         (MAX_MESSAGE_ENTRIES + 1, "entries"),
-        (3 * MAX_MESSAGE_ENTRIES, "a head of"),
+        (3 * MAX_MESSAGE_ENTRIES, "header length"),
     ):
         encoded = message_bytes(pb.Message(entries=[largest] * count))
         with pytest.raises(PeerProtocolError, match=error):

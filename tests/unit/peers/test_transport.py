@@ -154,7 +154,7 @@ async def test_calls_and_answers_have_a_largest_size() -> None:
 
         two.peers.serve(Method.MEMBERS, grow)
         assert len(await one.peers.call(2, Method.MEMBERS, bytes(4000), DEADLINE)) == 8000
-        with pytest.raises(PeerCallError, match="the answer is too large"):
+        with pytest.raises(PeerCallError, match="the response is too large"):
             await one.peers.call(2, Method.MEMBERS, bytes(6000), DEADLINE)
         with pytest.raises(PeerCallError, match="the call is too large"):
             await one.peers.call(2, Method.MEMBERS, bytes(12_000), DEADLINE)
@@ -325,8 +325,8 @@ async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
         (encode_welcome(Welcome(CLUSTER + 1, 2)), "request cluster ID mismatch"),
         (encode_welcome(Welcome(CLUSTER, 3)), "this is member 3, not 2"),
         (encode_welcome(Welcome(CLUSTER, 2, protocol=2)), "peer protocol 2 instead of 1"),
-        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "over the limit"),
-        (frame(FrameKind.PONG), "no answer of a member"),
+        (b"HTTP/1.1 400 Bad Request\r\n\r\n", "received an HTTP response"),
+        (frame(FrameKind.PONG), "not a rusd peer handshake"),
     ],
 )
 async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
@@ -675,7 +675,7 @@ async def test_a_message_over_the_limit_is_dropped_and_said_so_once() -> None:
         one.peers.send([append(2, 1, 1, size=99_000)])
         await eventually(lambda: two.received)
         assert two.received == [append(2, 1, 1, size=99_000)]
-        assert len(one.logged("a message is too large")) == 1
+        assert len(one.logged("exceeds the maximum frame size")) == 1
         assert one.active(two)
 
 
@@ -747,7 +747,7 @@ async def test_a_process_that_poses_as_a_member_cannot_take_its_messages() -> No
     """While the member can be dialed, it is asked for no connection, and none is accepted."""
     async with network(2) as (one, two):
         said = await say(one, encode_hello(Hello(Purpose.LENT, CLUSTER, 2, 1)))
-        assert b"has not asked for a connection" in said
+        assert b"has not requested a reverse connection" in said
         assert not one.peers._peers[2].control.is_lent
         assert one.active(two)
 

@@ -268,7 +268,7 @@ async def test_silent_and_slow_handshakes_end_in_time(site: Site, lines: Lines) 
         for reader, _ in silent:
             with suppress(OSError):
                 assert await reader.read() == b""
-        assert lines.all("warn")[0]["error"] == "tls: handshake not finished in time"
+        assert lines.all("warn")[0]["error"] == "tls: handshake timed out"
         assert not await refused(listener, client_context(site))
         for _, writer in silent:
             writer.close()
@@ -282,7 +282,7 @@ async def test_too_many_handshakes_make_room_for_new_ones(site: Site, lines: Lin
         for reader, _ in silent[:20]:
             with suppress(OSError):
                 assert await reader.read() == b""
-        assert lines.all("warn")[0]["error"] == "tls: too many handshakes at a time"
+        assert lines.all("warn")[0]["error"] == "tls: too many concurrent handshakes"
         assert not silent[-1][0].at_eof()
         for _, writer in silent:
             writer.close()

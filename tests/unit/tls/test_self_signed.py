@@ -50,5 +50,5 @@ def test_what_cannot_be_written_is_said(tmp_path: Path, lines: Lines) -> None:
     (tmp_path / "fixtures").write_text("in the way")
     with pytest.raises(TlsError, match="cannot write a self-signed certificate"):
         self_signed(empty, tmp_path, ["a"], 1, lines.log)
-    with pytest.raises(TlsError, match="cannot make a self-signed certificate"):
+    with pytest.raises(TlsError, match="cannot generate a self-signed certificate"):
         self_signed(empty, tmp_path / "other", ["a"], 10**6, lines.log)

@@ -45,7 +45,7 @@ def test_a_full_listener_is_logged_once_a_minute(tmp_path: Path) -> None:
     shares.peers.on_full()
     lines = [json.loads(line) for line in log.read_text().splitlines()]
     assert [line["listener"] for line in lines] == ["client", "peer"]
-    assert "new connections wait" in lines[0]["msg"]
+    assert "not accepting connections" in lines[0]["msg"]
 
 
 def test_the_soft_limit_is_raised_to_the_hard_one() -> None:

@@ -83,7 +83,7 @@ def test_a_late_check_ends_no_connection_for_silence() -> None:
 def test_a_header_block_must_be_finished() -> None:
     with serving(SOON) as running, RawClient(running.port) as client:
         client.send(frames.frame(1, 0, 1, b"\x82"))
-        assert client.goaway() == (ErrorCode.ENHANCE_YOUR_CALM, "header block not finished in time")
+        assert client.goaway() == (ErrorCode.ENHANCE_YOUR_CALM, "header block timed out")
 
 
 def test_a_silent_client_is_pinged_and_lives_while_it_answers() -> None:
