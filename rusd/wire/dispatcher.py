@@ -1,12 +1,12 @@
-"""One turn of the event loop: requests that arrive in it are handled together, and the answers are
-written together.
+"""Batches the gRPC calls that arrive in one event loop iteration, and their responses.
 
-Each unary method has one list of complete requests, for all connections. The first request of a
-turn schedules one callback. The callback gives each method its requests, then writes the answers,
-once for each connection.
+Each unary method has one queue of complete calls, shared by all connections. The first call of an
+iteration schedules one callback. That callback passes each method its batch, and then flushes the
+responses with one write per connection.
 
-Clients decide how many requests a turn has. So each of its parts (parsing, unary calls, messages of
-streams) has a slice of time, and what does not fit waits for the next turn.
+Clients control how many requests arrive in an iteration. Each phase (frame parsing, unary calls,
+stream messages) therefore has a time slice, and work that does not fit waits for the next
+iteration.
 """
 
 import asyncio
@@ -24,24 +24,25 @@ from rusd.wire.service import Call, Client, UnaryMethod
 _CANCELLED: Final = Status(Code.CANCELLED)
 
 CallTracer = Callable[[bytes, list[Call]], list[Call]]
-"""Takes a method's path and its calls. Returns the calls, with traced ones wrapped."""
+"""Takes a method path and a batch of calls, and returns the calls with the traced ones wrapped."""
 CallObserver = Callable[[bytes, list[Call], list[Call]], list[Call]]
-"""Takes a method's path, its calls as they arrived, and the same calls as wrapped so far. Returns
-the latter, and may wrap them further."""
+"""Takes a method path, a batch of calls as they arrived, and the same calls as wrapped so far.
+Returns the last of these, and may wrap them further.
+"""
 
 
 class Flushable(Protocol):
-    """A connection that has bytes to write at the end of a turn."""
+    """A connection that buffers its output until the dispatcher flushes it."""
 
     def flush(self) -> None:
-        """Write them."""
+        """Writes the buffered bytes to the transport."""
 
     def abort(self) -> None:
-        """Give up the connection."""
+        """Closes the connection immediately. Called if `flush` raises."""
 
 
 class _Batch:
-    """The requests of one unary method that have arrived."""
+    """The queue of complete calls of one unary method that are waiting to be dispatched."""
 
     __slots__ = ("calls", "method", "most")
 
@@ -49,18 +50,20 @@ class _Batch:
         self.method = method
         self.calls: list[Call] = []
         self.most = 4 * _FEW
-        """Calls that the service can begin in a slice, by the time that it took before."""
+        """How many calls the service can start in one time slice, estimated from earlier
+        batches.
+        """
 
 
 _FEW: Final = 32
-"""So many calls of a method always begin together."""
+"""The adaptive batch size limit never falls below this number of calls."""
 
 
 class Turn:
-    """The calls and the connections of the present turn."""
+    """Dispatches unary calls in batches and flushes connections, once per event loop iteration."""
 
     SLICE: Final = 0.004
-    """Seconds that one turn spends on beginning unary calls."""
+    """Time per event loop iteration for dispatching unary calls."""
 
     def __init__(
         self,
@@ -73,22 +76,26 @@ class Turn:
         self._loop = asyncio.get_running_loop()
         self._batches: list[_Batch] = []
         self.batches: dict[bytes, list[Call]] = {}
-        """The lists that collect complete requests, by path. Always the same list objects."""
+        """The queue of complete calls for each method path. Routers keep references to these lists,
+        so they are only changed in place.
+        """
         self.frames = Rotation(self.wake)
-        """Connections with frames that were not parsed."""
+        """Schedules the connections that have unparsed frames."""
         self.messages = Rotation(self.wake)
-        """Connections and requests with messages, for streaming calls, that were not handled."""
+        """Schedules the connections and requests that have undelivered stream messages."""
         self.tally = Tally()
         self._counted: dict[str, bytes] = {}
         self.timer = timer
-        """Measures the time that calls take; None if calls are not timed."""
+        """Records call latencies, or None if they are not measured."""
         self.tracer = tracer
-        """Traces calls: takes a method's path and its calls, and returns the same calls, with
-        connections that report the answers to the tracer. None if calls are not traced."""
+        """Wraps calls so that their responses are reported to the tracer, or None if tracing is
+        off.
+        """
         self.gate: Callable[[str, list[Call]], list[Call]] | None = None
-        """Takes a method's path and its calls, and returns the calls that may go on to the service.
-        The gate answers the others, or keeps them, and gives them to `add` later. None lets all
-        calls pass."""
+        """The admission check, or None to admit all calls. It takes a method path and its calls,
+        and returns those that may proceed. It fails the others, or keeps them and passes them to
+        `requeue` later.
+        """
         self.observers: list[CallObserver] = []
         self._methods: dict[str, UnaryMethod] = {}
         self._returned: dict[str, list[Call]] = {}
@@ -119,35 +126,36 @@ class Turn:
         self.observers.remove(observer)
 
     def wake(self) -> None:
-        """Schedule this turn's callback: a batch has calls, or a connection has bytes to write."""
+        """Schedules the dispatch callback, unless it is already scheduled."""
         if not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._run)
 
     def add(self, path: str, call: Call) -> None:
-        """Handles a call that the gate has kept, after asking the gate again. The call is not
-        counted again, and its trace and time go on from its arrival.
+        """Requeues a call that the admission check had held back, and that it will check again.
+
+        The call is not counted again, and its trace and latency still start at its arrival.
         """
         self._returned.setdefault(path, []).append(call)
         self.wake()
 
     def withdraw(self, connection: Client, stream_id: int) -> None:
-        """The stream of this call is gone: if its service does not have the call yet, drop it."""
+        """Cancels a call whose stream has closed, if it has not been dispatched yet."""
         self._withdrawn.add((connection, stream_id))
         self.wake()
 
     def mark(self, connection: Flushable) -> None:
-        """`connection` has bytes to write. Call it once a turn."""
+        """Registers a connection for the next flush. Call this at most once between flushes."""
         self._dirty.append(connection)
         if not self._running:
             self.wake()
 
     def later(self, callback: Callable[[], None]) -> None:
-        """Call `callback` in a following turn."""
+        """Runs `callback` in the next event loop iteration."""
         self._loop.call_soon(callback)
 
     def after(self, delay: float, callback: Callable[[], None]) -> None:
-        """Call `callback` in `delay` seconds."""
+        """Runs `callback` after `delay` seconds."""
         self._loop.call_later(delay, callback)
 
     def _run(self) -> None:
@@ -161,7 +169,7 @@ class Turn:
             if self._begin():
                 self.frames.serve()
             else:
-                # Calls that have arrived come before further ones.
+                # Dispatch the queued calls before parsing any more.
                 self.frames.hold()
                 self.wake()
             self.messages.serve()
@@ -170,7 +178,7 @@ class Turn:
             self.flush()
 
     def _begin(self) -> bool:
-        """Hand the calls that have arrived to their services. False if some have to wait."""
+        """Dispatches queued calls for one time slice. Returns False if some remain queued."""
         until, behind = 0.0, False
         for number, batch in enumerate(self._batches):
             if not batch.calls:
@@ -179,7 +187,7 @@ class Turn:
             if not until:
                 until = now + self.SLICE
             elif now >= until:
-                # The next turn begins with the methods that had no time in this one.
+                # Start the next iteration with the methods that were skipped in this one.
                 self._batches = self._batches[number:] + self._batches[:number]
                 behind = True
                 break
@@ -198,7 +206,7 @@ class Turn:
         return not behind
 
     def _drop_withdrawn(self) -> None:
-        """Answers the withdrawn calls among those that wait."""
+        """Removes the withdrawn calls from the queues, and fails them with CANCELLED."""
         for batch in self._batches:
             if batch.calls:
                 wanted = self._still_wanted(batch.calls)
@@ -231,7 +239,7 @@ class Turn:
                 connection.fail(stream_id, Status(Code.INTERNAL, "internal error"))
 
     def _still_wanted(self, calls: list[Call]) -> list[Call]:
-        """The calls that were not withdrawn. Withdrawn calls are answered with CANCELLED."""
+        """Returns the calls that were not withdrawn, and fails the others with CANCELLED."""
         wanted = []
         for call in calls:
             connection, stream_id = call[0], call[1]
@@ -242,8 +250,8 @@ class Turn:
         return wanted
 
     def flush(self) -> None:
-        """Write the bytes of all marked connections. Can be called before the end of the turn, to
-        send complete answers early.
+        """Flushes all dirty connections. It may be called early, to send completed responses
+        sooner.
         """
         # A flush can mark more connections: a handler's `writable` may send on another connection.
         while self._dirty:
@@ -252,6 +260,6 @@ class Turn:
                 try:
                     connection.flush()
                 except Exception:
-                    # The other connections must still be written.
+                    # Keep going, so that the other connections are still flushed.
                     self._log.exception("connection failed")
                     connection.abort()

@@ -53,8 +53,8 @@ class Server:
         log: logging.Logger,
         loopback: Loopback | None = None,
     ) -> None:
-        """Pass `loopback` if the services needed the in-process channel or its dispatcher for their
-        own construction. `methods` are registered with both.
+        """Pass `in_process` if the services were constructed with an in-process channel or its
+        dispatcher. `methods` are registered with both.
         """
         self.limits = limits
         self.log = log
