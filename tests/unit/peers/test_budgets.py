@@ -11,7 +11,7 @@ from rusd.peers.connection import Connection
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import Hello, Purpose, encode_hello, encode_message
 from rusd.raft.message import Entry, Message, MessageKind
-from tests.unit.peers.peering import CLUSTER, DEADLINE, QUICK, Node, eventually, expecting
+from tests.unit.peers.harness import CLUSTER, DEADLINE, QUICK, Node, eventually, expecting
 
 SIZE = 1 << 20
 READ = 256 << 10

@@ -27,7 +27,7 @@ from rusd.peers.protocol import (
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.runtime.feature_levels import LEVEL, release_for
 from tests.members import free_ports
-from tests.unit.peers.peering import (
+from tests.unit.peers.harness import (
     CLUSTER,
     DEADLINE,
     ELSEWHERE,

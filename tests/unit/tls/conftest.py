@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from cluster.tls.authority import Authority
-from tests.unit.tls.site import Lines, Site
+from tests.unit.tls.certificates import Lines, Site
 
 
 @pytest.fixture

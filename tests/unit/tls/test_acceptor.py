@@ -23,7 +23,7 @@ from rusd.tls.transport import TlsTransport
 from rusd.tls.verify import Admission
 from rusd.wire import round_robin
 from tests.unit.gc_cycles import uncollected
-from tests.unit.tls.site import SECONDS, Lines, Site, dialing
+from tests.unit.tls.certificates import SECONDS, Lines, Site, dialing
 
 
 class Echo(asyncio.Protocol):

@@ -2,7 +2,7 @@
 
 from rusd.maintenance.member_checks import check_certificates
 from rusd.tls.expiry import Expiry
-from tests.unit.tls.site import Lines, Site
+from tests.unit.tls.certificates import Lines, Site
 
 
 async def test_the_log_tells_of_certificates_that_end_soon(site: Site, lines: Lines) -> None:

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.serialization import (
 
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import Reloaded, check_pair, read_certificates, read_revocations
-from tests.unit.tls.site import Lines, Site
+from tests.unit.tls.certificates import Lines, Site
 
 
 def test_a_certificate_and_its_key_are_a_pair(site: Site) -> None:

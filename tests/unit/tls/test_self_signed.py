@@ -10,7 +10,7 @@ from rusd.tls.config import client_settings, peer_settings
 from rusd.tls.errors import TlsError
 from rusd.tls.reload import check_pair
 from rusd.tls.self_signed import self_signed
-from tests.unit.tls.site import Lines
+from tests.unit.tls.certificates import Lines
 
 
 def test_sides_have_their_own(tmp_path: Path, lines: Lines) -> None:

@@ -9,8 +9,8 @@ from cryptography import x509
 from cluster.tls.authority import Authority
 from rusd.tls import verify as room
 from rusd.tls.verify import Admission, RefusedError, is_for
-from tests.unit.tls.shaking import shaken_pair
-from tests.unit.tls.site import Lines, Site
+from tests.unit.tls.certificates import Lines, Site
+from tests.unit.tls.handshake import shaken_pair
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from collections.abc import Iterator
 
 import pytest
 
-from .peer import RawClient, Serving, serving
+from .harness import RawClient, Serving, serving
 
 
 @pytest.fixture(scope="module")

@@ -12,7 +12,7 @@ from rusd.wire.latency import Timer
 from rusd.wire.service import Call
 from tests.members import wait_for
 
-from .peer import DEADLINE, RawClient, Serving, prefixed, serving
+from .harness import DEADLINE, RawClient, Serving, prefixed, serving
 
 HOLD, ECHO, FAIL, BIDI = (
     f"/test.Test/{name}".encode() for name in ("Hold", "Echo", "Fail", "Bidi")

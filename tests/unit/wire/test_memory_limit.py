@@ -6,7 +6,7 @@ import pytest
 
 from rusd.wire.http2 import frames
 from rusd.wire.limits import MIB, Limits
-from tests.unit.wire.peer import RawClient, dial, ends, prefixed, serving
+from tests.unit.wire.harness import RawClient, dial, ends, prefixed, serving
 
 HELD = Limits(max_held_bytes=2 * MIB)
 

@@ -8,7 +8,7 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import Limits
 
-from .peer import DEADLINE, RawClient, dial, ends, prefixed, serving
+from .harness import DEADLINE, RawClient, dial, ends, prefixed, serving
 
 SOON = Limits(
     check_interval=0.02,

@@ -11,7 +11,7 @@ import pytest
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from rusd.wire.server import Limits
 
-from ..peer import DEADLINE, Serving, dial, ends, serving
+from ..harness import DEADLINE, Serving, dial, ends, serving
 
 
 @pytest.fixture

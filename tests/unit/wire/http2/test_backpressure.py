@@ -8,8 +8,8 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.limits import Limits
 
-from ..peer import prefixed
-from .memory import OPEN, Memory, answers, settle
+from ..harness import prefixed
+from .in_memory import OPEN, Memory, answers, settle
 
 ALL = 2**31 - 1
 

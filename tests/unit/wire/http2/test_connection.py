@@ -9,8 +9,8 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import Limits
 
-from ..peer import RawClient, Serving, prefixed, serving
-from .memory import Memory, answers
+from ..harness import RawClient, Serving, prefixed, serving
+from .in_memory import Memory, answers
 
 FRAME = frames.frame
 

@@ -9,8 +9,8 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode, Setting
 from rusd.wire.server import Limits
 
-from ..peer import RawClient, Serving, prefixed, serving
-from .memory import Memory, settle
+from ..harness import RawClient, Serving, prefixed, serving
+from .in_memory import Memory, settle
 
 CALM = ErrorCode.ENHANCE_YOUR_CALM
 FEW = Limits(control_burst=50, control_rate=0.1)

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 import grpc
 import pytest
 
-from ..peer import DEADLINE, Serving
+from ..harness import DEADLINE, Serving
 
 
 @pytest.fixture

@@ -9,7 +9,7 @@ from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 from rusd.wire.server import Limits, Protocols
 
-from ..peer import Frame, RawClient, Serving, serving
+from ..harness import Frame, RawClient, Serving, serving
 
 JSON = ("content-type", "application/json")
 WINDOW = 65_535

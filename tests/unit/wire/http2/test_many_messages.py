@@ -9,8 +9,8 @@ import pytest
 from rusd.wire.http2 import frames
 from rusd.wire.http2.streams import Stream
 
-from ..peer import prefixed
-from .memory import OPEN, Memory, answers, settle
+from ..harness import prefixed
+from .in_memory import OPEN, Memory, answers, settle
 
 _MESSAGES = [number.to_bytes(2, "big") for number in range(9000)]
 _BODY = b"".join(map(prefixed, _MESSAGES))

@@ -11,7 +11,7 @@ from hypothesis import strategies as st
 from rusd.wire.grpc import Code
 from rusd.wire.http2.messages import MessageReader, Refused, decompress
 
-from ..peer import prefixed
+from ..harness import prefixed
 
 
 def fed(reader: MessageReader, data: bytes) -> Iterator[bytes]:

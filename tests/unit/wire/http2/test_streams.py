@@ -11,8 +11,8 @@ from rusd.wire.http2.streams import NEVER
 from rusd.wire.server import Limits
 from tests.members import wait_for
 
-from ..peer import DEADLINE, RawClient, Serving, prefixed, serving
-from .memory import Memory, settle
+from ..harness import DEADLINE, RawClient, Serving, prefixed, serving
+from .in_memory import Memory, settle
 
 TIMEOUT = ("grpc-timeout", "1H")
 

@@ -14,7 +14,7 @@ from rusd.wire.http2.router import Router
 from rusd.wire.limits import Limits
 from rusd.wire.service import StreamMethod, UnaryMethod
 
-from ..peer import Service, prefixed
+from ..harness import Service, prefixed
 
 FIELDS = [(":method", "POST"), (":scheme", "http"), (":authority", "somewhere")]
 USUAL = [("content-type", "application/grpc"), ("te", "trailers")]

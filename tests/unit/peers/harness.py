@@ -21,7 +21,7 @@ from rusd.tls.context import server_context
 from rusd.tls.dialer import Dialing
 from rusd.tls.reload import Reloaded
 from rusd.tls.verify import Admission
-from tests.unit.tls.site import dialing
+from tests.unit.tls.certificates import dialing
 
 CLUSTER = 0xCDF818194E3A8C32
 DEADLINE = 20.0

@@ -16,7 +16,7 @@ from rusd.wire.inprocess import LoopbackStream
 from rusd.wire.service import RequestHead
 from tests.members import wait_for
 
-from .peer import DEADLINE, RawClient, Serving, prefixed, serving
+from .harness import DEADLINE, RawClient, Serving, prefixed, serving
 
 ROUNDS = 5
 

@@ -18,8 +18,8 @@ from rusd.peers.protocol import Method
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.tls.config import Settings
 from tests.unit.gc_cycles import uncollected
-from tests.unit.peers import peering, test_leftovers, test_transport
-from tests.unit.peers.peering import (
+from tests.unit.peers import harness, test_reference_cycles, test_transport
+from tests.unit.peers.harness import (
     ELSEWHERE,
     Node,
     connect,
@@ -27,7 +27,7 @@ from tests.unit.peers.peering import (
     eventually,
     members,
 )
-from tests.unit.tls.site import SECONDS, Site, dialing
+from tests.unit.tls.certificates import SECONDS, Site, dialing
 
 
 @pytest.fixture
@@ -54,7 +54,7 @@ def settings(site: Site, name: str = "member", *flags: str) -> Settings:
         test_transport.test_a_member_that_has_moved_is_dialed_where_it_comes_from,
         test_transport.test_stop_at_any_moment_of_connecting_leaves_nothing_open,
         test_transport.test_a_member_that_cannot_be_dialed_gets_all_that_others_get,
-        test_leftovers.test_a_connection_that_was_made_is_freed_when_it_ends,
+        test_reference_cycles.test_a_connection_that_was_made_is_freed_when_it_ends,
     ],
     ids=lambda test: test.__name__,
 )
@@ -63,7 +63,7 @@ async def test_with_tls_too(
     site: Site,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(peering, "default_tls", settings(site))
+    monkeypatch.setattr(harness, "default_tls", settings(site))
     await scenario()
 
 

@@ -11,8 +11,8 @@ from hypothesis import strategies as st
 from rusd.wire.http2 import frames
 from rusd.wire.http2.frames import ErrorCode
 
-from ..peer import RawClient, Serving, prefixed
-from .memory import FIELDS, USUAL, Memory, Pipe, answers
+from ..harness import RawClient, Serving, prefixed
+from .in_memory import FIELDS, USUAL, Memory, Pipe, answers
 
 HELLO = frames.settings({}) + frames.frame(4, 1, 0)
 

@@ -16,7 +16,7 @@ from rusd.peers.bootstrap_client import ask
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PING, Call, Hello, Method, Purpose, encode_call, encode_hello, frame
 from tests.unit.gc_cycles import uncollected
-from tests.unit.peers.peering import (
+from tests.unit.peers.harness import (
     CLUSTER,
     DEADLINE,
     NOWHERE,

@@ -24,7 +24,7 @@ from rusd.peers.protocol import (
     frame,
 )
 from rusd.raft.message import Message, MessageKind
-from tests.unit.peers.peering import (
+from tests.unit.peers.harness import (
     CLUSTER,
     DEADLINE,
     NOWHERE,
