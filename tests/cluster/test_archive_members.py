@@ -10,7 +10,7 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import ask_until, status
 from tests.cluster.object_stores import archive_status
 from tests.members import Cluster, Member, rusd_command, wait_for
-from tests.sim.states import state_in
+from tests.sim.state_oracle import state_in
 from tests.unit.backup.archive.harness import new_key
 
 _TIMEOUT_S = 60.0

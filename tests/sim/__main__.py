@@ -3,7 +3,7 @@
 import sys
 
 from tests.sim.mutations import SIMULATION
-from tests.sim.runs import main
+from tests.sim.runner import main
 
 if __name__ == "__main__":
     sys.exit(main(SIMULATION))

@@ -40,14 +40,14 @@ from rusd.storage.format_version import claim
 from rusd.wire.grpc import Status
 from tests.files import copy_at_one_moment
 from tests.sim.archive import FAST_ARCHIVE, URL, judge
+from tests.sim.auth_clients import Guest
 from tests.sim.clients import KEYS, LEASED, Holder, Watcher, Writer
-from tests.sim.guests import Guest
 from tests.sim.history import History
 from tests.sim.machines import Machine, World
 from tests.sim.members import SimulatedLog, SimulatedMember, one_clock
 from tests.sim.network import Network
 from tests.sim.operator import Operator
-from tests.sim.runs import Result
+from tests.sim.runner import Result
 from tests.sim.violation import ViolationError, require
 from tests.unit.mvcc.keyspace_harness import finished
 

@@ -16,9 +16,9 @@ from typing import Final
 
 from rusd.mvcc.backend import DamagedTableError
 from tests.sim.members import SimulatedMember
-from tests.sim.runs import Simulation, main
+from tests.sim.runner import Simulation, main
 from tests.sim.safety import serves
-from tests.sim.site import Image, Site, Snapshot, corrupted, join_flag
+from tests.sim.testbed import Image, Site, Snapshot, corrupted, join_flag
 from tests.sim.violation import require
 
 _FAULTS: Final = (

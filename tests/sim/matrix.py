@@ -20,9 +20,9 @@ from itertools import product
 from random import Random
 from typing import Final
 
-from tests.sim.runs import Simulation, main
+from tests.sim.runner import Simulation, main
 from tests.sim.safety import extends, serves
-from tests.sim.site import Image, Site, corrupted, join_flag
+from tests.sim.testbed import Image, Site, corrupted, join_flag
 from tests.sim.violation import require
 
 _START_GAP_S: Final = 3.0

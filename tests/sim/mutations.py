@@ -24,7 +24,7 @@ from rusd.raft.core import Core
 from rusd.server.member import Member
 from rusd.statemachine.lessor import Lessor
 from tests.sim.cluster import Cluster
-from tests.sim.runs import Mutation, Simulation
+from tests.sim.runner import Mutation, Simulation
 from tests.sim.scenarios import SCENARIOS
 
 MUTATIONS: Final[dict[str, Mutation]] = {

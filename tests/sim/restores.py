@@ -49,10 +49,10 @@ from tests.sim.archive import FAST_ARCHIVE, FIVE_MINUTES_S, START, URL, StoredOb
 from tests.sim.machines import Machine
 from tests.sim.members import SimulatedLog, SimulatedMember
 from tests.sim.network import Network
-from tests.sim.runs import Mutation, Simulation, main
+from tests.sim.runner import Mutation, Simulation, main
 from tests.sim.safety import Copy
-from tests.sim.site import Image, Site, initial_cluster, peer_url
-from tests.sim.states import State, Truth, epochs_of, history_of, state_in
+from tests.sim.state_oracle import State, Truth, epochs_of, history_of, state_in
+from tests.sim.testbed import Image, Site, initial_cluster, peer_url
 from tests.sim.violation import require
 
 _FAULTS: Final = (

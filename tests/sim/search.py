@@ -10,7 +10,7 @@ import sys
 from itertools import chain
 
 from tests.sim.mutations import MUTATIONS, SIMULATION
-from tests.sim.runs import find_violation
+from tests.sim.runner import find_violation
 from tests.sim.scenarios import SCENARIOS, SEEDS
 
 _MAX_SEEDS = 100

@@ -10,7 +10,7 @@ import pytest
 from rusd import is_compiled
 from tests.sim import mutations
 from tests.sim.core import mutations as core_mutations
-from tests.sim.runs import find_violation
+from tests.sim.runner import find_violation
 from tests.sim.scenarios import SEEDS
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="compiled functions cannot be changed")

@@ -4,7 +4,7 @@ import pytest
 
 from rusd import is_compiled
 from tests.sim.restores import SIMULATION
-from tests.sim.runs import find_violation
+from tests.sim.runner import find_violation
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="the judge patches the state machine")
 

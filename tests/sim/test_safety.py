@@ -5,7 +5,7 @@ import pytest
 from rusd import is_compiled
 from tests.sim import disasters, matrix
 from tests.sim.matrix import CASES, EXHAUSTIVE, Case, Disk
-from tests.sim.runs import find_violation
+from tests.sim.runner import find_violation
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
 

@@ -4,7 +4,7 @@ import pytest
 
 from rusd import is_compiled
 from tests.sim.mutations import MUTATIONS, SIMULATION
-from tests.sim.runs import find_violation
+from tests.sim.runner import find_violation
 from tests.sim.scenarios import SCENARIOS, SEEDS
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")

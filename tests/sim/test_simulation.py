@@ -10,7 +10,7 @@ from rusd import is_compiled
 from tests.sim.cluster import Cluster
 from tests.sim.machines import Machine, World
 from tests.sim.mutations import SIMULATION
-from tests.sim.runs import run_seeds
+from tests.sim.runner import run_seeds
 
 pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
 

@@ -25,7 +25,7 @@ from tests.sim.core.invariants import Invariants
 from tests.sim.core.member import REFUSED, Member
 from tests.sim.core.network import LONG_DELAY, Network
 from tests.sim.core.schedule import TICK, draw_schedule
-from tests.sim.runs import Result
+from tests.sim.runner import Result
 from tests.sim.violation import ViolationError, require
 
 _MOST_MEMBERS: Final = 9

@@ -10,7 +10,7 @@ from rusd.raft.raw_node import RawNode
 from rusd.raft.read_index import ReadQueue
 from tests.sim.core.cluster import Cluster
 from tests.sim.core.schedule import TICK
-from tests.sim.runs import Mutation, Simulation
+from tests.sim.runner import Mutation, Simulation
 
 _STALE: Final = "elif self.is_stale(message)"
 

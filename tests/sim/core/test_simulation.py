@@ -9,7 +9,7 @@ import pytest
 
 from tests.sim.core.cluster import Cluster
 from tests.sim.core.mutations import SIMULATION
-from tests.sim.runs import run_seeds
+from tests.sim.runner import run_seeds
 
 _SEEDS = 150
 """Enough that every fault happens, in some seconds; `make soak` runs as many as it has time for."""

@@ -22,7 +22,7 @@ from rusd.pb.overview_pb2 import Archive as Report
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.storage.objectstore.directory import DirectoryStore
 from rusd.storage.objectstore.interface import ObjectInfo, StoreError, Writer
-from tests.sim.states import State, state_in
+from tests.sim.state_oracle import State, state_in
 from tests.unit.running import SECONDS, Running, running, until
 
 HOUR_S: Final = 3600.0

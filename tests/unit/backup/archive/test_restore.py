@@ -8,7 +8,7 @@ import pytest
 from rusd.backup.archive import writer
 from rusd.pb import rpc_pb2 as rpc
 from rusd.statemachine.entry import Kind
-from tests.sim.states import State, state_of
+from tests.sim.state_oracle import State, state_of
 from tests.unit.backup.archive.harness import Archive, findings_of, new_key
 from tests.unit.running import Running, running, until
 

@@ -38,7 +38,7 @@ from tests.sim.cluster import _fast_folder
 from tests.sim.machines import World
 from tests.sim.members import SimulatedLog, SimulatedMember, one_clock
 from tests.sim.network import Network
-from tests.sim.runs import Result
+from tests.sim.runner import Result
 from tests.sim.safety import Copy, Judge, Tip, serves
 from tests.sim.violation import ViolationError, require
 
