@@ -1,11 +1,11 @@
 // The frame of the page: its bar, the way from page to page, the keyboard.
 
 import { login, logOut } from './api.js';
-import { arrive } from './arrival.js';
+import { arrive } from './login-handoff.js';
 import { ask, askLogin } from './dialogs.js';
 import { h, show } from './dom.js';
-import { beat, follow, named, pulse, troubles } from './pulse.js';
-import { learn } from './rights.js';
+import { beat, follow, named, pulse, troubles } from './status.js';
+import { learn } from './permissions.js';
 import * as cluster from './cluster.js';
 
 const PAGES = {
@@ -14,7 +14,7 @@ const PAGES = {
   leases: () => import('./leases.js'),
   load: () => import('./load.js'),
   access: () => import('./access.js'),
-  past: () => import('./past.js'),
+  past: () => import('./history.js'),
 };
 const KEYS = [
   ['1 to 6', 'open a page'],

@@ -1,12 +1,12 @@
 // The Cluster page: what is wrong, the members, and what can be done for them.
 
 import { call, DENIED, Failure, logIn, stream } from './api.js';
-import { linkTo, visit } from './arrival.js';
+import { linkTo, visit } from './login-handoff.js';
 import { ask, note } from './dialogs.js';
 import { h, show } from './dom.js';
 import { ago, count, hex, many, now, size } from './format.js';
-import { beat, consoleOf, follow, named, newest, pulse, recoveryPoint, spare, troubles } from './pulse.js';
-import { learn, rights } from './rights.js';
+import { beat, consoleOf, follow, named, newest, pulse, recoveryPoint, spare, troubles } from './status.js';
+import { learn, rights } from './permissions.js';
 
 export function mount(page, signal) {
   const draw = () =>

@@ -17,8 +17,8 @@ import {
   toAddress,
   toBytes,
 } from './format.js';
-import { beat } from './pulse.js';
-import { learn, mayChange, mayCreate } from './rights.js';
+import { beat } from './status.js';
+import { learn, mayChange, mayCreate } from './permissions.js';
 import { Tree } from './tree.js';
 import { best, editable, forms, notJson, shown, shownDifference, translate } from './values.js';
 

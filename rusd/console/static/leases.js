@@ -4,7 +4,7 @@ import { call, DENIED } from './api.js';
 import { ask, note } from './dialogs.js';
 import { h, show } from './dom.js';
 import { count, hex, keyText, many, span, toAddress } from './format.js';
-import { learn, mayWrite } from './rights.js';
+import { learn, mayWrite } from './permissions.js';
 
 const PAGE = 50;
 

@@ -3,7 +3,7 @@
 import { call, recent } from './api.js';
 import { h, show } from './dom.js';
 import { count, keyText, size, span, toAddress } from './format.js';
-import { follow, named, pulse } from './pulse.js';
+import { follow, named, pulse } from './status.js';
 
 const HEIGHT = 84;
 const seconds = (value) =>

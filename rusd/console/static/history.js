@@ -3,7 +3,7 @@
 import { call, entries } from './api.js';
 import { h, show } from './dom.js';
 import { count, fromAddress, keyText, many, now, prefixEnd, size, toAddress, toBytes } from './format.js';
-import { pulse } from './pulse.js';
+import { pulse } from './status.js';
 import { best, translate } from './values.js';
 
 const SHOWN = 200;

@@ -3,7 +3,7 @@
 
 import { call, keep, login } from './api.js';
 import { h } from './dom.js';
-import { consoleOf } from './pulse.js';
+import { consoleOf } from './status.js';
 
 // Without a login there is nothing to hand over, and from HTTPS to HTTP none is.
 const shares = (url) => login.token && (location.protocol !== 'https:' || url.startsWith('https:'));
