@@ -1,1 +1,1 @@
-"""The console, in a real browser."""
+"""Tests of the web console in a headless Chromium."""

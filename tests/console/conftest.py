@@ -1,22 +1,24 @@
-"""A headless Chromium, and pages in it that must not report errors."""
+"""Fixtures that provide a headless Chromium, and fail a test if a page reports a script error."""
 
 import os
 import shutil
 from collections.abc import Callable, Iterator
 
 import pytest
-from playwright.sync_api import Browser, Page, sync_playwright
+from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 SECONDS = 30.0
 """How long a page may take to show what a test waits for."""
 
+expect.set_options(timeout=1000 * SECONDS)
+
 
 @pytest.fixture(scope="package")
 def browser() -> Iterator[Browser]:
-    """The machine's Chromium; in CI it must be there."""
+    """Launches the system's Chromium. Without one, tests are skipped locally and fail in CI."""
     program = shutil.which("chromium") or shutil.which("google-chrome")
     if program is None:
-        reason = "no Chromium is here: apt-get install chromium"
+        reason = "Chromium is not installed: apt-get install chromium"
         if os.environ.get("CI") == "true":
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)
@@ -33,9 +35,9 @@ OpenPage = Callable[..., Page]
 
 @pytest.fixture
 def open_page(browser: Browser) -> Iterator[OpenPage]:
-    """Opens an address in a window of its own: `open_page(url, width=390, dark=True)`.
+    """Opens a URL in a new browser context: `open_page(url, width=390, dark=True)`.
 
-    At the end of the test no page may have had an error in its scripts, or have broken its policy.
+    Teardown fails if any page had a script error or violated its Content Security Policy.
     """
     errors: list[str] = []
     contexts = []

@@ -1,4 +1,4 @@
-"""rusd/console/: what people see and do on the page, with the members that it belongs to."""
+"""End-to-end tests of the console's pages against running members."""
 
 import base64
 import json
@@ -18,9 +18,7 @@ from playwright.sync_api import Page, expect
 import rusd
 import rusd.testing
 from rusd.testing import CallFailedError, Cluster, Member
-from tests.console.conftest import SECONDS, OpenPage
-
-expect.set_options(timeout=1000 * SECONDS)
+from tests.console.conftest import OpenPage
 
 KEYS, OPERATIONS = 100_000, 5000
 TITLE = "main h1:visible, main [role=tree]:visible"
@@ -51,12 +49,12 @@ def value(member: Member, key: str) -> str | None:
 
 
 def see_all_pages(page: Page) -> None:
-    """Each page has its title and no error."""
+    """Visits every page, and checks that it finishes loading without an error."""
     for number, name in enumerate(PAGES, 1):
         page.keyboard.press(str(number))
         expect(page).to_have_url(re.compile(f"#/{name}$"))
         expect(page.locator(TITLE).first).to_be_visible()
-        expect(page.get_by_text(re.compile("Asking|asking"))).to_have_count(0)
+        expect(page.get_by_text(re.compile("Loading"))).to_have_count(0)
         expect(page.get_by_role("alert").filter(has_text=re.compile("."))).to_have_count(0)
 
 
@@ -70,13 +68,19 @@ def full() -> Iterator[Member]:
 
 
 def test_it_is_light(full: Member, open_page: OpenPage) -> None:
-    page = open_page(full.client_url)  # a browser is led to the console, other programs are not
+    page = open_page(
+        full.client_url
+    )  # browsers are redirected to the console, other clients are not
     assert page.url == f"{full.client_url}/console"
     assert page.request.get(full.client_url, headers={"Accept": "*/*"}).status == 404
-    expect(page.get_by_role("heading", level=1)).to_have_text("default is up, alone")
+    expect(page.get_by_role("heading", level=1)).to_have_text(
+        "default is up (single-member cluster)"
+    )
     see_all_pages(page)  # all scripts are loaded
+    # API responses are left out: their number depends on how long the test takes.
     files = page.evaluate(
-        "performance.getEntries().filter(e => 'decodedBodySize' in e).map(e => e.decodedBodySize)"
+        "performance.getEntries().filter(e => 'decodedBodySize' in e && /console/.test(e.name))"
+        ".map(e => e.decodedBodySize)"
     )
     assert len(files) > 10
     assert sum(files) < 160_000
@@ -87,21 +91,21 @@ def test_a_hundred_thousand_keys_are_a_tree(full: Member, open_page: OpenPage) -
     rows = page.get_by_role("treeitem")
     expect(rows.filter(has_text="/registry/")).to_contain_text("100,000")
     page.get_by_role("tree").focus()
-    page.keyboard.press("ArrowRight")  # its only child, pods/, opens with it
+    page.keyboard.press("ArrowRight")  # also expands its only child, pods/
     expect(rows.filter(has_text="ns-007/")).to_contain_text("100")
-    assert rows.count() < 100, "only those that are seen are in the document"
+    assert rows.count() < 100, "only visible rows are in the DOM"
     page.keyboard.press("End")
     search = page.get_by_label("Search keys")
     search.fill("/registry/pods/ns-999/0")
     rows.filter(has_text="000999").click()
     expect(page.locator("pre.value")).to_have_text("{}")
     assert page.url.endswith("#/keys//registry/pods/ns-999/000999")
-    search.fill("pod 99998")  # of all kinds, by a part of the name
+    search.fill("pod 99998")  # a Kubernetes kind and a part of the name
     expect(rows).to_have_text(["/registry/pods/ns-998/099998"])
     search.fill("Limit")
     expect(rows).to_have_text(["config/limits"])
     search.fill("no such key")
-    expect(page.get_by_text("No key has no such key in it.")).to_be_visible()
+    expect(page.get_by_text("No keys match no such key.")).to_be_visible()
     expect(rows).to_have_count(0)
 
 
@@ -116,13 +120,13 @@ def test_a_change_is_refused_if_the_key_was_changed_meanwhile(
     field.fill("{}")
     put(full, {"config/limits": "theirs"})
     page.get_by_role("button", name="Put").click()
-    expect(page.get_by_role("alert")).to_contain_text("Meanwhile it was changed to: theirs")
+    expect(page.get_by_role("alert")).to_contain_text("changed the value to: theirs")
     assert value(full, "config/limits") == "theirs"
     page.get_by_role("button", name="Put").click()
     expect(page.locator("pre.value")).to_have_text("{}")
     page.get_by_role("button", name="Delete").click()
     page.get_by_role("dialog").get_by_role("button", name="Delete").click()
-    expect(page.get_by_text("This key is not there.")).to_be_visible()
+    expect(page.get_by_text("This key does not exist.")).to_be_visible()
     assert value(full, "config/limits") is None
 
 
@@ -145,7 +149,7 @@ def test_an_edit_changes_what_was_typed_and_no_other_byte(
     page.keyboard.press("e")
     field.fill('{"a": 1')
     page.get_by_role("button", name="Put").click()
-    expect(page.get_by_role("alert")).to_contain_text("not JSON any more")
+    expect(page.get_by_role("alert")).to_contain_text("no longer valid JSON")
     assert value(full, "config/ends") == edited
     page.get_by_role("button", name="Put").click()
     expect(page.locator("pre.value")).to_have_text('{"a": 1')
@@ -153,7 +157,7 @@ def test_an_edit_changes_what_was_typed_and_no_other_byte(
 
 @pytest.mark.soak
 def test_a_megabyte_appears_within_a_second(full: Member, open_page: OpenPage) -> None:
-    """It is processor time of the page. Bytes that are no text cannot be edited."""
+    """Measures the page's CPU time. Also checks that binary values cannot be edited."""
     items = [{"id": n, "name": f"item {n}", "tags": ["a", "b"]} for n in range(20_000)]
     put(full, {"large/json": json.dumps(items), "large/nul": "\0"})
     page = open_page(f"{full.client_url}/console#/keys/large/nul")
@@ -172,8 +176,8 @@ def test_a_megabyte_appears_within_a_second(full: Member, open_page: OpenPage) -
 
     before = spent()
     page.evaluate("location.hash = '#/keys/large/json'")
-    page.locator("pre.value .later").last.wait_for(state="attached")
-    assert spent() - before < 2, "a second, and as much again where the machine is busy"
+    page.locator("pre.value .lazy").last.wait_for(state="attached")
+    assert spent() - before < 2, "one second, doubled for a busy machine"
     expect(page.locator("pre.value")).to_contain_text('"name": "item 19999"')
 
 
@@ -188,7 +192,7 @@ def test_a_key_that_changed_stays_away_when_another_is_shown(
     expect(page.locator("pre.value")).to_have_text("changed")
     page.goto(f"{full.client_url}/console#/keys/config/two")
     expect(page.locator("pre.value")).to_have_text("2")
-    # The mark of the change ends with a timer of less than a second, which was set before this one.
+    # An earlier timer of less than a second clears the highlight, so it fires before this one.
     page.evaluate("new Promise(resolve => setTimeout(resolve, 1000))")
     expect(page.get_by_role("heading", level=1)).to_have_text("config/two")
 
@@ -204,7 +208,7 @@ def test_it_is_accessible(full: Member, open_page: OpenPage, width: int, dark: b
     for name in (*PAGES, "keys/config/leased"):
         page.goto(f"{full.client_url}/console#/{name}")
         expect(page.locator(TITLE).first).to_be_visible()
-        expect(page.get_by_text(re.compile("Asking|asking"))).to_have_count(0)
+        expect(page.get_by_text(re.compile("Loading"))).to_have_count(0)
         found = Axe().run(page).response["violations"]
         serious = [
             (violation["id"], node["html"], node["failureSummary"])
@@ -216,7 +220,7 @@ def test_it_is_accessible(full: Member, open_page: OpenPage, width: int, dark: b
 
 
 def test_a_page_of_another_site_changes_nothing(full: Member, open_page: OpenPage) -> None:
-    """It sends what a browser sends without asking the member first."""
+    """The other site sends the requests that a browser allows without a CORS preflight."""
 
     class Elsewhere(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -239,7 +243,7 @@ def test_a_page_of_another_site_changes_nothing(full: Member, open_page: OpenPag
             )
             assert answer == ("opaque" if mode == "no-cors" else "TypeError")
             assert value(full, mode) is None
-        with page.context.expect_page() as opened:  # nor does it choose a login for the console
+        with page.context.expect_page() as opened:  # it cannot inject a login either
             page.evaluate(
                 """url => {
                     const tab = open(url);
@@ -263,21 +267,21 @@ def test_a_member_is_looked_after(open_page: OpenPage, tmp_path: Path) -> None:
 
         problem.get_by_role("button", name="Compact").click()
         dialog = page.get_by_role("dialog")
-        kept = dialog.get_by_label("Keep the history of")
-        expect(kept.locator("option:checked")).to_have_text("the last hour: nothing is older")
+        kept = dialog.get_by_label("History to keep")
+        expect(kept.locator("option:checked")).to_have_text("the last hour: nothing to compact")
         dialog.get_by_role("button", name="Compact").click()
-        expect(dialog.get_by_role("alert")).to_contain_text("There is no older history")
-        kept.select_option("nothing but the present: compact up to revision 3")
+        expect(dialog.get_by_role("alert")).to_contain_text("There is nothing to compact")
+        kept.select_option("the current revision only: compact up to revision 3")
         dialog.get_by_role("button", name="Compact").click()
-        expect(page.get_by_text("The history is compacted.")).to_be_visible()
+        expect(page.get_by_text("History compacted.")).to_be_visible()
         with pytest.raises(CallFailedError, match="compacted"):
             gateway.call("kv/range", key=b64("a"), revision=2)
 
-        problem.get_by_role("button", name="Clear the alarm").click()
-        page.get_by_role("dialog").get_by_role("button", name="Clear").click()
+        problem.get_by_role("button", name="Disarm alarm").click()
+        page.get_by_role("dialog").get_by_role("button", name="Disarm").click()
         expect(problem).to_have_count(0)
 
-        page.get_by_role("button", name="Save a backup").click()
+        page.get_by_role("button", name="Save snapshot").click()
         with page.expect_download() as download:
             page.get_by_role("dialog").get_by_role("button", name="Save").click()
         download.value.save_as(tmp_path / "backup")
@@ -290,7 +294,7 @@ def test_a_member_is_looked_after(open_page: OpenPage, tmp_path: Path) -> None:
 
 def log_in(page: Page, name: str, password: str) -> None:
     dialog = page.get_by_role("dialog")
-    dialog.get_by_label("Name").fill(name)
+    dialog.get_by_label("Username").fill(name)
     dialog.get_by_label("Password").fill(password)
     dialog.get_by_role("button", name="Log in").click()
 
@@ -299,16 +303,16 @@ def test_a_user_logs_in_and_sees_its_keys(open_page: OpenPage) -> None:
     with rusd.testing.server("--bcrypt-cost=4") as member:
         put(member, {"shop/cart": "full", "bank/account": "secret"})
         page = open_page(f"{member.client_url}/console#/access")
-        page.get_by_role("button", name="Ask for logins").click()
-        page.get_by_label("Password of root").fill("r")
-        page.get_by_label("The same again").fill("r")
-        page.get_by_role("button", name="Add root, and turn on").click()
+        page.get_by_role("button", name="Enable authentication").click()
+        page.get_by_label("Root password").fill("r")
+        page.get_by_label("Confirm password").fill("r")
+        page.get_by_role("button", name="Create root and enable").click()
         log_in(page, "root", "wrong")
         expect(page.get_by_role("alert").filter(has_text="authentication failed")).to_be_visible()
         log_in(page, "root", "r")
-        expect(page.get_by_role("heading", name="Logins are needed")).to_be_visible()
+        expect(page.get_by_role("heading", name="Authentication is enabled")).to_be_visible()
 
-        with member.gateway() as gateway:  # the page's own calls, with its login
+        with member.gateway() as gateway:  # set up a user with limited permissions
             token = gateway.call("auth/authenticate", name="root", password="r")["token"]
         grant = {"permType": "READ", "key": b64("shop/"), "range_end": b64("shop0")}
         own = {"permType": "READWRITE", "key": b64("shop/list")}
@@ -331,12 +335,12 @@ def test_a_user_logs_in_and_sees_its_keys(open_page: OpenPage) -> None:
             assert sent.ok, sent.text()
         page.evaluate("location.hash = '#/keys/shop/cart'")
         page.get_by_role("tab", name="History").click()
-        expect(page.locator(".history .soft").first).to_have_text(
+        expect(page.locator(".history .muted").first).to_have_text(
             re.compile("^version 2 by root, ")
         )
-        expect(page.locator(".facts")).to_have_text(re.compile(r"^changed.* (now|ago) by root"))
+        expect(page.locator(".metadata")).to_have_text(re.compile(r"^modified.* (now|ago) by root"))
         page.reload()  # the login lasts as long as the tab
-        expect(page.locator(".facts")).to_have_text(re.compile(r"^changed.* (now|ago) by root"))
+        expect(page.locator(".metadata")).to_have_text(re.compile(r"^modified.* (now|ago) by root"))
 
         expect(page.get_by_role("button", name="Edit")).to_be_visible()
 
@@ -349,29 +353,31 @@ def test_a_user_logs_in_and_sees_its_keys(open_page: OpenPage) -> None:
         log_in(page, "ann", "a")
         page.get_by_role("link", name="Keys", exact=True).click()
         expect(page.get_by_role("treeitem")).to_have_text(["▾shop/2", "cart", "list"])
-        for key, text, acts in (
-            ("cart", "full", ["Copy"]),  # only what the member would not refuse
+        for key, text, actions in (
+            ("cart", "full", ["Copy"]),  # only the permitted actions
             ("list", "milk", ["Edit", "Copy", "Delete"]),
         ):
             page.get_by_role("treeitem").filter(has_text=key).click()
             expect(page.locator("pre.value")).to_have_text(text)
-            expect(page.locator(".acts button")).to_have_text(acts)
-            page.get_by_role("link", name="Back to the keys").click()
+            expect(page.locator(".actions button")).to_have_text(actions)
+            page.get_by_role("link", name="Back to keys").click()
         expect(page.get_by_role("button", name="New key")).to_be_visible()
         page.get_by_role("link", name="Cluster", exact=True).click()
-        for name in ("ann", "Light or dark"):  # a telephone has room for them, too
+        for name in ("ann", "Toggle dark mode"):  # these fit on a phone too
             expect(page.get_by_role("button", name=name, exact=True)).to_be_visible()
-        expect(page.get_by_role("heading", level=1)).to_have_text("default is up, alone")
+        expect(page.get_by_role("heading", level=1)).to_have_text(
+            "default is up (single-member cluster)"
+        )
         expect(page.get_by_role("heading", name="Maintenance")).to_have_count(0)
         see_all_pages(page)
         page.get_by_role("link", name="Leases").click()
-        expect(page.get_by_text("Some leases have keys that you may not read")).to_be_visible()
+        expect(page.get_by_text("some leases have keys that you cannot read")).to_be_visible()
         stored = page.evaluate("[{...localStorage}, Object.values(sessionStorage).map(JSON.parse)]")
         assert stored[0] == {}
         assert [set(each) for each in stored[1]] == [{"name", "token"}], "not the password"
 
 
-# --- members that end ---
+# --- member failures ---
 
 
 @pytest.fixture
@@ -386,45 +392,45 @@ def test_the_leader_is_killed_while_the_page_is_open(three: Cluster, open_page: 
     pages = [open_page(f"{each.client_url}/console") for each in (leader, others[0])]
     for page in pages:
         title = page.get_by_role("heading", level=1)
-        expect(title).to_have_text(f"All 3 members are up, {leader.name} leads")
+        expect(title).to_have_text(f"All 3 members are up, {leader.name} is the leader")
 
     keys = open_page(f"{leader.client_url}/console#/keys")
-    expect(keys.get_by_text("Waiting for changes…")).to_be_visible()
+    expect(keys.get_by_text("Watching for changes…")).to_be_visible()
     expect(keys.get_by_text("There are no keys yet.")).to_be_visible()
     expect(keys.get_by_text(f"rusd ctl --endpoints={leader.client_url} put")).to_be_visible()
     put(leader, {"before": "1"})
     expect(keys.get_by_role("link", name="before")).to_be_visible()
     rows = keys.get_by_role("treeitem")
-    put(leader, {f"many/{n}": "1" for n in range(100)})  # as many as there are at once
+    put(leader, {f"many/{n}": "1" for n in range(100)})  # all in one transaction
     expect(rows).to_have_text(["before", "▸many/100"])
     with leader.gateway() as gateway:
         gateway.call("kv/deleterange", key=b64("many/"), range_end=b64("many0"))
     expect(rows).to_have_text(["before"])
 
     leader.kill()
-    its_own, another = pages
-    expect(keys.get_by_role("alert").filter(has_text="does not answer")).to_be_visible()
-    expect(its_own.get_by_text("This member does not answer.")).to_be_visible()
-    expect(its_own.get_by_role("link", name=f"Open {others[0].name}")).to_have_attribute(
+    leader_page, follower_page = pages
+    expect(keys.get_by_role("alert").filter(has_text="is unreachable")).to_be_visible()
+    expect(leader_page.get_by_text("This member is unreachable.")).to_be_visible()
+    expect(leader_page.get_by_role("link", name=f"Open {others[0].name}")).to_have_attribute(
         "href", f"{others[0].client_url}/console"
     )
-    expect(another.get_by_text(f"{leader.name} does not answer.")).to_be_visible()
-    expect(another.locator(".role.leads")).to_have_text("leader")
-    see_all_pages(another)
-    another.keyboard.press("4")
-    plot = another.locator("figure", has_text="Requests a second")
-    expect(another.get_by_role("heading", level=1)).to_contain_text("of all members")
+    expect(follower_page.get_by_text(f"{leader.name} is unreachable.")).to_be_visible()
+    expect(follower_page.locator(".role.leader")).to_have_text("leader")
+    see_all_pages(follower_page)
+    follower_page.keyboard.press("4")
+    plot = follower_page.locator("figure", has_text="Requests per second")
+    expect(follower_page.get_by_role("heading", level=1)).to_contain_text("on all members")
     expect(plot.locator(".legend")).to_contain_text(others[1].name)
-    another.get_by_role("button", name=leader.name).click()
-    expect(another.get_by_text(f"{leader.name} does not answer.")).to_be_visible()
-    another.keyboard.press("1")
+    follower_page.get_by_role("button", name=leader.name).click()
+    expect(follower_page.get_by_text(f"{leader.name} is unreachable.")).to_be_visible()
+    follower_page.keyboard.press("1")
 
     leader.start()
     for page in pages:
         expect(page.get_by_role("heading", level=1)).to_contain_text("All 3 members are up")
     put(leader, {"after": "2"})
     expect(keys.get_by_role("link", name="after")).to_be_visible()
-    expect(keys.get_by_role("alert").filter(has_text="does not answer")).to_have_count(0)
+    expect(keys.get_by_role("alert").filter(has_text="is unreachable")).to_have_count(0)
 
 
 @pytest.mark.soak
@@ -435,11 +441,13 @@ def test_the_leadership_is_handed_over(three: Cluster, open_page: OpenPage) -> N
     expect(page.get_by_text(f"rusd {rusd.__version__}")).to_have_count(3)
     hidden = "parts => parts.map(each => each.scrollWidth - each.clientWidth)"
     parts = page.locator("html, #page, .scroll")
-    assert set(parts.evaluate_all(hidden)) == {0}, "it scrolls sideways"
-    page.get_by_role("row", name=target.name).get_by_role("button", name="Make leader").click()
+    assert set(parts.evaluate_all(hidden)) == {0}, "the page must not scroll horizontally"
+    page.get_by_role("row", name=target.name).get_by_role(
+        "button", name="Transfer leadership"
+    ).click()
     expect(page.get_by_role("dialog")).to_contain_text("none is lost")
-    page.get_by_role("button", name="Make it the leader").click()
-    expect(page.get_by_role("heading", level=1)).to_contain_text(f"{target.name} leads")
+    page.get_by_role("dialog").get_by_role("button", name="Transfer").click()
+    expect(page.get_by_role("heading", level=1)).to_contain_text(f"{target.name} is the leader")
     assert three.leader() is target
 
     with leader.gateway() as gateway:
@@ -448,7 +456,7 @@ def test_the_leadership_is_handed_over(three: Cluster, open_page: OpenPage) -> N
         gateway.call("auth/user/grant", user="root", role="root")
         gateway.call("auth/enable")
     log_in(page, "root", "r")
-    with page.context.expect_page() as opened:  # one login lasts on all members
+    with page.context.expect_page() as opened:  # the login is handed to the other member
         page.get_by_role("row", name=target.name).get_by_role("link", name="Console").click()
     expect(opened.value.get_by_role("button", name="root")).to_be_visible()
     expect(opened.value.get_by_role("heading", level=1)).to_contain_text("All 3 members are up")

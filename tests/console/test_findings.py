@@ -1,4 +1,4 @@
-"""The console shows the findings of the members."""
+"""The console shows the members' diagnostic findings."""
 
 from pathlib import Path
 
@@ -13,7 +13,7 @@ def test_console_shows_a_finding_with_its_remedy(tmp_path: Path, open_page: Open
         path = member.data_dir / "aside-20260101T000000Z"
         path.mkdir()
         page = open_page(f"{member.client_url}/console")
-        shown = page.locator(".troubles")
+        shown = page.locator(".problems")
         expect(shown).to_contain_text(
             f"default: quarantined data is in {path}", timeout=1000 * SECONDS
         )

@@ -1,5 +1,6 @@
-"""The page of the past: keys as they were, after they were deleted and compacted."""
+"""The History page shows keys from the continuous backup after they are deleted and compacted."""
 
+import json
 import time
 from pathlib import Path
 
@@ -27,18 +28,25 @@ def test_a_deleted_key_is_seen_again(tmp_path: Path, open_page: OpenPage) -> Non
                 return int(found["report"]["archive"].get("complete_until", 0)) > ended
 
             wait_for(is_archived, SECONDS, "the archive has the deletion")
-        page = open_page(f"{member.client_url}/console#/past/shop/", width=1440)
+        page = open_page(f"{member.client_url}/console#/history/shop/", width=1440)
         status = page.get_by_role("status").filter(has_text="revision")
         expect(status).to_contain_text("0 keys")
-        expect(page.get_by_text("bring them back")).to_have_count(0)
-        page.get_by_role("button", name="Earlier").click()
+        expect(page.get_by_text("To restore these keys")).to_have_count(0)
+        page.get_by_role("button", name="Previous change").click()
         expect(status).to_contain_text(f"revision {revision - 1}, 2 keys")
         expect(page.get_by_text(f"restore --at {revision - 1} shop/")).to_be_visible()
-        slider, headline = (page.locator(each).bounding_box() for each in ("#moment", ".headline"))
+        slider, headline = (
+            page.locator(each).bounding_box() for each in ("#timeline", ".headline")
+        )
         assert slider is not None
         assert headline is not None
-        assert slider["x"] == headline["x"], "one column, on any screen"
+        assert slider["x"] == headline["x"], "the slider is aligned with the headline"
         page.get_by_text("shop/a").click()
         expect(page.get_by_text("second")).to_be_visible()
-        page.get_by_role("button", name="Earlier").click()
+        page.get_by_role("button", name="Previous change").click()
         expect(page.get_by_text("first")).to_be_visible()
+
+        with page.expect_request("**/insight/keysat") as request:
+            page.get_by_label("Date and time").fill("2020-01-02T03:04:05")
+        at = json.loads(request.value.post_data or "")["at"]
+        assert at == {"time": page.evaluate("new Date(2020, 0, 2, 3, 4, 5) / 1000")}

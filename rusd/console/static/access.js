@@ -1,384 +1,396 @@
-// The Access page: whether logins are needed, the users, the roles, and what each may reach.
+// The Access page: authentication, users, roles and permissions (RBAC).
 
-import { call, login, logOut } from './api.js';
-import { ask, note } from './dialogs.js';
-import { h, show } from './dom.js';
-import { keyText, prefixEnd, toBytes } from './format.js';
+import { call, isTransient, login, logOut } from './api.js';
+import { showDialog, showToast } from './dialogs.js';
+import { h, render } from './dom.js';
+import { formatKey, prefixEnd, toBytes } from './format.js';
+import { subscribe, hasNoLeader } from './status.js';
 
-const WORDS = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
+const PERMISSION_LABELS = { READ: 'read', WRITE: 'write', READWRITE: 'read and write' };
 
 export function mount(page, signal) {
-  let state = null,
-    failure = '';
+	let state = null,
+		shouldRetry = false,
+		errorMessage = '';
 
-  async function load() {
-    try {
-      const { enabled = false } = await call('auth/status');
-      let users = null,
-        roles = null;
-      try {
-        users = (await call('auth/user/list')).users ?? [];
-        roles = (await call('auth/role/list')).roles ?? [];
-      } catch (error) {
-        if (!login.name) throw error;
-        users = [login.name]; // who is not root sees itself
-      }
-      const held = new Map();
-      for (const name of users) held.set(name, (await call('auth/user/get', { name })).roles ?? []);
-      const rights = new Map();
-      for (const role of roles ?? [...new Set([...held.values()].flat())]) {
-        rights.set(
-          role,
-          ((await call('auth/role/get', { role })).perm ?? []).map(
-            ({ permType = 'READ', key = '', range_end: end = '' }) => ({
-              type: permType,
-              key: atob(key),
-              end: atob(end),
-            }),
-          ),
-        );
-      }
-      state = { enabled, held, rights, root: roles !== null };
-      failure = '';
-    } catch (error) {
-      failure = error.message;
-    }
-    draw();
-  }
+	async function load() {
+		shouldRetry = false;
+		try {
+			const { enabled = false } = await call('auth/status');
+			let users = null,
+				roles = null;
+			try {
+				users = (await call('auth/user/list')).users ?? [];
+				roles = (await call('auth/role/list')).roles ?? [];
+			} catch (error) {
+				if (!login.name || isTransient(error)) throw error;
+				users = [login.name]; // users other than root can see only themselves
+			}
+			const rolesByUser = new Map();
+			for (const name of users) rolesByUser.set(name, (await call('auth/user/get', { name })).roles ?? []);
+			const permissionsByRole = new Map();
+			for (const role of roles ?? [...new Set([...rolesByUser.values()].flat())]) {
+				permissionsByRole.set(
+					role,
+					((await call('auth/role/get', { role })).perm ?? []).map(
+						({ permType = 'READ', key = '', range_end: end = '' }) => ({
+							type: permType,
+							key: atob(key),
+							end: atob(end),
+						}),
+					),
+				);
+			}
+			state = { enabled, rolesByUser, permissionsByRole, isAdmin: roles !== null };
+			errorMessage = '';
+		} catch (error) {
+			errorMessage = error.message;
+			shouldRetry = isTransient(error);
+		}
+		draw();
+	}
 
-  const act = (question, said) =>
-    ask(question).then((done) => {
-      if (done) {
-        note(said);
-        load();
-      }
-    });
+	const runDialog = (dialog, successMessage) =>
+		showDialog(dialog).then((succeeded) => {
+			if (succeeded) {
+				showToast(successMessage);
+				load();
+			}
+		});
 
-  const addUser = () =>
-    act(
-      {
-        title: 'Add a user',
-        yes: 'Add',
-        fields: [
-          { name: 'name', label: 'Name', required: true },
-          { name: 'password', label: 'Password', type: 'password', required: true, autocomplete: 'new-password' },
-        ],
-        act: ({ name, password }) => call('auth/user/add', { name, password }),
-      },
-      'The user is added.',
-    );
-  const addRole = () =>
-    act(
-      {
-        title: 'Add a role',
-        yes: 'Add',
-        text: 'A role says which keys may be read and written. Users have roles.',
-        fields: [{ name: 'name', label: 'Name', required: true }],
-        act: ({ name }) => call('auth/role/add', { name }),
-      },
-      'The role is added.',
-    );
-  const password = (name) =>
-    act(
-      {
-        title: `A new password for ${name}`,
-        yes: 'Change',
-        text: 'Present logins of this user end.',
-        fields: [
-          { name: 'password', label: 'Password', type: 'password', required: true, autocomplete: 'new-password' },
-        ],
-        act: (given) => call('auth/user/changepw', { name, password: given.password }),
-      },
-      'The password is changed.',
-    );
-  const grant = (user) =>
-    act(
-      {
-        title: `Give ${user} a role`,
-        yes: 'Give',
-        fields: [
-          {
-            name: 'role',
-            label: 'Role',
-            options: [...new Set([...state.rights.keys(), 'root'])]
-              .filter((role) => !state.held.get(user).includes(role))
-              .map((role) => [role, role]),
-          },
-        ],
-        act: ({ role }) => call('auth/user/grant', { user, role }),
-      },
-      'The role is given.',
-    );
-  const permit = (name) =>
-    act(
-      {
-        title: `What may ${name} reach?`,
-        yes: 'Allow',
-        fields: [
-          { name: 'key', label: 'Keys that begin with', hint: 'Empty for all keys.' },
-          {
-            name: 'only',
-            label: 'How far',
-            options: [
-              ['', 'this and all below'],
-              ['1', 'this one key alone'],
-            ],
-          },
-          { name: 'type', label: 'It may', value: 'READWRITE', options: Object.entries(WORDS) },
-        ],
-        act: ({ key, only, type }) => {
-          const bytes = toBytes(key);
-          const perm = only
-            ? { key: btoa(bytes) }
-            : { key: btoa(bytes || '\0'), range_end: btoa(bytes ? prefixEnd(bytes) : '\0') };
-          return call('auth/role/grant', { name, perm: { permType: type, ...perm } });
-        },
-      },
-      'It is allowed.',
-    );
-  const sure = (title, text, yes, path, request, said) =>
-    act({ title, text, yes, danger: true, act: () => call(path, request) }, said);
+	const addUser = () =>
+		runDialog(
+			{
+				title: 'Add a user',
+				submitLabel: 'Add',
+				fields: [
+					{ name: 'name', label: 'Name', required: true },
+					{ name: 'password', label: 'Password', type: 'password', required: true, autocomplete: 'new-password' },
+				],
+				onSubmit: ({ name, password }) => call('auth/user/add', { name, password }),
+			},
+			'User added.',
+		);
+	const addRole = () =>
+		runDialog(
+			{
+				title: 'Add a role',
+				submitLabel: 'Add',
+				text: 'A role is a set of permissions on key ranges. You grant roles to users.',
+				fields: [{ name: 'name', label: 'Name', required: true }],
+				onSubmit: ({ name }) => call('auth/role/add', { name }),
+			},
+			'Role added.',
+		);
+	const changePassword = (name) =>
+		runDialog(
+			{
+				title: `Change the password of ${name}`,
+				submitLabel: 'Change',
+				text: 'This invalidates the user’s existing tokens.',
+				fields: [
+					{ name: 'password', label: 'Password', type: 'password', required: true, autocomplete: 'new-password' },
+				],
+				onSubmit: (values) => call('auth/user/changepw', { name, password: values.password }),
+			},
+			'Password changed.',
+		);
+	const grantRole = (user) =>
+		runDialog(
+			{
+				title: `Grant a role to ${user}`,
+				submitLabel: 'Grant',
+				fields: [
+					{
+						name: 'role',
+						label: 'Role',
+						options: [...new Set([...state.permissionsByRole.keys(), 'root'])]
+							.filter((role) => !state.rolesByUser.get(user).includes(role))
+							.map((role) => [role, role]),
+					},
+				],
+				onSubmit: ({ role }) => call('auth/user/grant', { user, role }),
+			},
+			'Role granted.',
+		);
+	const grantPermission = (name) =>
+		runDialog(
+			{
+				title: `Grant a permission to ${name}`,
+				submitLabel: 'Grant',
+				fields: [
+					{ name: 'key', label: 'Key or prefix', hint: 'Leave empty for all keys.' },
+					{
+						name: 'only',
+						label: 'Scope',
+						options: [
+							['', 'all keys with this prefix'],
+							['1', 'this key only'],
+						],
+					},
+					{ name: 'type', label: 'Permission', value: 'READWRITE', options: Object.entries(PERMISSION_LABELS) },
+				],
+				onSubmit: ({ key, only, type }) => {
+					const bytes = toBytes(key);
+					const perm = only
+						? { key: btoa(bytes) }
+						: { key: btoa(bytes || '\0'), range_end: btoa(bytes ? prefixEnd(bytes) : '\0') };
+					return call('auth/role/grant', { name, perm: { permType: type, ...perm } });
+				},
+			},
+			'Permission granted.',
+		);
+	const confirmAction = (title, text, submitLabel, path, request, successMessage) =>
+		runDialog({ title, text, submitLabel, danger: true, onSubmit: () => call(path, request) }, successMessage);
 
-  function switching() {
-    if (state.enabled) {
-      return sure(
-        'Turn logins off?',
-        'Then every program that reaches this cluster may read and change everything. Users and roles stay.',
-        'Turn off',
-        'auth/disable',
-        {},
-        'Logins are off.',
-      );
-    }
-    const ready = state.held.get('root')?.includes('root');
-    return ready
-      ? sure(
-          'Ask every client for a login?',
-          'Programs that do not log in are refused from now on, this page too.',
-          'Turn on',
-          'auth/enable',
-          {},
-          'Logins are on.',
-        )
-      : act(
-          {
-            title: 'Ask every client for a login?',
-            text: 'That needs a user root first, who may do everything.',
-            yes: 'Add root, and turn on',
-            danger: true,
-            fields: [
-              {
-                name: 'password',
-                label: 'Password of root',
-                type: 'password',
-                required: true,
-                autocomplete: 'new-password',
-              },
-              { name: 'again', label: 'The same again', type: 'password', autocomplete: 'new-password' },
-            ],
-            act: async (given) => {
-              if (given.password !== given.again) throw new Error('The two passwords differ.');
-              if (!state.held.has('root')) await call('auth/user/add', { name: 'root', password: given.password });
-              else await call('auth/user/changepw', { name: 'root', password: given.password });
-              if (!state.rights.has('root')) await call('auth/role/add', { name: 'root' });
-              await call('auth/user/grant', { user: 'root', role: 'root' });
-              await call('auth/enable');
-            },
-          },
-          'Logins are on.',
-        );
-  }
+	function toggleAuth() {
+		if (state.enabled) {
+			return confirmAction(
+				'Disable authentication?',
+				'Any client that can connect will have full access. Users and roles are kept.',
+				'Disable',
+				'auth/disable',
+				{},
+				'Authentication disabled.',
+			);
+		}
+		const hasRoot = state.rolesByUser.get('root')?.includes('root');
+		return hasRoot
+			? confirmAction(
+					'Enable authentication?',
+					'Unauthenticated clients will be rejected, including this console.',
+					'Enable',
+					'auth/enable',
+					{},
+					'Authentication enabled.',
+				)
+			: runDialog(
+					{
+						title: 'Enable authentication?',
+						text: 'Authentication requires a root user, which has full access.',
+						submitLabel: 'Create root and enable',
+						danger: true,
+						fields: [
+							{
+								name: 'password',
+								label: 'Root password',
+								type: 'password',
+								required: true,
+								autocomplete: 'new-password',
+							},
+							{ name: 'confirmation', label: 'Confirm password', type: 'password', autocomplete: 'new-password' },
+						],
+						onSubmit: async (values) => {
+							if (values.password !== values.confirmation) throw new Error('The passwords do not match.');
+							if (!state.rolesByUser.has('root'))
+								await call('auth/user/add', { name: 'root', password: values.password });
+							else await call('auth/user/changepw', { name: 'root', password: values.password });
+							if (!state.permissionsByRole.has('root')) await call('auth/role/add', { name: 'root' });
+							await call('auth/user/grant', { user: 'root', role: 'root' });
+							await call('auth/enable');
+						},
+					},
+					'Authentication enabled.',
+				);
+	}
 
-  const reaches = ({ key, end }) =>
-    !end
-      ? [h('code', {}, keyText(key)), ' alone']
-      : end === '\0' && key <= '\0'
-        ? 'all keys'
-        : end === prefixEnd(key)
-          ? [h('code', {}, keyText(key)), ' and below']
-          : [h('code', {}, keyText(key)), end === '\0' ? ' and all after' : [' up to ', h('code', {}, keyText(end))]];
+	const describeRange = ({ key, end }) =>
+		!end
+			? ['key ', h('code', {}, formatKey(key))]
+			: end === '\0' && key <= '\0'
+				? 'all keys'
+				: end === prefixEnd(key)
+					? ['prefix ', h('code', {}, formatKey(key))]
+					: ['keys from ', h('code', {}, formatKey(key)), end !== '\0' && [' up to ', h('code', {}, formatKey(end))]];
 
-  function draw() {
-    if (signal.aborted) return;
-    if (!state) {
-      show(
-        page,
-        h('h1', { class: 'headline' }, 'Access'),
-        failure ? h('p', { class: 'wrong', role: 'alert' }, failure) : h('p', { class: 'waiting' }, 'Asking…'),
-      );
-      return;
-    }
-    const { enabled, held, rights, root } = state;
-    show(
-      page,
-      h('h1', { class: 'headline' }, enabled ? 'Logins are needed' : 'Everybody may do everything'),
-      h(
-        'p',
-        { class: 'lead' },
-        enabled
-          ? 'Each client logs in as a user, whose roles say what it may reach. '
-          : 'No login is needed to read and change all keys. ',
-        root && h('button', { onclick: switching }, enabled ? 'Turn logins off' : 'Ask for logins'),
-        login.name && h('button', { class: 'narrow', onclick: logOut }, 'Log out'), // a phone's bar has no room for it
-      ),
-      failure && h('p', { class: 'wrong', role: 'alert' }, failure),
-      h(
-        'section',
-        {},
-        h('div', { class: 'title' }, h('h2', {}, 'Users'), root && h('button', { onclick: addUser }, 'Add')),
-        held.size === 0
-          ? h('p', { class: 'empty' }, 'There are no users.')
-          : h(
-              'ul',
-              { class: 'people' },
-              [...held].map(([name, roles]) =>
-                h(
-                  'li',
-                  {},
-                  h('strong', {}, name),
-                  h(
-                    'div',
-                    {},
-                    h(
-                      'p',
-                      {},
-                      roles.map((role) =>
-                        h(
-                          'span',
-                          { class: 'tag' },
-                          role,
-                          root &&
-                            h(
-                              'button',
-                              {
-                                class: 'quiet',
-                                'aria-label': `Take the role ${role} from ${name}`,
-                                onclick: () =>
-                                  sure(
-                                    `Take ${role} from ${name}?`,
-                                    'What only this role allows is refused from now on.',
-                                    'Take it',
-                                    'auth/user/revoke',
-                                    { name, role },
-                                    'The role is taken.',
-                                  ),
-                              },
-                              '×',
-                            ),
-                        ),
-                      ),
-                      !roles.length && h('span', { class: 'soft' }, 'no role: may reach nothing'),
-                    ),
-                    roles.includes('root')
-                      ? h('p', {}, 'may do everything')
-                      : roles
-                          .flatMap((role) => rights.get(role) ?? [])
-                          .map((right) => h('p', {}, `may ${WORDS[right.type]} `, reaches(right))),
-                  ),
-                  root &&
-                    h(
-                      'div',
-                      { class: 'acts' },
-                      h('button', { class: 'quiet', onclick: () => grant(name) }, 'Give a role'),
-                      h('button', { class: 'quiet', onclick: () => password(name) }, 'Password'),
-                      h(
-                        'button',
-                        {
-                          class: 'quiet risky',
-                          onclick: () =>
-                            sure(
-                              `Delete ${name}?`,
-                              'Its logins end at once.',
-                              'Delete',
-                              'auth/user/delete',
-                              { name },
-                              'The user is deleted.',
-                            ),
-                        },
-                        'Delete',
-                      ),
-                    ),
-                ),
-              ),
-            ),
-      ),
-      h(
-        'section',
-        {},
-        h('div', { class: 'title' }, h('h2', {}, 'Roles'), root && h('button', { onclick: addRole }, 'Add')),
-        rights.size === 0
-          ? h('p', { class: 'empty' }, 'There are no roles.')
-          : h(
-              'ul',
-              { class: 'people' },
-              [...rights].map(([role, list]) =>
-                h(
-                  'li',
-                  {},
-                  h('strong', {}, role),
-                  h(
-                    'div',
-                    {},
-                    role === 'root'
-                      ? h('p', {}, 'may do everything')
-                      : list.length
-                        ? list.map((right) =>
-                            h(
-                              'p',
-                              {},
-                              `may ${WORDS[right.type]} `,
-                              reaches(right),
-                              root &&
-                                h(
-                                  'button',
-                                  {
-                                    class: 'quiet',
-                                    'aria-label': 'Take this right away',
-                                    onclick: () =>
-                                      sure(
-                                        'Take this right away?',
-                                        'Users with this role are refused there from now on.',
-                                        'Take it away',
-                                        'auth/role/revoke',
-                                        { role, key: btoa(right.key), range_end: btoa(right.end) },
-                                        'The right is taken away.',
-                                      ),
-                                  },
-                                  '×',
-                                ),
-                            ),
-                          )
-                        : h('p', { class: 'soft' }, 'may reach nothing yet'),
-                  ),
-                  root &&
-                    role !== 'root' &&
-                    h(
-                      'div',
-                      { class: 'acts' },
-                      h('button', { class: 'quiet', onclick: () => permit(role) }, 'Allow keys'),
-                      h(
-                        'button',
-                        {
-                          class: 'quiet risky',
-                          onclick: () =>
-                            sure(
-                              `Delete the role ${role}?`,
-                              'Users lose what it allows.',
-                              'Delete',
-                              'auth/role/delete',
-                              { role },
-                              'The role is deleted.',
-                            ),
-                        },
-                        'Delete',
-                      ),
-                    ),
-                ),
-              ),
-            ),
-      ),
-    );
-  }
-  draw();
-  load();
+	function draw() {
+		if (signal.aborted) return;
+		if (!state) {
+			render(
+				page,
+				h('h1', { class: 'headline' }, 'Access'),
+				hasNoLeader()
+					? h('p', { class: 'loading' }, 'Users and roles cannot be listed until the cluster has a leader.')
+					: errorMessage
+						? h('p', { class: 'error', role: 'alert' }, errorMessage)
+						: h('p', { class: 'loading' }, 'Loading…'),
+			);
+			return;
+		}
+		const { enabled, rolesByUser, permissionsByRole, isAdmin } = state;
+		render(
+			page,
+			h('h1', { class: 'headline' }, enabled ? 'Authentication is enabled' : 'Authentication is disabled'),
+			h(
+				'p',
+				{ class: 'lead' },
+				enabled
+					? 'Clients authenticate as users, whose roles determine their permissions. '
+					: 'Any client that can connect can read and write all keys. ',
+				isAdmin && h('button', { onclick: toggleAuth }, enabled ? 'Disable authentication' : 'Enable authentication'),
+				login.name && h('button', { class: 'narrow', onclick: logOut }, 'Log out'), // shown on phones only
+			),
+			errorMessage && h('p', { class: 'error', role: 'alert' }, errorMessage),
+			h(
+				'section',
+				{},
+				h('div', { class: 'title' }, h('h2', {}, 'Users'), isAdmin && h('button', { onclick: addUser }, 'Add user')),
+				rolesByUser.size === 0
+					? h('p', { class: 'empty' }, 'There are no users.')
+					: h(
+							'ul',
+							{ class: 'rbac' },
+							[...rolesByUser].map(([name, roles]) =>
+								h(
+									'li',
+									{},
+									h('strong', {}, name),
+									h(
+										'div',
+										{},
+										h(
+											'p',
+											{},
+											roles.map((role) =>
+												h(
+													'span',
+													{ class: 'tag' },
+													role,
+													isAdmin &&
+														h(
+															'button',
+															{
+																class: 'quiet',
+																'aria-label': `Revoke the role ${role} from ${name}`,
+																onclick: () =>
+																	confirmAction(
+																		`Revoke ${role} from ${name}?`,
+																		'The user loses the permissions that only this role grants.',
+																		'Revoke',
+																		'auth/user/revoke',
+																		{ name, role },
+																		'Role revoked.',
+																	),
+															},
+															'×',
+														),
+												),
+											),
+											!roles.length && h('span', { class: 'muted' }, 'no roles, no permissions'),
+										),
+										roles.includes('root')
+											? h('p', {}, 'full access')
+											: roles
+													.flatMap((role) => permissionsByRole.get(role) ?? [])
+													.map((permission) =>
+														h('p', {}, `${PERMISSION_LABELS[permission.type]}: `, describeRange(permission)),
+													),
+									),
+									isAdmin &&
+										h(
+											'div',
+											{ class: 'actions' },
+											h('button', { class: 'quiet', onclick: () => grantRole(name) }, 'Grant role'),
+											h('button', { class: 'quiet', onclick: () => changePassword(name) }, 'Change password'),
+											h(
+												'button',
+												{
+													class: 'quiet destructive',
+													onclick: () =>
+														confirmAction(
+															`Delete ${name}?`,
+															'The user’s tokens become invalid immediately.',
+															'Delete',
+															'auth/user/delete',
+															{ name },
+															'User deleted.',
+														),
+												},
+												'Delete',
+											),
+										),
+								),
+							),
+						),
+			),
+			h(
+				'section',
+				{},
+				h('div', { class: 'title' }, h('h2', {}, 'Roles'), isAdmin && h('button', { onclick: addRole }, 'Add role')),
+				permissionsByRole.size === 0
+					? h('p', { class: 'empty' }, 'There are no roles.')
+					: h(
+							'ul',
+							{ class: 'rbac' },
+							[...permissionsByRole].map(([role, permissions]) =>
+								h(
+									'li',
+									{},
+									h('strong', {}, role),
+									h(
+										'div',
+										{},
+										role === 'root'
+											? h('p', {}, 'full access')
+											: permissions.length
+												? permissions.map((permission) =>
+														h(
+															'p',
+															{},
+															`${PERMISSION_LABELS[permission.type]}: `,
+															describeRange(permission),
+															isAdmin &&
+																h(
+																	'button',
+																	{
+																		class: 'quiet',
+																		'aria-label': 'Revoke this permission',
+																		onclick: () =>
+																			confirmAction(
+																				'Revoke this permission?',
+																				'Users with this role lose this access, unless another role grants it.',
+																				'Revoke',
+																				'auth/role/revoke',
+																				{ role, key: btoa(permission.key), range_end: btoa(permission.end) },
+																				'Permission revoked.',
+																			),
+																	},
+																	'×',
+																),
+														),
+													)
+												: h('p', { class: 'muted' }, 'no permissions'),
+									),
+									isAdmin &&
+										role !== 'root' &&
+										h(
+											'div',
+											{ class: 'actions' },
+											h('button', { class: 'quiet', onclick: () => grantPermission(role) }, 'Grant permission'),
+											h(
+												'button',
+												{
+													class: 'quiet destructive',
+													onclick: () =>
+														confirmAction(
+															`Delete the role ${role}?`,
+															'Users with this role lose its permissions.',
+															'Delete',
+															'auth/role/delete',
+															{ role },
+															'Role deleted.',
+														),
+												},
+												'Delete',
+											),
+										),
+								),
+							),
+						),
+			),
+		);
+	}
+	draw();
+	load();
+	subscribe(() => (shouldRetry && !hasNoLeader() ? load() : draw()), signal);
 }

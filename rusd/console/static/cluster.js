@@ -1,391 +1,417 @@
-// The Cluster page: what is wrong, the members, and what can be done for them.
+// The Cluster page: problems, members, and maintenance actions.
 
-import { call, DENIED, Failure, logIn, stream } from './api.js';
-import { linkTo, visit } from './login-handoff.js';
-import { ask, note } from './dialogs.js';
-import { h, show } from './dom.js';
-import { ago, count, hex, many, now, size } from './format.js';
-import { beat, consoleOf, follow, named, newest, pulse, recoveryPoint, spare, troubles } from './status.js';
-import { learn, rights } from './permissions.js';
+import { call, PERMISSION_DENIED, ApiError, logIn, stream } from './api.js';
+import { consoleLink, openConsole } from './login-handoff.js';
+import { showDialog, showToast } from './dialogs.js';
+import { h, render } from './dom.js';
+import { formatAge, formatCount, formatId, pluralize, now, formatBytes } from './format.js';
+import {
+	pollStatus,
+	consoleUrl,
+	subscribe,
+	memberName,
+	maxCommitIndex,
+	cluster,
+	formatRecoveryPoint,
+	failureTolerance,
+	listProblems,
+} from './status.js';
+import { loadPermissions, permissions } from './permissions.js';
 
 export function mount(page, signal) {
-  const draw = () =>
-    signal.aborted || show(page, ...(pulse.at ? content() : [h('p', { class: 'waiting' }, 'Asking the member…')]));
-  follow(draw, signal);
-  draw();
-  learn().then(draw, () => {});
+	const draw = () =>
+		signal.aborted || render(page, ...(cluster.updatedAt ? renderPage() : [h('p', { class: 'loading' }, 'Loading…')]));
+	subscribe(draw, signal);
+	draw();
+	loadPermissions().then(draw, () => {});
 }
 
-function content() {
-  const { members, failure } = pulse,
-    found = troubles();
-  return [
-    h('h1', { class: 'headline' }, headline(found)),
-    found.length > 0 && h('ul', { class: 'troubles' }, found.map(trouble)),
-    members.length > 0 &&
-      h(
-        'section',
-        { class: failure ? 'stale' : '' },
-        h('div', { class: 'scroll', role: 'region', 'aria-label': 'Members', tabindex: 0 }, table(members)),
-      ),
-    members.length > 0 && h('section', { class: failure ? 'stale' : '' }, figures()),
-    members.some(({ acts }) => acts.length) && deeds(members),
-    members.length > 0 && !failure && rights.all && h('section', {}, h('h2', {}, 'Maintenance'), care()),
-  ];
+function renderPage() {
+	const { members, failure } = cluster,
+		problems = listProblems();
+	return [
+		h('h1', { class: 'headline' }, headlineText(problems)),
+		problems.length > 0 && h('ul', { class: 'problems' }, problems.map(renderProblem)),
+		members.length > 0 &&
+			h(
+				'section',
+				{ class: failure ? 'stale' : '' },
+				h('div', { class: 'scroll', role: 'region', 'aria-label': 'Members', tabindex: 0 }, renderMembers(members)),
+			),
+		members.length > 0 && h('section', { class: failure ? 'stale' : '' }, renderStats()),
+		members.some(({ acts }) => acts.length) && renderRemediations(members),
+		members.length > 0 &&
+			!failure &&
+			permissions.isAdmin &&
+			h('section', {}, h('h2', {}, 'Maintenance'), renderMaintenance()),
+	];
 }
 
-// What the members have done against trouble, the latest first.
-function deeds(members) {
-  const done = members.flatMap(({ name, acts }) => acts.map((act) => ({ ...act, name })));
-  return h(
-    'section',
-    {},
-    h('h2', {}, 'Done without you'),
-    h(
-      'ul',
-      { class: 'deeds' },
-      done
-        .sort((one, other) => other.time - one.time)
-        .slice(0, 10)
-        .map(({ time, name, text }) =>
-          h('li', {}, h('strong', {}, name), ` ${text}`, h('small', {}, ago(time))),
-        ),
-    ),
-  );
+// Lists the members' automatic remediations, newest first.
+function renderRemediations(members) {
+	const events = members.flatMap(({ name, acts }) => acts.map((event) => ({ ...event, name })));
+	return h(
+		'section',
+		{},
+		h('h2', {}, 'Automatic remediations'),
+		h(
+			'ul',
+			{ class: 'remediations' },
+			events
+				.sort((a, b) => b.time - a.time)
+				.slice(0, 10)
+				.map(({ time, name, text }) => h('li', {}, h('strong', {}, name), ` ${text}`, h('small', {}, formatAge(time)))),
+		),
+	);
 }
 
-function headline(found) {
-  const { members, leader, failure } = pulse;
-  if (failure) return 'No answer';
-  if (leader === '0') return 'There is no leader';
-  if (found.some(({ level }) => level === 'bad')) return 'This cluster needs help';
-  const up = members.filter(({ status }) => status).length;
-  if (members.length === 1) return `${named(leader)} is up, alone`;
-  return up === members.length
-    ? `All ${up} members are up, ${named(leader)} leads`
-    : `${up} of ${members.length} members are up, ${named(leader)} leads`;
+function headlineText(problems) {
+	const { members, leader, failure } = cluster;
+	if (failure) return 'Cluster status unavailable';
+	if (leader === '0') return failureTolerance() < 0 ? 'No quorum' : 'No leader';
+	if (problems.some(({ level }) => level === 'bad')) return 'The cluster needs attention';
+	const up = members.filter(({ status }) => status).length;
+	if (members.length === 1) return `${memberName(leader)} is up (single-member cluster)`;
+	return up === members.length
+		? `All ${up} members are up, ${memberName(leader)} is the leader`
+		: `${up} of ${members.length} members are up, ${memberName(leader)} is the leader`;
 }
 
-const trouble = ({ level, text, advice, action }) =>
-  h(
-    'li',
-    { class: level },
-    h('p', {}, h('strong', {}, text), ' ', advice),
-    action === 'elsewhere' &&
-      pulse.members.filter(({ id }) => id !== pulse.self).map((member) => linkTo(member, `Open ${member.name}`)),
-    action === 'login' && h('button', { onclick: () => logIn().then(beat) }, 'Log in'),
-    rights.all &&
-      action === 'space' && [
-        h('button', { onclick: compact }, 'Compact'),
-        h('button', { onclick: defragment }, 'Give space back'),
-      ],
-    rights.all &&
-      (action === 'disarm' || (action === 'space' && pulse.alarms.length > 0)) &&
-      h('button', { onclick: disarm }, 'Clear the alarm'),
-  );
+const renderProblem = ({ level, text, advice, action }) =>
+	h(
+		'li',
+		{ class: level },
+		h('p', {}, h('strong', {}, text), ' ', advice),
+		action === 'other-consoles' &&
+			cluster.members
+				.filter(({ id }) => id !== cluster.localId)
+				.map((member) => consoleLink(member, `Open ${member.name}`)),
+		action === 'login' && h('button', { onclick: () => logIn().then(pollStatus) }, 'Log in'),
+		permissions.isAdmin &&
+			action === 'reclaim-space' && [
+				h('button', { onclick: compact }, 'Compact'),
+				h('button', { onclick: defragment }, 'Defragment'),
+			],
+		permissions.isAdmin &&
+			(action === 'disarm' || (action === 'reclaim-space' && cluster.alarms.length > 0)) &&
+			h('button', { onclick: disarmAlarms }, 'Disarm alarm'),
+	);
 
-function table(members) {
-  const end = newest(),
-    reach = Math.max(100, ...members.map(({ status }) => (status ? end - status.applied : 0))) * 1.25;
-  return h(
-    'table',
-    { class: 'members' },
-    h(
-      'thead',
-      {},
-      h(
-        'tr',
-        {},
-        ['Member', 'Role', 'Log applied', 'Database', 'Version', ''].map((title, place) =>
-          h(
-            'th',
-            { scope: 'col', class: place === 5 ? 'acts' : '' },
-            title || h('span', { class: 'unseen' }, 'Actions'),
-          ),
-        ),
-      ),
-    ),
-    h(
-      'tbody',
-      {},
-      members.map((member) => row(member, end, reach)),
-    ),
-  );
+function renderMembers(members) {
+	const commitIndex = maxCommitIndex(),
+		maxLag = Math.max(100, ...members.map(({ status }) => (status ? commitIndex - status.applied : 0))) * 1.25;
+	return h(
+		'table',
+		{ class: 'members' },
+		h(
+			'thead',
+			{},
+			h(
+				'tr',
+				{},
+				['Member', 'Role', 'Applied index', 'DB size', 'Version', ''].map((title, index) =>
+					h(
+						'th',
+						{ scope: 'col', class: index === 5 ? 'actions' : '' },
+						title || h('span', { class: 'visually-hidden' }, 'Actions'),
+					),
+				),
+			),
+		),
+		h(
+			'tbody',
+			{},
+			members.map((member) => renderMember(member, commitIndex, maxLag)),
+		),
+	);
 }
 
-function row(member, end, reach) {
-  const { id, name, status, learner, urls } = member;
-  const leads = id === pulse.leader && Boolean(status),
-    behind = status ? end - status.applied : 0;
-  return h(
-    'tr',
-    { class: status ? '' : 'down' },
-    h(
-      'th',
-      { scope: 'row' },
-      name,
-      id === pulse.self && h('span', { class: 'tag' }, 'this one'),
-      h('small', {}, urls[0]?.replace(/^https?:\/\//, '') ?? hex(id)),
-    ),
-    h(
-      'td',
-      {},
-      h(
-        'span',
-        { class: `role ${leads ? 'leads' : ''}` },
-        !status ? 'no answer' : leads ? 'leader' : learner ? 'learner' : 'follower',
-      ),
-    ),
-    h(
-      'td',
-      {},
-      status ? ruler(behind, reach) : null,
-      h('small', {}, !status ? '' : behind > 0 ? `${count(behind)} behind` : `${count(status.applied)}`),
-    ),
-    h(
-      'td',
-      {},
-      status && [
-        gauge(status.size, status.quota),
-        h('small', {}, status.quota > 0 ? `${size(status.size)} of ${size(status.quota)}` : size(status.size)),
-      ],
-    ),
-    h(
-      'td',
-      { class: 'data' },
-      member.version && `rusd ${member.version}`,
-      status && h('small', {}, `etcd ${status.version}`),
-    ),
-    !pulse.failure &&
-      h(
-        'td',
-        { class: 'acts' },
-        rights.all &&
-          status &&
-          !leads &&
-          !learner &&
-          pulse.leader !== '0' &&
-          h('button', { class: 'quiet', onclick: () => lead(member) }, 'Make leader'),
-        rights.all &&
-          status &&
-          learner &&
-          h('button', { class: 'quiet', onclick: () => promote(member) }, 'Make voter'),
-        id !== pulse.self && status && linkTo(member, 'Console', 'quiet'),
-        rights.all &&
-          members().length > 1 &&
-          !status &&
-          h('button', { class: 'quiet risky', onclick: () => remove(member) }, 'Remove'),
-      ),
-  );
+function renderMember(member, commitIndex, maxLag) {
+	const { id, name, status, learner, urls } = member;
+	const isLeader = id === cluster.leader && Boolean(status),
+		lag = status ? commitIndex - status.applied : 0;
+	return h(
+		'tr',
+		{ class: status ? '' : 'down' },
+		h(
+			'th',
+			{ scope: 'row' },
+			name,
+			id === cluster.localId && h('span', { class: 'tag' }, 'this member'),
+			h('small', {}, urls[0]?.replace(/^https?:\/\//, '') ?? formatId(id)),
+		),
+		h(
+			'td',
+			{},
+			h(
+				'span',
+				{ class: `role ${isLeader ? 'leader' : ''}` },
+				!status ? 'unreachable' : isLeader ? 'leader' : learner ? 'learner' : 'follower',
+			),
+		),
+		h(
+			'td',
+			{},
+			status ? renderLagScale(lag, maxLag) : null,
+			h('small', {}, !status ? '' : lag > 0 ? `${formatCount(lag)} behind` : `${formatCount(status.applied)}`),
+		),
+		h(
+			'td',
+			{},
+			status && [
+				renderGauge(status.size, status.quota),
+				h(
+					'small',
+					{},
+					status.quota > 0 ? `${formatBytes(status.size)} of ${formatBytes(status.quota)}` : formatBytes(status.size),
+				),
+			],
+		),
+		h(
+			'td',
+			{ class: 'data' },
+			member.version && `rusd ${member.version}`,
+			status && h('small', {}, `etcd ${status.version}`),
+		),
+		!cluster.failure &&
+			h(
+				'td',
+				{ class: 'actions' },
+				permissions.isAdmin &&
+					status &&
+					!isLeader &&
+					!learner &&
+					cluster.leader !== '0' &&
+					h('button', { class: 'quiet', onclick: () => requestLeaderTransfer(member) }, 'Transfer leadership'),
+				permissions.isAdmin &&
+					status &&
+					learner &&
+					h('button', { class: 'quiet', onclick: () => promoteMember(member) }, 'Promote'),
+				id !== cluster.localId && status && consoleLink(member, 'Console', 'quiet'),
+				permissions.isAdmin &&
+					allMembers().length > 1 &&
+					!status &&
+					h('button', { class: 'quiet destructive', onclick: () => removeMember(member) }, 'Remove'),
+			),
+	);
 }
-const members = () => pulse.members;
+const allMembers = () => cluster.members;
 
-// The end of the log as a scale, and the member's place on it: to the right is the newest entry.
-function ruler(behind, reach) {
-  const ticks = Array.from({ length: 21 }, (_, place) => `M${place * 6 + 0.5} ${place % 5 ? 7 : 4}V11`).join('');
-  const at = 120.5 - Math.min(120, (120 * behind) / reach);
-  return h(
-    'svg',
-    { class: 'ruler', width: 124, height: 14, viewBox: '0 0 124 14', 'aria-hidden': 'true' },
-    h('path', { class: 'scale', d: ticks }),
-    h('path', { class: 'needle', style: { transform: `translateX(${at.toFixed(1)}px)` }, d: 'M0 1V13' }),
-  );
-}
-
-function gauge(value, most) {
-  const part = most > 0 ? Math.min(1, value / most) : 0;
-  return h(
-    'svg',
-    { class: `gauge ${part > 0.8 ? 'high' : ''}`, width: 92, height: 14, viewBox: '0 0 92 14', 'aria-hidden': 'true' },
-    h('rect', { class: 'track', x: 0, y: 5, width: 92, height: 4, rx: 2 }),
-    h('rect', { class: 'fill', x: 0, y: 5, width: Math.max(2, 92 * part).toFixed(1), height: 4, rx: 2 }),
-  );
+// Draws a member's apply lag. The right end of the scale is the commit index, and the needle is the applied index.
+function renderLagScale(lag, maxLag) {
+	const ticks = Array.from({ length: 21 }, (_, index) => `M${index * 6 + 0.5} ${index % 5 ? 7 : 4}V11`).join('');
+	const needleX = 120.5 - Math.min(120, (120 * lag) / maxLag);
+	return h(
+		'svg',
+		{ class: 'lag-scale', width: 124, height: 14, viewBox: '0 0 124 14', 'aria-hidden': 'true' },
+		h('path', { class: 'scale', d: ticks }),
+		h('path', { class: 'needle', style: { transform: `translateX(${needleX.toFixed(1)}px)` }, d: 'M0 1V13' }),
+	);
 }
 
-function figures() {
-  const own = members().find(({ id }) => id === pulse.self)?.status ?? {};
-  return h(
-    'dl',
-    { class: 'figures' },
-    [
-      ['Revision', count(pulse.revision)],
-      ['Term', count(own.term)],
-      ['Log index', count(own.commit)],
-      ['Database', size(own.size)],
-      ['In use', size(own.used)],
-      ['Tolerates', spare() > 0 ? many(spare(), 'failure') : 'no failure'],
-      ...(pulse.archive ? [['Recovery point', recoveryPoint(pulse.archive)]] : []),
-    ].map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
-  );
+function renderGauge(value, max) {
+	const fraction = max > 0 ? Math.min(1, value / max) : 0;
+	return h(
+		'svg',
+		{
+			class: `gauge ${fraction > 0.8 ? 'high' : ''}`,
+			width: 92,
+			height: 14,
+			viewBox: '0 0 92 14',
+			'aria-hidden': 'true',
+		},
+		h('rect', { class: 'track', x: 0, y: 5, width: 92, height: 4, rx: 2 }),
+		h('rect', { class: 'fill', x: 0, y: 5, width: Math.max(2, 92 * fraction).toFixed(1), height: 4, rx: 2 }),
+	);
 }
 
-const care = () =>
-  h(
-    'ul',
-    { class: 'care' },
-    [
-      ['Save a backup', 'A file in etcd’s format, which etcdutl and rusd snapshot restore take.', backup],
-      ['Compact the history', 'Forgets what keys were before the last day or hour. Keys stay as they are.', compact],
-      ['Give space back', 'Rewrites the database’s files on this member without what was deleted.', defragment],
-      ['Add a member', 'As a learner first, which copies the data before it votes.', add],
-    ].map(([title, text, act]) => h('li', {}, h('button', { onclick: act }, title), h('span', {}, text))),
-  );
-
-async function done(asked, text) {
-  if (await asked) note(text);
-  beat();
+function renderStats() {
+	const localStatus = allMembers().find(({ id }) => id === cluster.localId)?.status ?? {};
+	return h(
+		'dl',
+		{ class: 'stats' },
+		[
+			['Revision', formatCount(cluster.revision)],
+			['Raft term', formatCount(localStatus.term)],
+			['Commit index', formatCount(localStatus.commit)],
+			['DB size', formatBytes(localStatus.size)],
+			['DB size in use', formatBytes(localStatus.used)],
+			['Failure tolerance', failureTolerance() < 0 ? 'no quorum' : pluralize(failureTolerance(), 'member')],
+			...(cluster.archive ? [['Backup recovery point', formatRecoveryPoint(cluster.archive)]] : []),
+		].map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
+	);
 }
 
-const lead = (member) =>
-  pulse.self === pulse.leader
-    ? handOver(member)
-    : ask({
-        title: `Make ${member.name} the leader?`,
-        text: `Only the leader can hand over, and that is ${named(pulse.leader)}: do this in its console.`,
-        yes: `Open the console of ${named(pulse.leader)}`,
-        act: async () => visit(consoleOf(members().find(({ id }) => id === pulse.leader))),
-      });
+const renderMaintenance = () =>
+	h(
+		'ul',
+		{ class: 'maintenance' },
+		[
+			['Save snapshot', 'Downloads a backup in etcd’s format, for rusd snapshot restore or etcdutl.', saveSnapshot],
+			['Compact history', 'Discards old revisions. Current values are not affected.', compact],
+			['Defragment', 'Rewrites this member’s database to release unused disk space.', defragment],
+			['Add member', 'Adds a learner, which you promote once it has caught up.', addMember],
+		].map(([title, text, onClick]) => h('li', {}, h('button', { onclick: onClick }, title), h('span', {}, text))),
+	);
 
-const handOver = (member) =>
-  done(
-    ask({
-      title: `Make ${member.name} the leader?`,
-      text: `${named(pulse.leader)} hands over to it. Requests wait for some milliseconds meanwhile; none is lost.`,
-      yes: 'Make it the leader',
-      act: () => call('maintenance/transfer-leadership', { targetID: member.id }),
-    }),
-    `${member.name} leads.`,
-  );
+async function finishAction(dialogResult, text) {
+	if (await dialogResult) showToast(text);
+	pollStatus();
+}
 
-const promote = (member) =>
-  done(
-    ask({
-      title: `Make ${member.name} a voter?`,
-      text: 'It then counts for majorities. This is refused while it is still copying data.',
-      yes: 'Make it a voter',
-      act: () => call('cluster/member/promote', { ID: member.id }),
-    }),
-    `${member.name} votes.`,
-  );
+const requestLeaderTransfer = (member) =>
+	cluster.localId === cluster.leader
+		? transferLeadership(member)
+		: showDialog({
+				title: `Transfer leadership to ${member.name}?`,
+				text: `Only the leader can transfer leadership. Use the console of ${memberName(cluster.leader)}.`,
+				submitLabel: `Open the console of ${memberName(cluster.leader)}`,
+				onSubmit: async () => openConsole(consoleUrl(allMembers().find(({ id }) => id === cluster.leader))),
+			});
 
-const remove = (member) =>
-  done(
-    ask({
-      title: `Remove ${member.name} from the cluster?`,
-      danger: true,
-      text: `It can never come back with its present data: to have it again, delete its data, and add it anew. ${many(members().length - 1, 'member')} ${members().length === 2 ? 'remains' : 'remain'}.`,
-      yes: `Remove ${member.name}`,
-      act: () => call('cluster/member/remove', { ID: member.id }),
-    }),
-    `${member.name} is removed.`,
-  );
+const transferLeadership = (member) =>
+	finishAction(
+		showDialog({
+			title: `Transfer leadership to ${member.name}?`,
+			text: `${memberName(cluster.leader)} steps down. Requests are delayed by a few milliseconds; none is lost.`,
+			submitLabel: 'Transfer',
+			onSubmit: () => call('maintenance/transfer-leadership', { targetID: member.id }),
+		}),
+		`${member.name} is now the leader.`,
+	);
 
-const add = () =>
-  done(
-    ask({
-      title: 'Add a member',
-      text: 'Then start it there with --initial-cluster-state=existing, and make it a voter when it has the data.',
-      fields: [
-        { name: 'url', label: 'Its peer URL', type: 'url', required: true, placeholder: 'http://10.0.0.14:2380' },
-      ],
-      yes: 'Add as learner',
-      act: ({ url }) => call('cluster/member/add', { peerURLs: [url], isLearner: true }),
-    }),
-    'The member is added. It can be started now.',
-  );
+const promoteMember = (member) =>
+	finishAction(
+		showDialog({
+			title: `Promote ${member.name} to a voting member?`,
+			text: 'It will count toward quorum. Promotion is rejected until the learner has caught up.',
+			submitLabel: 'Promote',
+			onSubmit: () => call('cluster/member/promote', { ID: member.id }),
+		}),
+		`${member.name} is now a voting member.`,
+	);
 
-const disarm = () =>
-  done(
-    ask({
-      title: 'Clear the alarm?',
-      yes: 'Clear',
-      text: 'All members take changes again. If the cause is still there, the alarm comes back.',
-      act: async () => {
-        for (const { memberID, alarm } of pulse.alarms)
-          await call('maintenance/alarm', { action: 'DEACTIVATE', memberID, alarm });
-      },
-    }),
-    'The alarm is cleared.',
-  );
+const removeMember = (member) =>
+	finishAction(
+		showDialog({
+			title: `Remove ${member.name} from the cluster?`,
+			danger: true,
+			text: `A removed member cannot rejoin with its data. To use it again, delete its data directory and add it as a new member. ${pluralize(allMembers().length - 1, 'member')} ${allMembers().length === 2 ? 'remains' : 'remain'}.`,
+			submitLabel: `Remove ${member.name}`,
+			onSubmit: () => call('cluster/member/remove', { ID: member.id }),
+		}),
+		`Removed ${member.name}.`,
+	);
 
-const DAY = 86400,
-  KEPT = [
-    [DAY, 'the last day'],
-    [3600, 'the last hour'],
-    [600, 'the last ten minutes'],
-    [0, 'nothing but the present'],
-  ];
+const addMember = () =>
+	finishAction(
+		showDialog({
+			title: 'Add a member',
+			text: 'After adding the member, start it with --initial-cluster-state=existing. Promote it once it has caught up.',
+			fields: [{ name: 'url', label: 'Peer URL', type: 'url', required: true, placeholder: 'http://10.0.0.14:2380' }],
+			submitLabel: 'Add as learner',
+			onSubmit: ({ url }) => call('cluster/member/add', { peerURLs: [url], isLearner: true }),
+		}),
+		'Member added. You can start it now.',
+	);
 
-// The latest revision that was made before the last `seconds`; null if all are newer, as far as the member knows.
+const disarmAlarms = () =>
+	finishAction(
+		showDialog({
+			title: 'Disarm all alarms?',
+			submitLabel: 'Disarm',
+			text: 'The cluster accepts writes again. If the cause persists, the alarm is raised again.',
+			onSubmit: async () => {
+				for (const { memberID, alarm } of cluster.alarms)
+					await call('maintenance/alarm', { action: 'DEACTIVATE', memberID, alarm });
+			},
+		}),
+		'Alarms disarmed.',
+	);
+
+const DAY_S = 86400,
+	RETENTION_OPTIONS = [
+		[DAY_S, 'the last day'],
+		[3600, 'the last hour'],
+		[600, 'the last ten minutes'],
+		[0, 'the current revision only'],
+	];
+
+// Returns the latest revision that is at least `seconds` old, or null if the member knows of none.
 async function revisionBefore(seconds) {
-  if (!seconds) return pulse.revision;
-  const time = String(Math.floor(now()) - seconds);
-  return call('insight/revisionat', { time }).then(
-    ({ revision }) => Number(revision),
-    () => null,
-  );
+	if (!seconds) return cluster.revision;
+	const time = String(Math.floor(now()) - seconds);
+	return call('insight/revisionat', { time }).then(
+		({ revision }) => Number(revision),
+		() => null,
+	);
 }
 
-// By default the history of a day stays, or less where there is no more.
+// Prompts for a compaction. It preselects the longest retention that discards anything, but never the last option.
 async function compact() {
-  const [{ compact_revision: before = 1 }, ...until] = await Promise.all([
-    call('insight/history', { key: btoa('\0'), limit: 1 }).catch(() => ({})),
-    ...KEPT.map(([seconds]) => revisionBefore(seconds)),
-  ]);
-  const frees = until.map((revision) => revision > Number(before));
-  const options = KEPT.map(([, text], place) => [
-    String(place),
-    frees[place] ? `${text}: compact up to revision ${count(until[place])}` : `${text}: nothing is older`,
-  ]);
-  const sensible = frees.indexOf(true) < KEPT.length - 1 ? frees.indexOf(true) : -1;
-  return done(
-    ask({
-      title: 'Compact the history?',
-      danger: true,
-      text: 'Keys stay as they are. What they were before is lost for good: it can no longer be looked at, compared or put back, nor can deleted keys. Watchers that are behind must start anew.',
-      fields: [{ name: 'kept', label: 'Keep the history of', options, value: String(sensible < 0 ? 1 : sensible) }],
-      yes: 'Compact',
-      act: ({ kept }) => {
-        if (!frees[kept]) throw new Error('There is no older history: choose to keep less.');
-        return call('kv/compaction', { revision: until[kept] });
-      },
-    }),
-    'The history is compacted.',
-  );
+	const [{ compact_revision: compactRevision = 1 }, ...revisions] = await Promise.all([
+		call('insight/history', { key: btoa('\0'), limit: 1 }).catch(() => ({})),
+		...RETENTION_OPTIONS.map(([seconds]) => revisionBefore(seconds)),
+	]);
+	const discardsHistory = revisions.map((revision) => revision > Number(compactRevision));
+	const options = RETENTION_OPTIONS.map(([, text], index) => [
+		String(index),
+		discardsHistory[index]
+			? `${text}: compact up to revision ${formatCount(revisions[index])}`
+			: `${text}: nothing to compact`,
+	]);
+	const defaultOption =
+		discardsHistory.indexOf(true) < RETENTION_OPTIONS.length - 1 ? discardsHistory.indexOf(true) : -1;
+	return finishAction(
+		showDialog({
+			title: 'Compact the history?',
+			danger: true,
+			text: 'Current values are not affected. Older revisions and deleted keys are permanently removed from the database. Watches that are behind the compaction revision are canceled.',
+			fields: [
+				{ name: 'kept', label: 'History to keep', options, value: String(defaultOption < 0 ? 1 : defaultOption) },
+			],
+			submitLabel: 'Compact',
+			onSubmit: ({ kept }) => {
+				if (!discardsHistory[kept]) throw new Error('There is nothing to compact. Choose a shorter period.');
+				return call('kv/compaction', { revision: revisions[kept] });
+			},
+		}),
+		'History compacted.',
+	);
 }
 
 const defragment = () =>
-  done(
-    ask({
-      title: `Give space back on ${named(pulse.self)}?`,
-      text: 'Rewrites this member’s database without what was deleted. It goes on serving, a little slower, for seconds or minutes.',
-      yes: 'Rewrite',
-      act: () => call('maintenance/defragment', {}, AbortSignal.timeout(600000)),
-    }),
-    'The space is given back.',
-  );
+	finishAction(
+		showDialog({
+			title: `Defragment ${memberName(cluster.localId)}?`,
+			text: 'This takes seconds to minutes. The member keeps serving requests, with slightly higher latency.',
+			submitLabel: 'Defragment',
+			onSubmit: () => call('maintenance/defragment', {}, AbortSignal.timeout(600000)),
+		}),
+		'Defragmentation finished.',
+	);
 
-function backup() {
-  const own = members().find(({ id }) => id === pulse.self)?.status;
-  return done(
-    ask({
-      title: 'Save a backup?',
-      text: `All keys, leases, users and roles as they are now, from ${named(pulse.self)}: up to ${size(own?.used)}. Keep the file as safe as the cluster: it has every value.`,
-      yes: 'Save',
-      act: async (_, progress) => {
-        const parts = [];
-        let got = 0;
-        for await (const { blob, remaining_bytes: rest } of stream('maintenance/snapshot', {})) {
-          parts.push(Uint8Array.from(atob(blob ?? ''), (character) => character.charCodeAt(0)));
-          got += parts.at(-1).length;
-          progress(`${Math.floor((100 * got) / (got + Number(rest ?? 0)))} %`);
-        }
-        if (!got) throw new Failure('the member sent nothing', DENIED);
-        const url = URL.createObjectURL(new Blob(parts));
-        h('a', { href: url, download: `rusd-${new Date().toISOString().slice(0, 16).replace(':', '')}.db` }).click();
-        setTimeout(() => URL.revokeObjectURL(url), 60000);
-      },
-    }),
-    'The backup is in your downloads.',
-  );
+function saveSnapshot() {
+	const localStatus = allMembers().find(({ id }) => id === cluster.localId)?.status;
+	return finishAction(
+		showDialog({
+			title: 'Save a snapshot?',
+			text: `Downloads all keys, leases, users and roles from ${memberName(cluster.localId)}: up to ${formatBytes(localStatus?.used)}. The file contains every value, so store it securely.`,
+			submitLabel: 'Save',
+			onSubmit: async (_, setProgress) => {
+				const chunks = [];
+				let receivedBytes = 0;
+				for await (const { blob, remaining_bytes: remainingBytes } of stream('maintenance/snapshot', {})) {
+					chunks.push(Uint8Array.from(atob(blob ?? ''), (character) => character.charCodeAt(0)));
+					receivedBytes += chunks.at(-1).length;
+					setProgress(`${Math.floor((100 * receivedBytes) / (receivedBytes + Number(remainingBytes ?? 0)))}%`);
+				}
+				if (!receivedBytes) throw new ApiError('the member sent an empty snapshot', PERMISSION_DENIED);
+				const url = URL.createObjectURL(new Blob(chunks));
+				h('a', { href: url, download: `rusd-${new Date().toISOString().slice(0, 16).replace(':', '')}.db` }).click();
+				setTimeout(() => URL.revokeObjectURL(url), 60000);
+			},
+		}),
+		'Snapshot downloaded.',
+	);
 }

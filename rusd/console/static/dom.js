@@ -1,81 +1,83 @@
-// Makes elements, and brings a part of the page to a new state without replacing what stays.
+// Creates DOM elements, and patches a part of the page in place.
 
 const HANDLERS = [
-  'onclick',
-  'oninput',
-  'onchange',
-  'onkeydown',
-  'onsubmit',
-  'onscroll',
-  'onpointermove',
-  'onpointerleave',
+	'onclick',
+	'oninput',
+	'onchange',
+	'onkeydown',
+	'onsubmit',
+	'onscroll',
+	'onpointermove',
+	'onpointerleave',
 ];
-const SVG = 'http://www.w3.org/2000/svg';
-const DRAWN = new Set(['svg', 'g', 'path', 'line', 'text', 'rect', 'circle', 'polyline']);
+const SVG_NAMESPACE = 'http://www.w3.org/2000/svg';
+const SVG_TAGS = new Set(['svg', 'g', 'path', 'line', 'text', 'rect', 'circle', 'polyline']);
 
-// h('button', {class: 'quiet', onclick: f}, 'Text', otherElement). Text is never read as HTML.
-// `style` is an object: the page's policy forbids the attribute.
+// Creates an element: h('button', {class: 'quiet', onclick: f}, 'Text', child). Text is never parsed as HTML. `style`
+// is an object, because the Content Security Policy forbids the style attribute.
 export function h(tag, properties, ...children) {
-  const element = DRAWN.has(tag) ? document.createElementNS(SVG, tag) : document.createElement(tag);
-  for (const [name, value] of Object.entries(properties ?? {})) {
-    if (value === null || value === undefined || value === false) continue;
-    if (name.startsWith('on')) element[name] = value;
-    else if (name === 'style') for (const [key, to] of Object.entries(value)) element.style.setProperty(key, to);
-    else if (name === 'value') element.value = value;
-    else element.setAttribute(name, value === true ? '' : value);
-  }
-  element.append(
-    ...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false),
-  );
-  return element;
+	const element = SVG_TAGS.has(tag) ? document.createElementNS(SVG_NAMESPACE, tag) : document.createElement(tag);
+	for (const [name, value] of Object.entries(properties ?? {})) {
+		if (value === null || value === undefined || value === false) continue;
+		if (name.startsWith('on')) element[name] = value;
+		else if (name === 'style')
+			for (const [key, cssValue] of Object.entries(value)) element.style.setProperty(key, cssValue);
+		else if (name === 'value') element.value = value;
+		else element.setAttribute(name, value === true ? '' : value);
+	}
+	element.append(
+		...children.flat(Infinity).filter((child) => child !== null && child !== undefined && child !== false),
+	);
+	return element;
 }
 
-// Makes the children of `parent` equal to `children`. Elements that stay keep focus and scroll position.
-export function show(parent, ...children) {
-  const made = document.createDocumentFragment();
-  made.append(...children.flat(Infinity).filter(Boolean));
-  merge(parent, made);
+// Patches the children of `parent` to match `children`. Reused elements keep their focus and scroll position.
+export function render(parent, ...children) {
+	const fragment = document.createDocumentFragment();
+	fragment.append(...children.flat(Infinity).filter(Boolean));
+	patchChildren(parent, fragment);
 }
 
-// Calls `work` once for all calls until it begins, and lets the page rest for twice as long as it took.
-export function paced(work) {
-  let waits = false,
-    rest = 0;
-  return () => {
-    if (waits) return;
-    waits = true;
-    setTimeout(() => {
-      waits = false;
-      const began = performance.now();
-      work();
-      rest = 2 * (performance.now() - began);
-    }, rest);
-  };
+// Returns a throttled `work`: calls are coalesced, and each run is followed by a pause of twice its duration.
+export function throttle(work) {
+	let isScheduled = false,
+		pauseMs = 0;
+	return () => {
+		if (isScheduled) return;
+		isScheduled = true;
+		setTimeout(() => {
+			isScheduled = false;
+			const startedAt = performance.now();
+			work();
+			pauseMs = 2 * (performance.now() - startedAt);
+		}, pauseMs);
+	};
 }
 
-function merge(parent, made) {
-  const wanted = [...made.childNodes];
-  wanted.forEach((node, place) => {
-    const there = parent.childNodes[place];
-    if (!there) parent.append(node);
-    else if (there.nodeType !== node.nodeType || there.nodeName !== node.nodeName || there.id !== node.id)
-      there.replaceWith(node);
-    else if (node.nodeType === Node.TEXT_NODE) {
-      if (there.data !== node.data) there.data = node.data;
-    } else update(there, node);
-  });
-  while (parent.childNodes.length > wanted.length) parent.lastChild.remove();
+function patchChildren(parent, fragment) {
+	const nodes = [...fragment.childNodes];
+	nodes.forEach((node, index) => {
+		const existing = parent.childNodes[index];
+		if (!existing) parent.append(node);
+		else if (existing.nodeType !== node.nodeType || existing.nodeName !== node.nodeName || existing.id !== node.id)
+			existing.replaceWith(node);
+		else if (node.nodeType === Node.TEXT_NODE) {
+			if (existing.data !== node.data) existing.data = node.data;
+		} else patchElement(existing, node);
+	});
+	while (parent.childNodes.length > nodes.length) parent.lastChild.remove();
 }
 
-function update(there, node) {
-  for (const { name } of [...there.attributes])
-    if (name !== 'style' && !node.hasAttribute(name)) there.removeAttribute(name);
-  for (const { name, value } of node.attributes) {
-    if (name !== 'style' && there.getAttribute(name) !== value) there.setAttribute(name, value);
-  }
-  if (there.style.cssText !== node.style.cssText) there.style.cssText = node.style.cssText;
-  for (const name of HANDLERS) there[name] = node[name];
-  if ('value' in there && there.value !== node.value && there !== document.activeElement) there.value = node.value;
-  if ('checked' in there) there.checked = node.checked;
-  merge(there, node);
+function patchElement(existing, node) {
+	for (const { name } of [...existing.attributes])
+		if (name !== 'style' && !node.hasAttribute(name)) existing.removeAttribute(name);
+	for (const { name, value } of node.attributes) {
+		if (name !== 'style' && existing.getAttribute(name) !== value) existing.setAttribute(name, value);
+	}
+	if (existing.style.cssText !== node.style.cssText) existing.style.cssText = node.style.cssText;
+	for (const name of HANDLERS) existing[name] = node[name];
+	if ('value' in existing && existing.value !== node.value && existing !== document.activeElement)
+		existing.value = node.value;
+	if ('checked' in existing) existing.checked = node.checked;
+	patchChildren(existing, node);
 }

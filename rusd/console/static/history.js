@@ -1,135 +1,178 @@
-// The Past page: the keys as they were at any moment that the archive has.
+// The History page: browses the keys at any point in time within the continuous backup's recovery window.
 
-import { call, entries } from './api.js';
-import { h, show } from './dom.js';
-import { count, fromAddress, keyText, many, now, prefixEnd, size, toAddress, toBytes } from './format.js';
-import { pulse } from './status.js';
-import { best, translate } from './values.js';
+import { call, decodeEntries } from './api.js';
+import { h, render } from './dom.js';
+import {
+	formatCount,
+	decodePath,
+	formatKey,
+	pluralize,
+	now,
+	prefixEnd,
+	formatBytes,
+	encodePath,
+	toBytes,
+} from './format.js';
+import { cluster } from './status.js';
+import { formatValue, loadYaml } from './values.js';
 
-const SHOWN = 200;
-const local = (seconds) => new Date(1000 * seconds).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' });
+const MAX_LISTED_KEYS = 200;
+const formatTime = (seconds) =>
+	new Date(1000 * seconds).toLocaleString([], { dateStyle: 'medium', timeStyle: 'medium' });
 
-export function mount(page, signal, rest) {
-  let prefix = fromAddress(rest),
-    at = {}, // the last moment
-    seen = null,
-    failure = '',
-    asking = null;
-  const opened = new Set();
+// Formats Unix seconds as the value of a datetime-local input.
+const toInputTime = (seconds) =>
+	new Date(1000 * seconds - 60000 * new Date(1000 * seconds).getTimezoneOffset()).toISOString().slice(0, 19);
 
-  // Answers come later than the slider moves: only the last question counts.
-  async function look() {
-    asking?.abort();
-    const mine = (asking = new AbortController());
-    draw();
-    try {
-      const answer = await call(
-        'insight/keysat',
-        { key: btoa(prefix || '\0'), range_end: btoa(prefixEnd(prefix)), at },
-        mine.signal,
-      );
-      const keys = entries(answer.kvs);
-      await translate(keys.slice(0, SHOWN));
-      if (asking !== mine || signal.aborted) return;
-      seen = { keys, more: answer.more, ...numbers(answer) };
-      failure = '';
-    } catch (error) {
-      if (asking !== mine || signal.aborted) return;
-      seen = null;
-      failure = error.message;
-    }
-    asking = null;
-    draw();
-  }
-  const move = (moment) => {
-    at = moment;
-    look();
-  };
+export function mount(page, signal, path) {
+	let prefix = decodePath(path),
+		target = {}, // {time} or {revision}; empty for the latest point
+		result = null,
+		errorMessage = '',
+		pendingRequest = null;
+	const expandedKeys = new Set();
 
-  function draw() {
-    const first = Number(pulse.archive?.since ?? 0) || now() - 86400,
-      time = at.time ?? ((at.revision && seen?.time) || now());
-    show(
-      page,
-      h('h1', { class: 'headline' }, 'Keys as they were'),
-      h(
-        'form',
-        { class: 'when', onsubmit: (event) => event.preventDefault() },
-        h('input', {
-          id: 'prefix',
-          type: 'search',
-          placeholder: 'Prefix of keys…',
-          'aria-label': 'Prefix',
-          spellcheck: 'false',
-          autocapitalize: 'none',
-          value: keyText(prefix),
-          onchange: (event) => {
-            location.hash = `#/past/${toAddress(toBytes(event.target.value))}`;
-          },
-        }),
-        h('button', { disabled: !seen?.earlier, onclick: () => move({ revision: seen.earlier }) }, 'Earlier'),
-        h('button', { disabled: !seen?.later, onclick: () => move({ revision: seen.later }) }, 'Later'),
-      ),
-      h('input', {
-        id: 'moment',
-        class: 'moment',
-        type: 'range',
-        min: Math.floor(first),
-        max: Math.ceil(now()),
-        value: Math.round(time),
-        'aria-label': 'Moment',
-        'aria-valuetext': local(time),
-        oninput: (event) => {
-          clearTimeout(page.timer);
-          const wanted = Number(event.target.value);
-          page.timer = setTimeout(() => move(wanted < now() - 2 ? { time: wanted } : {}), 150);
-        },
-      }),
-      h(
-        'p',
-        { role: 'status' },
-        h('strong', {}, local(time)),
-        ' ',
-        h(
-          'span',
-          { class: 'soft' },
-          asking
-            ? 'reading the archive…'
-            : seen && `revision ${count(seen.revision)}, ${many(seen.keys.length, 'key')}${seen.more ? ' and more' : ''}`,
-        ),
-      ),
-      failure && h('p', { class: 'wrong', role: 'alert' }, failure),
-      seen?.keys.length > 0 &&
-        (at.time || at.revision) &&
-        h('p', { class: 'soft' }, 'To bring them back: ', h('code', {}, `rusd ctl restore --at ${seen.revision} ${keyText(prefix)}`)),
-      h(
-        'ul',
-        { class: 'past' },
-        (seen?.keys ?? []).slice(0, SHOWN).map((entry) =>
-          h(
-            'li',
-            {},
-            h(
-              'details',
-              { open: opened.has(entry.key) },
-              h('summary', { onclick: () => opened.delete(entry.key) || opened.add(entry.key) }, h('code', {}, keyText(entry.key)), ' ', h('span', { class: 'soft' }, size(entry.value.length))),
-              h('pre', { class: 'value', tabindex: 0 }, best(entry).slice(0, 100000)),
-            ),
-          ),
-        ),
-        seen?.keys.length > SHOWN && h('li', { class: 'soft' }, `and ${count(seen.keys.length - SHOWN)} more`),
-      ),
-    );
-  }
-  signal.addEventListener('abort', () => asking?.abort());
-  look();
-  return {
-    go: (address) => {
-      prefix = fromAddress(address);
-      look();
-    },
-  };
+	// Loads the keys at the selected point. The slider moves faster than responses arrive, so only the last request
+	// counts.
+	async function load() {
+		pendingRequest?.abort();
+		const request = (pendingRequest = new AbortController());
+		draw();
+		try {
+			const response = await call(
+				'insight/keysat',
+				{ key: btoa(prefix || '\0'), range_end: btoa(prefixEnd(prefix)), at: target },
+				request.signal,
+			);
+			const keys = decodeEntries(response.kvs);
+			await loadYaml(keys.slice(0, MAX_LISTED_KEYS));
+			if (pendingRequest !== request || signal.aborted) return;
+			result = { keys, more: response.more, ...parsePosition(response) };
+			errorMessage = '';
+		} catch (error) {
+			if (pendingRequest !== request || signal.aborted) return;
+			result = null;
+			errorMessage = error.message;
+		}
+		pendingRequest = null;
+		draw();
+	}
+	const goTo = (newTarget) => {
+		target = newTarget;
+		load();
+	};
+
+	function draw() {
+		const windowStart = Number(cluster.archive?.since ?? 0) || now() - 86400,
+			time = target.time ?? ((target.revision && result?.time) || now());
+		render(
+			page,
+			h('h1', { class: 'headline' }, 'Keys at a point in time'),
+			h(
+				'form',
+				{ class: 'history-controls', onsubmit: (event) => event.preventDefault() },
+				h('input', {
+					id: 'prefix',
+					type: 'search',
+					placeholder: 'Key prefix…',
+					'aria-label': 'Prefix',
+					spellcheck: 'false',
+					autocapitalize: 'none',
+					value: formatKey(prefix),
+					onchange: (event) => {
+						location.hash = `#/history/${encodePath(toBytes(event.target.value))}`;
+					},
+				}),
+				h('input', {
+					id: 'time',
+					type: 'datetime-local',
+					step: 1,
+					'aria-label': 'Date and time',
+					value: toInputTime(time),
+					onchange: ({ target: { value } }) => value && goTo({ time: Math.floor(new Date(value) / 1000) }),
+				}),
+				h(
+					'button',
+					{ disabled: !result?.earlier, onclick: () => goTo({ revision: result.earlier }) },
+					'Previous change',
+				),
+				h('button', { disabled: !result?.later, onclick: () => goTo({ revision: result.later }) }, 'Next change'),
+			),
+			h('input', {
+				id: 'timeline',
+				class: 'timeline',
+				type: 'range',
+				min: Math.floor(windowStart),
+				max: Math.ceil(now()),
+				value: Math.round(time),
+				'aria-label': 'Point in time',
+				'aria-valuetext': formatTime(time),
+				oninput: (event) => {
+					clearTimeout(page.timer);
+					const selectedTime = Number(event.target.value);
+					page.timer = setTimeout(() => goTo(selectedTime < now() - 2 ? { time: selectedTime } : {}), 150);
+				},
+			}),
+			h(
+				'p',
+				{ role: 'status' },
+				h('strong', {}, formatTime(time)),
+				' ',
+				h(
+					'span',
+					{ class: 'muted' },
+					pendingRequest
+						? 'Loading from the backup…'
+						: result &&
+								`revision ${formatCount(result.revision)}, ${pluralize(result.keys.length, 'key')}${result.more ? ' and more' : ''}`,
+				),
+			),
+			errorMessage && h('p', { class: 'error', role: 'alert' }, errorMessage),
+			result?.keys.length > 0 &&
+				(target.time || target.revision) &&
+				h(
+					'p',
+					{ class: 'muted' },
+					'To restore these keys: ',
+					h('code', {}, `rusd ctl restore --at ${result.revision} ${formatKey(prefix)}`),
+				),
+			h(
+				'ul',
+				{ class: 'history-keys' },
+				(result?.keys ?? [])
+					.slice(0, MAX_LISTED_KEYS)
+					.map((entry) =>
+						h(
+							'li',
+							{},
+							h(
+								'details',
+								{ open: expandedKeys.has(entry.key) },
+								h(
+									'summary',
+									{ onclick: () => expandedKeys.delete(entry.key) || expandedKeys.add(entry.key) },
+									h('code', {}, formatKey(entry.key)),
+									' ',
+									h('span', { class: 'muted' }, formatBytes(entry.value.length)),
+								),
+								h('pre', { class: 'value', tabindex: 0 }, formatValue(entry).slice(0, 100000)),
+							),
+						),
+					),
+				result?.keys.length > MAX_LISTED_KEYS &&
+					h('li', { class: 'muted' }, `and ${formatCount(result.keys.length - MAX_LISTED_KEYS)} more`),
+			),
+		);
+	}
+	signal.addEventListener('abort', () => pendingRequest?.abort());
+	load();
+	return {
+		navigate: (newPath) => {
+			prefix = decodePath(newPath);
+			load();
+		},
+	};
 }
 
-const numbers = (answer) =>
-  Object.fromEntries(['revision', 'time', 'earlier', 'later'].map((name) => [name, Number(answer[name] ?? 0)]));
+const parsePosition = (response) =>
+	Object.fromEntries(['revision', 'time', 'earlier', 'later'].map((name) => [name, Number(response[name] ?? 0)]));

@@ -1,695 +1,755 @@
-// The Keys page: the tree on one side; on the other a key with its value, or changes as they come.
+// The Keys page: the key tree, and beside it either one key's details or a live feed of watch events.
 
-import { call, CANCELED, deleting, entries, Failure, guarded, putting, range, stream, UNREACHABLE } from './api.js';
-import { ask, note } from './dialogs.js';
-import { h, paced, show } from './dom.js';
 import {
-  ago,
-  count,
-  fromAddress,
-  hex,
-  keyText,
-  many,
-  prefixEnd,
-  size,
-  span,
-  textOf,
-  toAddress,
-  toBytes,
+	call,
+	CANCELED,
+	deleteOp,
+	decodeEntries,
+	ApiError,
+	compareAndSwap,
+	isTransient,
+	putOp,
+	range,
+	stream,
+	UNREACHABLE,
+} from './api.js';
+import { showDialog, showToast } from './dialogs.js';
+import { h, throttle, render } from './dom.js';
+import {
+	formatAge,
+	formatCount,
+	decodePath,
+	formatId,
+	formatKey,
+	pluralize,
+	prefixEnd,
+	formatBytes,
+	formatDuration,
+	decodeText,
+	encodePath,
+	toBytes,
 } from './format.js';
-import { beat } from './status.js';
-import { learn, mayChange, mayCreate } from './permissions.js';
+import { pollStatus, subscribe, hasNoLeader } from './status.js';
+import { loadPermissions, canEdit, canCreate } from './permissions.js';
 import { Tree } from './tree.js';
-import { best, editable, forms, notJson, shown, shownDifference, translate } from './values.js';
+import { formatValue, prepareEdit, formatsOf, jsonErrorOf, renderText, renderDiff, loadYaml } from './values.js';
 
-const FEED = 200,
-  FLOOD = 4e6;
-// Changes that stay listed; characters a second beyond which the list stops.
+const MAX_FEED_EVENTS = 200;
+const MAX_FEED_BYTES_PER_S = 4e6; // the feed stops above this rate
 
-export function mount(page, signal, rest) {
-  const side = h('section', { class: 'detail', 'aria-label': 'Key' });
-  const wrong = h('p', { class: 'wrong', role: 'alert' });
-  let allowed = [],
-    detail = null,
-    feed = null,
-    prefix = '';
+export function mount(page, signal, currentPath) {
+	const detailPane = h('section', { class: 'detail', 'aria-label': 'Key' });
+	const errorLine = h('p', { class: 'error', role: 'alert' });
+	let readableRanges = [],
+		detail = null,
+		feed = null,
+		isEmpty = false,
+		shouldRetry = false,
+		prefix = '';
 
-  const hint = h('div', { role: 'status' });
-  const adds = h('button', { hidden: !mayCreate(), onclick: () => create(prefix) }, 'New key');
-  const tree = new Tree({
-    choose: (key) => {
-      location.hash = `#/keys/${toAddress(key)}`;
-    },
-    failed: (error) => {
-      wrong.textContent = error.message;
-    },
-    allowed: () => allowed,
-    emptied: (empty) => show(hint, empty && nothing(search.value)),
-  });
-  const search = h('input', {
-    id: 'search',
-    type: 'search',
-    placeholder: matchMedia('(max-width: 760px)').matches ? 'Search…' : 'Search keys…  ( / )',
-    'aria-label': 'Search keys',
-    autocomplete: 'off',
-    autocapitalize: 'none',
-    spellcheck: 'false',
-    oninput: () => {
-      clearTimeout(search.timer);
-      search.timer = setTimeout(look, 150);
-    },
-    onkeydown: (event) => {
-      if (event.key === 'Escape') {
-        search.value = '';
-        look();
-      } else if (event.key === 'ArrowDown' || event.key === 'Enter') tree.element.focus();
-      else return;
-      event.preventDefault();
-    },
-  });
-  page.append(
-    h(
-      'section',
-      { class: 'index' },
-      h(
-        'div',
-        { class: 'tools' },
-        search,
-        adds,
-        h('button', { class: 'narrow', onclick: () => page.classList.add('opened') }, 'Changes'),
-      ),
-      wrong,
-      hint,
-      tree.element,
-    ),
-    side,
-  );
+	const hint = h('div', { role: 'status' });
+	const newKeyButton = h('button', { hidden: !canCreate(), onclick: () => createKey(prefix) }, 'New key');
+	const tree = new Tree({
+		onSelect: (key) => {
+			location.hash = `#/keys/${encodePath(key)}`;
+		},
+		onError: showError,
+		readableRanges: () => readableRanges,
+		onEmptyChange: (empty) => {
+			isEmpty = empty;
+			drawHint();
+		},
+	});
+	const search = h('input', {
+		id: 'search',
+		type: 'search',
+		placeholder: matchMedia('(max-width: 760px)').matches ? 'Search…' : 'Search keys…  ( / )',
+		'aria-label': 'Search keys',
+		autocomplete: 'off',
+		autocapitalize: 'none',
+		spellcheck: 'false',
+		oninput: () => {
+			clearTimeout(search.timer);
+			search.timer = setTimeout(applySearch, 150);
+		},
+		onkeydown: (event) => {
+			if (event.key === 'Escape') {
+				search.value = '';
+				applySearch();
+			} else if (event.key === 'ArrowDown' || event.key === 'Enter') tree.element.focus();
+			else return;
+			event.preventDefault();
+		},
+	});
+	page.append(
+		h(
+			'section',
+			{ class: 'index' },
+			h(
+				'div',
+				{ class: 'tools' },
+				search,
+				newKeyButton,
+				h('button', { class: 'narrow', onclick: () => page.classList.add('opened') }, 'Changes'),
+			),
+			errorLine,
+			hint,
+			tree.element,
+		),
+		detailPane,
+	);
 
-  async function look() {
-    const text = search.value.trim(),
-      key = toBytes(text);
-    wrong.textContent = '';
-    // The changes are those below the text, if it is the beginning of any key.
-    const request = { key: key || '\0', range_end: prefixEnd(key), limit: 1, keys_only: true };
-    const { kvs } = await range(request).catch(() => ({ kvs: [] }));
-    if (text !== search.value.trim()) return;
-    prefix = kvs.length ? key : '';
-    watch();
-    await tree.root(text);
-  }
+	function showError(error) {
+		errorLine.textContent = error.message;
+		shouldRetry = isTransient(error);
+		drawHint();
+	}
 
-  function watch() {
-    feed?.leave.abort();
-    feed = follow(
-      prefix,
-      allowed,
-      signal,
-      (event) => tree.changed(event),
-      () => page.classList.remove('opened'),
-      (content) => {
-        if (!detail) show(side, content);
-      },
-    );
-  }
+	// Explains a tree without rows. Only a successful read may report that there are no keys.
+	function drawHint() {
+		errorLine.hidden = hasNoLeader(); // the banner has the cause of the timeout
+		if (tree.visibleRows.length) render(hint);
+		else if (hasNoLeader())
+			render(
+				hint,
+				h('p', { class: 'empty' }, 'Keys cannot be listed until the cluster has a leader. They have not been deleted.'),
+			);
+		else if (isEmpty) render(hint, renderEmpty(search.value));
+		else render(hint, !errorLine.textContent && h('p', { class: 'empty' }, 'Loading…'));
+	}
 
-  function go(address) {
-    rest = address;
-    if (!feed) return; // it is not known yet what the user may see
-    const key = fromAddress(address);
-    detail?.leave.abort();
-    detail = null;
-    page.classList.toggle('opened', key !== '');
-    tree.chosen = key;
-    if (key && !tree.lines.some((row) => row.leaf && row.name === key)) tree.reveal(key);
-    else tree.draw();
-    side.replaceChildren();
-    if (key) detail = showKey(side, key, signal);
-    else feed.draw();
-  }
+	async function applySearch() {
+		const text = search.value.trim(),
+			key = toBytes(text);
+		errorLine.textContent = '';
+		// The feed is limited to the search text if that is the prefix of any key.
+		const request = { key: key || '\0', range_end: prefixEnd(key), limit: 1, keys_only: true };
+		const { kvs } = await range(request).catch(() => ({ kvs: [] }));
+		if (text !== search.value.trim()) return;
+		prefix = kvs.length ? key : '';
+		restartFeed();
+		await tree.setRoot(text);
+	}
 
-  (async () => {
-    allowed = await learn().then(
-      ({ reads }) => reads,
-      () => [],
-    );
-    adds.hidden = !mayCreate();
-    watch();
-    go(rest);
-    await tree.root('');
-    if (rest) await tree.reveal(fromAddress(rest));
-  })();
-  return {
-    go,
-    key: (event) => {
-      if (event.key !== 'e' || !detail) return;
-      event.preventDefault(); // else the letter is typed into the value
-      detail.edit();
-    },
-  };
+	function restartFeed() {
+		feed?.controller.abort();
+		feed = startFeed(
+			prefix,
+			readableRanges,
+			signal,
+			(event) => tree.applyEvent(event),
+			() => page.classList.remove('opened'),
+			(content) => {
+				if (!detail) render(detailPane, content);
+			},
+		);
+	}
+
+	function navigate(newPath) {
+		currentPath = newPath;
+		if (!feed) return; // the user's permissions are not loaded yet
+		const key = decodePath(newPath);
+		detail?.controller.abort();
+		detail = null;
+		page.classList.toggle('opened', key !== '');
+		tree.selectedKey = key;
+		if (key && !tree.visibleRows.some((row) => row.leaf && row.name === key)) tree.reveal(key);
+		else tree.draw();
+		detailPane.replaceChildren();
+		if (key) detail = showKey(detailPane, key, signal);
+		else feed.draw();
+	}
+
+	async function load() {
+		shouldRetry = false;
+		errorLine.textContent = '';
+		drawHint();
+		try {
+			readableRanges = (await loadPermissions()).reads;
+		} catch (error) {
+			if (isTransient(error)) return showError(error);
+		}
+		if (signal.aborted) return;
+		newKeyButton.hidden = !canCreate();
+		restartFeed();
+		navigate(currentPath);
+		await tree.setRoot(search.value.trim());
+		if (currentPath) await tree.reveal(decodePath(currentPath));
+	}
+
+	load();
+	subscribe(() => (shouldRetry && !hasNoLeader() ? load() : drawHint()), signal);
+	return {
+		navigate,
+		onKeyDown: (event) => {
+			if (event.key !== 'e' || !detail) return;
+			event.preventDefault(); // otherwise the "e" is typed into the editor
+			detail.edit();
+		},
+	};
 }
 
-// A client asks this one by itself.
-const isDefault = ['127.0.0.1:2379', 'localhost:2379'].includes(location.host) && location.protocol === 'http:';
-const endpoints = isDefault ? '' : `--endpoints=${location.origin} `;
+// Clients connect to this endpoint by default.
+const isDefaultEndpoint = ['127.0.0.1:2379', 'localhost:2379'].includes(location.host) && location.protocol === 'http:';
+const endpointsFlag = isDefaultEndpoint ? '' : `--endpoints=${location.origin} `;
 
-// What is said in place of the keys where there are none.
-const nothing = (text) =>
-  text.trim()
-    ? h('p', { class: 'empty' }, 'No key has ', h('code', {}, text.trim()), ' in it.')
-    : h(
-        'div',
-        { class: 'empty' },
-        h('p', {}, 'There are no keys yet. Put the first one with New key, or in a terminal:'),
-        h('pre', {}, `rusd ctl ${endpoints}put greeting hello`),
-      );
+// The placeholder for an empty keyspace, or for a search without results.
+const renderEmpty = (text) =>
+	text.trim()
+		? h('p', { class: 'empty' }, 'No keys match ', h('code', {}, text.trim()), '.')
+		: h(
+				'div',
+				{ class: 'empty' },
+				h('p', {}, 'There are no keys yet. Create one with New key, or in a terminal:'),
+				h('pre', {}, `rusd ctl ${endpointsFlag}put greeting hello`),
+			);
 
-const create = (prefix) =>
-  ask({
-    title: 'New key',
-    yes: 'Put',
-    fields: [
-      { name: 'key', label: 'Key', value: textOf(prefix) ?? '', required: true },
-      { name: 'value', label: 'Value', type: 'textarea' },
-    ],
-    act: async ({ key, value }) => {
-      const bytes = toBytes(key);
-      if (await guarded(bytes, 0, putting({ key: bytes, value: toBytes(value) })))
-        throw new Error('This key is there already.');
-      location.hash = `#/keys/${toAddress(bytes)}`;
-    },
-  });
+const createKey = (prefix) =>
+	showDialog({
+		title: 'New key',
+		submitLabel: 'Put',
+		fields: [
+			{ name: 'key', label: 'Key', value: decodeText(prefix) ?? '', required: true },
+			{ name: 'value', label: 'Value', type: 'textarea' },
+		],
+		onSubmit: async ({ key, value }) => {
+			const bytes = toBytes(key);
+			if (await compareAndSwap(bytes, 0, putOp({ key: bytes, value: toBytes(value) })))
+				throw new Error('This key already exists.');
+			location.hash = `#/keys/${encodePath(bytes)}`;
+		},
+	});
 
-// --- changes as they come ------------------------------------------------------------------------
+// --- Watch feed ----------------------------------------------------------------------------------
 
-// The changes of some ranges from a revision on; 0 stands for now. The first list is empty: the watch has begun.
-// They rest while the page is hidden, because a browser has six connections to a member for all its pages.
-async function* changes(ranges, revision, signal) {
-  while (!signal.aborted) {
-    if (document.hidden) {
-      await new Promise((resolve) => {
-        document.addEventListener('visibilitychange', resolve, { once: true, signal });
-        signal.addEventListener('abort', resolve);
-      });
-      continue;
-    }
-    const rest = new AbortController(),
-      hide = () => document.hidden && rest.abort();
-    document.addEventListener('visibilitychange', hide);
-    try {
-      const requests = ranges.map(([key, end]) => ({
-        create_request: { key: btoa(key), range_end: btoa(end), start_revision: String(revision) },
-      }));
-      for await (const answer of stream('watch', requests, AbortSignal.any([signal, rest.signal]))) {
-        if (answer.canceled) throw new Failure(answer.cancel_reason || 'the watch has ended', CANCELED);
-        const all = (answer.events ?? []).map(({ type, kv }) => ({ ...entries([kv])[0], deleted: type === 'DELETE' }));
-        revision = all.length ? all.at(-1).revision + 1 : revision;
-        yield all;
-      }
-      await wait(1000);
-    } catch (error) {
-      if (!rest.signal.aborted) throw error;
-    } finally {
-      document.removeEventListener('visibilitychange', hide);
-    }
-  }
+// Watches key ranges from a revision (0: now) and yields arrays of events. An empty array means that the watch was
+// created. The watch pauses while the tab is hidden, because all tabs share the browser's six connections to a member.
+async function* watchEvents(ranges, revision, signal) {
+	while (!signal.aborted) {
+		if (document.hidden) {
+			await new Promise((resolve) => {
+				document.addEventListener('visibilitychange', resolve, { once: true, signal });
+				signal.addEventListener('abort', resolve);
+			});
+			continue;
+		}
+		const pause = new AbortController(),
+			pauseIfHidden = () => document.hidden && pause.abort();
+		document.addEventListener('visibilitychange', pauseIfHidden);
+		try {
+			const requests = ranges.map(([key, end]) => ({
+				create_request: { key: btoa(key), range_end: btoa(end), start_revision: String(revision) },
+			}));
+			for await (const response of stream('watch', requests, AbortSignal.any([signal, pause.signal]))) {
+				if (response.canceled) throw new ApiError(response.cancel_reason || 'the watch was canceled', CANCELED);
+				const events = (response.events ?? []).map(({ type, kv }) => ({
+					...decodeEntries([kv])[0],
+					deleted: type === 'DELETE',
+				}));
+				revision = events.length ? events.at(-1).revision + 1 : revision;
+				yield events;
+			}
+			await sleep(1000);
+		} catch (error) {
+			if (!pause.signal.aborted) throw error;
+		} finally {
+			document.removeEventListener('visibilitychange', pauseIfHidden);
+		}
+	}
 }
-const wait = (milliseconds) =>
-  new Promise((resolve) => {
-    setTimeout(resolve, milliseconds);
-  });
+const sleep = (milliseconds) =>
+	new Promise((resolve) => {
+		setTimeout(resolve, milliseconds);
+	});
 
-// Lists the changes below a prefix with `put`, and passes them on to the tree. `close` leaves the list on a phone.
-function follow(prefix, allowed, signal, changed, close, put) {
-  const leave = new AbortController(),
-    events = [];
-  let total = 0,
-    heavy = 0,
-    since = Date.now(),
-    drawn = 0,
-    state = 'Asking…',
-    failure = '';
-  signal.addEventListener('abort', () => leave.abort());
-  const draw = () => {
-    drawn = 0;
-    if (leave.signal.aborted) return;
-    put([
-      h(
-        'header',
-        {},
-        h('button', { class: 'quiet back', 'aria-label': 'Back to the keys', onclick: close }, '←'),
-        h('h1', {}, 'Changes'),
-        h(
-          'p',
-          { class: 'soft' },
-          prefix ? [h('code', {}, keyText(prefix)), ' and below, '] : '',
-          total ? `${many(total, 'change')} in ${span((Date.now() - since) / 1000)}` : state,
-        ),
-      ),
-      failure && h('p', { class: 'wrong', role: 'alert' }, failure),
-      h(
-        'ol',
-        { class: 'feed' },
-        events.map((event) =>
-          h(
-            'li',
-            { class: event.deleted ? 'gone' : '' },
-            h('span', { class: 'revision' }, count(event.revision)),
-            h(
-              'span',
-              { class: 'sign' },
-              event.deleted ? 'deleted' : event.version === 1 ? 'new' : event.times > 1 ? `put ×${event.times}` : 'put',
-            ),
-            h('a', { href: `#/keys/${toAddress(event.key)}` }, keyText(event.key)),
-            h(
-              'span',
-              { class: 'soft' },
-              event.deleted ? '' : (textOf(event.value.slice(0, 80)) ?? size(event.value.length)),
-            ),
-          ),
-        ),
-      ),
-    ]);
-  };
-  const take = (some) => {
-    total += some.length;
-    heavy += some.reduce((sum, event) => sum + event.key.length + event.value.length, 0);
-    if (heavy / Math.max(1, (Date.now() - since) / 1000) > FLOOD)
-      throw new Error('Too many changes to follow: search for a prefix to see its own.');
-    for (const event of some.slice(-FEED)) {
-      const again = events[0]?.key === event.key && !event.deleted && !events[0].deleted;
-      event.times = again ? events.shift().times + 1 : 1;
-      events.unshift(event);
-    }
-    events.length = Math.min(events.length, FEED);
-    some.forEach(changed);
-    drawn ||= setTimeout(draw, 100);
-  };
-  (async () => {
-    const ranges = prefix || !allowed.length ? [[prefix || '\0', prefix ? prefixEnd(prefix) : '\0']] : allowed;
-    let next = 0;
-    while (!leave.signal.aborted) {
-      try {
-        for await (const some of changes(ranges, next, leave.signal)) {
-          if (some.length) {
-            next = some.at(-1).revision + 1;
-            take(some);
-          } else {
-            state = 'Waiting for changes…';
-            failure = '';
-            draw();
-          }
-        }
-      } catch (error) {
-        if (leave.signal.aborted) return;
-        failure = error.message;
-        draw();
-        if (error.code !== UNREACHABLE) {
-          if (!error.code || !next) return;
-          next = 0; // what came meanwhile is compacted
-        }
-        await wait(2000);
-      }
-    }
-  })();
-  return { leave, draw };
-}
-
-// --- one key -------------------------------------------------------------------------------------
-
-function showKey(side, key, signal) {
-  const leave = new AbortController(),
-    facts = h('div'),
-    content = h('div');
-  signal.addEventListener('abort', () => leave.abort());
-  side.replaceChildren(facts, content);
-  let now,
-    form = null,
-    tab = 'value',
-    past = null,
-    newer = false,
-    lease = null,
-    made = {},
-    touched = false,
-    failure = '';
-
-  async function load() {
-    try {
-      const found = await range({ key });
-      failure = '';
-      take(found.kvs[0]);
-      keepUp(found.revision + 1);
-    } catch (error) {
-      failure = error.message;
-      draw();
-      await wait(2000);
-      if (error.code === UNREACHABLE && !leave.signal.aborted) load();
-    }
-  }
-
-  function take(entry) {
-    now = entry ?? null;
-    newer = past !== null;
-    taken();
-  }
-  const taken = paced(() => {
-    if (now)
-      translate([now]).then(
-        (some) => some && draw(),
-        () => {},
-      );
-    countDown();
-    date();
-    draw();
-  });
-
-  // Asks when the key was changed, and by whom.
-  async function date() {
-    const { revisions } = await call('insight/history', { key: btoa(key), limit: 1, keys_only: true }).catch(
-      () => ({}),
-    );
-    const [last] = revisions ?? [];
-    made = last ? { ...last, revision: Number(last.event.kv.mod_revision) } : {};
-    drawFacts();
-  }
-
-  async function keepUp(revision) {
-    try {
-      for await (const events of changes([[key, '']], revision, leave.signal)) {
-        const last = events.at(-1);
-        if (!last) continue;
-        touched = true;
-        setTimeout(() => {
-          touched = false;
-          drawFacts();
-        }, 900);
-        take(last.deleted ? null : last);
-      }
-    } catch {
-      /* the value stays as it was seen last; the bar says when the member is gone */
-    }
-    await wait(2000);
-    if (!leave.signal.aborted) load();
-  }
-
-  async function countDown() {
-    lease = null;
-    if (!now || now.lease === '0') return;
-    const { TTL, grantedTTL } = await call('lease/timetolive', { ID: now.lease }).catch(() => ({}));
-    lease = { end: Date.now() + 1000 * Number(TTL ?? 0), granted: Number(grantedTTL ?? 0) };
-    drawFacts();
-  }
-  const ticking = setInterval(() => {
-    if (document.hidden) return;
-    if (lease && lease.end - Date.now() < 1000) countDown();
-    else drawFacts();
-  }, 1000);
-  leave.signal.addEventListener('abort', () => clearInterval(ticking));
-
-  async function remember() {
-    try {
-      const { revisions = [], more } = await call('insight/history', { key: btoa(key), limit: 50 });
-      past = {
-        more,
-        list: revisions.map(({ event, time, user }) => ({
-          ...entries([event.kv])[0],
-          deleted: event.type === 'DELETE',
-          time: Number(time ?? 0),
-          user,
-        })),
-      };
-      newer = false;
-      await translate(past.list).catch(() => {});
-    } catch (error) {
-      past = { list: [], failure: error.message };
-    }
-    draw();
-  }
-
-  const edit = () =>
-    mayChange(key) &&
-    (now === null || (now && isText(now))) &&
-    change(key, now, (put) => {
-      if (put) note('Saved.');
-    });
-  const remove = () =>
-    ask({
-      title: 'Delete this key?',
-      danger: true,
-      yes: 'Delete',
-      text: [
-        h('p', {}, h('code', {}, keyText(key))),
-        'Watchers see it go. Until the history is compacted, its value can be read at earlier revisions.',
-      ],
-      act: async () => {
-        const other = await guarded(key, now.revision, deleting({ key }));
-        if (other?.now)
-          throw new Error(
-            `It was changed at revision ${count(other.now.revision)}, after what is shown here. Look at it again first.`,
-          );
-      },
-    }).then((gone) => gone && note('Deleted.'));
-
-  function drawFacts() {
-    if (leave.signal.aborted) return; // another key is shown by now
-    show(
-      facts,
-      h(
-        'header',
-        {},
-        h('a', { class: 'back', href: '#/keys', 'aria-label': 'Back to the keys' }, '←'),
-        path(key),
-        now &&
-          h(
-            'div',
-            { class: 'acts' },
-            mayChange(key) && isText(now) && h('button', { onclick: edit, title: 'Edit (e)' }, 'Edit'),
-            h('button', { class: 'quiet', onclick: () => copy(now.value) }, 'Copy'),
-            mayChange(key) && h('button', { class: 'quiet risky', onclick: remove }, 'Delete'),
-          ),
-      ),
-      failure && h('p', { class: 'wrong', role: 'alert' }, failure),
-      now === undefined && !failure && h('p', { class: 'waiting' }, 'Asking…'),
-      now === null &&
-        h(
-          'p',
-          { class: 'empty' },
-          'This key is not there. ',
-          mayChange(key) && h('button', { onclick: edit }, 'Create it'),
-        ),
-      now &&
-        h(
-          'dl',
-          { class: `facts ${touched ? 'touched' : ''}` },
-          [
-            // The answer may be about a change that is not shown yet.
-            made.revision === now.revision &&
-              made.time > 0 && ['changed', `${ago(made.time)}${made.user ? ` by ${made.user}` : ''}`],
-            made.revision === now.revision && made.create_time > 0 && ['created', ago(made.create_time)],
-            ['revision', count(now.revision)],
-            ['version', count(now.version)],
-            ['size', size(now.value.length)],
-            now.lease !== '0' && [
-              'lease',
-              [
-                h('a', { href: `#/leases/${hex(now.lease)}` }, hex(now.lease)),
-                lease && ` ends in ${span((lease.end - Date.now()) / 1000)}`,
-              ],
-            ],
-          ]
-            .filter(Boolean)
-            .map(([name, value]) => h('div', {}, h('dt', {}, name), h('dd', {}, value))),
-        ),
-    );
-  }
-
-  function draw() {
-    drawFacts();
-    if (leave.signal.aborted) return;
-    const tabs = [
-      ['value', 'Value'],
-      ['history', 'History'],
-    ];
-    show(
-      content,
-      now !== undefined &&
-        h(
-          'div',
-          { class: 'tabs' },
-          h(
-            'div',
-            { role: 'tablist', 'aria-label': 'What to show' },
-            tabs.map(([name, title]) =>
-              h(
-                'button',
-                {
-                  role: 'tab',
-                  'aria-selected': String(tab === name),
-                  onclick: () => {
-                    tab = name;
-                    if (tab === 'history') remember();
-                    draw();
-                  },
-                },
-                title,
-              ),
-            ),
-          ),
-          tab === 'value' && now && styles(),
-        ),
-      tab === 'value' && now && value(),
-      tab === 'history' && newer && h('p', {}, h('button', { onclick: remember }, 'It has changed: show the newest')),
-      tab === 'history' && (past ? history(past, key, now) : h('p', { class: 'waiting' }, 'Asking…')),
-    );
-  }
-
-  function styles() {
-    const all = forms(now);
-    return h(
-      'span',
-      { class: 'styles' },
-      all.map(([name], place) =>
-        h(
-          'button',
-          {
-            class: 'quiet',
-            'aria-pressed': String(form ? form === name : place === 0),
-            onclick: () => {
-              form = name;
-              draw();
-            },
-          },
-          name,
-        ),
-      ),
-    );
-  }
-
-  function value() {
-    const all = forms(now),
-      [name, write] = all.find(([each]) => each === form) ?? all[0];
-    return now.value === ''
-      ? h('p', { class: 'empty' }, 'The value is empty.')
-      : h('pre', { class: 'value', tabindex: 0, 'aria-label': 'Value' }, shown(name, write()));
-  }
-
-  draw();
-  load();
-  return { leave, edit };
+// Watches a prefix, renders the events with `renderFeed`, and passes each to `onEvent`. `onClose` is the back button on
+// phones.
+function startFeed(prefix, readableRanges, signal, onEvent, onClose, renderFeed) {
+	const controller = new AbortController(),
+		events = [];
+	let total = 0,
+		totalBytes = 0,
+		startedAt = Date.now(),
+		drawTimer = 0,
+		state = 'Loading…',
+		errorMessage = '';
+	signal.addEventListener('abort', () => controller.abort());
+	const draw = () => {
+		drawTimer = 0;
+		if (controller.signal.aborted) return;
+		renderFeed([
+			h(
+				'header',
+				{},
+				h('button', { class: 'quiet back', 'aria-label': 'Back to keys', onclick: onClose }, '←'),
+				h('h1', {}, 'Changes'),
+				h(
+					'p',
+					{ class: 'muted' },
+					prefix ? ['Prefix ', h('code', {}, formatKey(prefix)), ': '] : '',
+					total ? `${pluralize(total, 'change')} in ${formatDuration((Date.now() - startedAt) / 1000)}` : state,
+				),
+			),
+			errorMessage && h('p', { class: 'error', role: 'alert' }, errorMessage),
+			h(
+				'ol',
+				{ class: 'feed' },
+				events.map((event) =>
+					h(
+						'li',
+						{ class: event.deleted ? 'deleted' : '' },
+						h('span', { class: 'revision' }, formatCount(event.revision)),
+						h(
+							'span',
+							{ class: 'event-type' },
+							event.deleted
+								? 'deleted'
+								: event.version === 1
+									? 'new'
+									: event.repeats > 1
+										? `put ×${event.repeats}`
+										: 'put',
+						),
+						h('a', { href: `#/keys/${encodePath(event.key)}` }, formatKey(event.key)),
+						h(
+							'span',
+							{ class: 'muted' },
+							event.deleted ? '' : (decodeText(event.value.slice(0, 80)) ?? formatBytes(event.value.length)),
+						),
+					),
+				),
+			),
+		]);
+	};
+	const addEvents = (batch) => {
+		total += batch.length;
+		totalBytes += batch.reduce((sum, event) => sum + event.key.length + event.value.length, 0);
+		if (totalBytes / Math.max(1, (Date.now() - startedAt) / 1000) > MAX_FEED_BYTES_PER_S)
+			throw new Error('Too many changes to display. Search for a prefix to watch fewer keys.');
+		for (const event of batch.slice(-MAX_FEED_EVENTS)) {
+			const isRepeat = events[0]?.key === event.key && !event.deleted && !events[0].deleted;
+			event.repeats = isRepeat ? events.shift().repeats + 1 : 1;
+			events.unshift(event);
+		}
+		events.length = Math.min(events.length, MAX_FEED_EVENTS);
+		batch.forEach(onEvent);
+		drawTimer ||= setTimeout(draw, 100);
+	};
+	(async () => {
+		const ranges =
+			prefix || !readableRanges.length ? [[prefix || '\0', prefix ? prefixEnd(prefix) : '\0']] : readableRanges;
+		let nextRevision = 0;
+		while (!controller.signal.aborted) {
+			try {
+				for await (const batch of watchEvents(ranges, nextRevision, controller.signal)) {
+					if (batch.length) {
+						nextRevision = batch.at(-1).revision + 1;
+						addEvents(batch);
+					} else {
+						state = 'Watching for changes…';
+						errorMessage = '';
+						draw();
+					}
+				}
+			} catch (error) {
+				if (controller.signal.aborted) return;
+				errorMessage = error.message;
+				draw();
+				if (error.code !== UNREACHABLE) {
+					if (!error.code || !nextRevision) return;
+					nextRevision = 0; // the missed revisions were compacted
+				}
+				await sleep(2000);
+			}
+		}
+	})();
+	return { controller, draw };
 }
 
-const path = (key) => {
-  const parts = keyText(key).split(/(?<=.\/)/);
-  return h(
-    'h1',
-    { class: 'path' },
-    parts.map((part, place) => h('span', { class: place === parts.length - 1 ? 'last' : '' }, part, h('wbr'))),
-  );
+// --- Key details ---------------------------------------------------------------------------------
+
+function showKey(detailPane, key, signal) {
+	const controller = new AbortController(),
+		metadataPane = h('div'),
+		content = h('div');
+	signal.addEventListener('abort', () => controller.abort());
+	detailPane.replaceChildren(metadataPane, content);
+	let current,
+		selectedFormat = null,
+		tab = 'value',
+		keyHistory = null,
+		isHistoryStale = false,
+		lease = null,
+		lastChange = {},
+		isHighlighted = false,
+		errorMessage = '';
+
+	async function load() {
+		try {
+			const result = await range({ key });
+			errorMessage = '';
+			setEntry(result.kvs[0]);
+			watchKey(result.revision + 1);
+		} catch (error) {
+			errorMessage = error.message;
+			draw();
+			await sleep(2000);
+			if (isTransient(error) && !controller.signal.aborted) load();
+		}
+	}
+
+	function setEntry(entry) {
+		current = entry ?? null;
+		isHistoryStale = keyHistory !== null;
+		refresh();
+	}
+	const refresh = throttle(() => {
+		if (current)
+			loadYaml([current]).then(
+				(converted) => converted && draw(),
+				() => {},
+			);
+		loadLease();
+		loadLastChange();
+		draw();
+	});
+
+	// Loads when the key was last modified, and by which user.
+	async function loadLastChange() {
+		const { revisions } = await call('insight/history', { key: btoa(key), limit: 1, keys_only: true }).catch(
+			() => ({}),
+		);
+		const [last] = revisions ?? [];
+		lastChange = last ? { ...last, revision: Number(last.event.kv.mod_revision) } : {};
+		drawMetadata();
+	}
+
+	async function watchKey(revision) {
+		try {
+			for await (const events of watchEvents([[key, '']], revision, controller.signal)) {
+				const last = events.at(-1);
+				if (!last) continue;
+				isHighlighted = true;
+				setTimeout(() => {
+					isHighlighted = false;
+					drawMetadata();
+				}, 900);
+				setEntry(last.deleted ? null : last);
+			}
+		} catch {
+			/* keep the last value; the navigation bar reports an unreachable member */
+		}
+		await sleep(2000);
+		if (!controller.signal.aborted) load();
+	}
+
+	async function loadLease() {
+		lease = null;
+		if (!current || current.lease === '0') return;
+		const { TTL, grantedTTL } = await call('lease/timetolive', { ID: current.lease }).catch(() => ({}));
+		lease = { expiresAt: Date.now() + 1000 * Number(TTL ?? 0), granted: Number(grantedTTL ?? 0) };
+		drawMetadata();
+	}
+	const ticker = setInterval(() => {
+		if (document.hidden) return;
+		if (lease && lease.expiresAt - Date.now() < 1000) loadLease();
+		else drawMetadata();
+	}, 1000);
+	controller.signal.addEventListener('abort', () => clearInterval(ticker));
+
+	async function loadHistory() {
+		try {
+			const { revisions = [], more } = await call('insight/history', { key: btoa(key), limit: 50 });
+			keyHistory = {
+				more,
+				list: revisions.map(({ event, time, user }) => ({
+					...decodeEntries([event.kv])[0],
+					deleted: event.type === 'DELETE',
+					time: Number(time ?? 0),
+					user,
+				})),
+			};
+			isHistoryStale = false;
+			await loadYaml(keyHistory.list).catch(() => {});
+		} catch (error) {
+			keyHistory = { list: [], errorMessage: error.message };
+		}
+		draw();
+	}
+
+	const edit = () =>
+		canEdit(key) &&
+		(current === null || (current && isText(current))) &&
+		editValue(key, current, (saved) => {
+			if (saved) showToast('Saved.');
+		});
+	const remove = () =>
+		showDialog({
+			title: 'Delete this key?',
+			danger: true,
+			submitLabel: 'Delete',
+			text: [
+				h('p', {}, h('code', {}, formatKey(key))),
+				'Watchers receive a delete event. Earlier revisions remain readable until they are compacted.',
+			],
+			onSubmit: async () => {
+				const conflict = await compareAndSwap(key, current.revision, deleteOp({ key }));
+				if (conflict?.current)
+					throw new Error(
+						`The key was modified at revision ${formatCount(conflict.current.revision)}. Review the new value before you delete it.`,
+					);
+			},
+		}).then((deleted) => deleted && showToast('Deleted.'));
+
+	function drawMetadata() {
+		if (controller.signal.aborted) return; // the user has opened another key
+		render(
+			metadataPane,
+			h(
+				'header',
+				{},
+				h('a', { class: 'back', href: '#/keys', 'aria-label': 'Back to keys' }, '←'),
+				renderKeyPath(key),
+				current &&
+					h(
+						'div',
+						{ class: 'actions' },
+						canEdit(key) && isText(current) && h('button', { onclick: edit, title: 'Edit (e)' }, 'Edit'),
+						h('button', { class: 'quiet', onclick: () => copyToClipboard(current.value) }, 'Copy'),
+						canEdit(key) && h('button', { class: 'quiet destructive', onclick: remove }, 'Delete'),
+					),
+			),
+			errorMessage && h('p', { class: 'error', role: 'alert' }, errorMessage),
+			current === undefined && !errorMessage && h('p', { class: 'loading' }, 'Loading…'),
+			current === null &&
+				h(
+					'p',
+					{ class: 'empty' },
+					'This key does not exist. ',
+					canEdit(key) && h('button', { onclick: edit }, 'Create it'),
+				),
+			current &&
+				h(
+					'dl',
+					{ class: `metadata ${isHighlighted ? 'changed' : ''}` },
+					[
+						// The metadata may belong to a revision that is not displayed yet.
+						lastChange.revision === current.revision &&
+							lastChange.time > 0 && [
+								'modified',
+								`${formatAge(lastChange.time)}${lastChange.user ? ` by ${lastChange.user}` : ''}`,
+							],
+						lastChange.revision === current.revision &&
+							lastChange.create_time > 0 && ['created', formatAge(lastChange.create_time)],
+						['mod revision', formatCount(current.revision)],
+						['version', formatCount(current.version)],
+						['size', formatBytes(current.value.length)],
+						current.lease !== '0' && [
+							'lease',
+							[
+								h('a', { href: `#/leases/${formatId(current.lease)}` }, formatId(current.lease)),
+								lease && ` expires in ${formatDuration((lease.expiresAt - Date.now()) / 1000)}`,
+							],
+						],
+					]
+						.filter(Boolean)
+						.map(([name, text]) => h('div', {}, h('dt', {}, name), h('dd', {}, text))),
+				),
+		);
+	}
+
+	function draw() {
+		drawMetadata();
+		if (controller.signal.aborted) return;
+		const tabs = [
+			['value', 'Value'],
+			['history', 'History'],
+		];
+		render(
+			content,
+			current !== undefined &&
+				h(
+					'div',
+					{ class: 'tabs' },
+					h(
+						'div',
+						{ role: 'tablist', 'aria-label': 'Key details' },
+						tabs.map(([name, title]) =>
+							h(
+								'button',
+								{
+									role: 'tab',
+									'aria-selected': String(tab === name),
+									onclick: () => {
+										tab = name;
+										if (tab === 'history') loadHistory();
+										draw();
+									},
+								},
+								title,
+							),
+						),
+					),
+					tab === 'value' && current && renderFormats(),
+				),
+			tab === 'value' && current && renderValue(),
+			tab === 'history' && isHistoryStale && h('p', {}, h('button', { onclick: loadHistory }, 'Load newer revisions')),
+			tab === 'history' &&
+				(keyHistory ? renderHistory(keyHistory, key, current) : h('p', { class: 'loading' }, 'Loading…')),
+		);
+	}
+
+	function renderFormats() {
+		const formats = formatsOf(current);
+		return h(
+			'span',
+			{ class: 'formats' },
+			formats.map(([name], index) =>
+				h(
+					'button',
+					{
+						class: 'quiet',
+						'aria-pressed': String(selectedFormat ? selectedFormat === name : index === 0),
+						onclick: () => {
+							selectedFormat = name;
+							draw();
+						},
+					},
+					name,
+				),
+			),
+		);
+	}
+
+	function renderValue() {
+		const formats = formatsOf(current),
+			[name, format] = formats.find(([each]) => each === selectedFormat) ?? formats[0];
+		return current.value === ''
+			? h('p', { class: 'empty' }, 'The value is empty.')
+			: h('pre', { class: 'value', tabindex: 0, 'aria-label': 'Value' }, renderText(name, format()));
+	}
+
+	draw();
+	load();
+	return { controller, edit };
+}
+
+const renderKeyPath = (key) => {
+	const parts = formatKey(key).split(/(?<=.\/)/);
+	return h(
+		'h1',
+		{ class: 'path' },
+		parts.map((part, index) => h('span', { class: index === parts.length - 1 ? 'last' : '' }, part, h('wbr'))),
+	);
 };
 
-async function copy(value) {
-  try {
-    await navigator.clipboard.writeText(textOf(value) ?? btoa(value));
-    note('Copied.');
-  } catch {
-    note('The browser allows copying only with TLS, or on localhost.', 'bad');
-  }
+async function copyToClipboard(value) {
+	try {
+		await navigator.clipboard.writeText(decodeText(value) ?? btoa(value));
+		showToast('Copied.');
+	} catch {
+		showToast('Cannot copy: the browser allows clipboard access only over HTTPS or on localhost.', 'bad');
+	}
 }
 
-const isText = (entry) => forms(entry).some(([name]) => name === 'Text');
+const isText = (entry) => formatsOf(entry).some(([name]) => name === 'Text');
 
-// Edits a value. It is only put if the key is still as it was seen.
-function change(key, seen, done) {
-  const text = textOf(seen?.value ?? ''),
-    field = editable(text);
-  let revision = seen?.revision ?? 0,
-    broken = null;
-  const lease = seen && seen.lease !== '0';
-  ask({
-    title: seen ? 'Edit the value' : 'Create the key',
-    yes: 'Put',
-    text: [h('p', {}, h('code', {}, keyText(key))), lease && 'It stays with its lease.'].filter(Boolean),
-    fields: [{ name: 'value', label: 'Value', type: 'textarea', value: field.shown }],
-    act: async ({ value }) => {
-      const wrong = value !== broken && notJson(text) === null && notJson(value);
-      if (wrong) {
-        broken = value;
-        throw new Error(`This is not JSON any more: ${wrong}. Put again to save it all the same.`);
-      }
-      const bytes = toBytes(field.restore(value));
-      const other = await guarded(
-        key,
-        revision,
-        putting({ key, value: bytes, ...(lease ? { ignore_lease: true } : {}) }),
-      );
-      if (!other) return;
-      revision = other.now?.revision ?? 0;
-      throw new Error(
-        other.now
-          ? `Meanwhile it was changed to: ${(textOf(other.now.value) ?? 'bytes').slice(0, 200)}. Put again to replace that.`
-          : 'Meanwhile it was deleted. Put again to create it anew.',
-      );
-    },
-  }).then((put) => {
-    if (put) beat();
-    done(put);
-  });
+// Shows the value editor. The put is a compare-and-swap against the revision of `original`.
+function editValue(key, original, onDone) {
+	const text = decodeText(original?.value ?? ''),
+		field = prepareEdit(text);
+	let revision = original?.revision ?? 0,
+		confirmedInvalid = null;
+	const hasLease = original && original.lease !== '0';
+	showDialog({
+		title: original ? 'Edit value' : 'Create key',
+		submitLabel: 'Put',
+		text: [h('p', {}, h('code', {}, formatKey(key))), hasLease && 'The key stays attached to its lease.'].filter(
+			Boolean,
+		),
+		fields: [{ name: 'value', label: 'Value', type: 'textarea', value: field.text }],
+		onSubmit: async ({ value }) => {
+			const jsonError = value !== confirmedInvalid && jsonErrorOf(text) === null && jsonErrorOf(value);
+			if (jsonError) {
+				confirmedInvalid = value;
+				throw new Error(`The value is no longer valid JSON: ${jsonError}. Click Put again to save it anyway.`);
+			}
+			const bytes = toBytes(field.restore(value));
+			const conflict = await compareAndSwap(
+				key,
+				revision,
+				putOp({ key, value: bytes, ...(hasLease ? { ignore_lease: true } : {}) }),
+			);
+			if (!conflict) return;
+			revision = conflict.current?.revision ?? 0;
+			throw new Error(
+				conflict.current
+					? `Another client changed the value to: ${(decodeText(conflict.current.value) ?? '(binary data)').slice(0, 200)}. Click Put again to overwrite it.`
+					: 'Another client deleted the key. Click Put again to recreate it.',
+			);
+		},
+	}).then((saved) => {
+		if (saved) pollStatus();
+		onDone(saved);
+	});
 }
 
-function history({ list, more, failure }, key, now) {
-  if (failure) return h('p', { class: 'empty' }, failure);
-  if (!list.length) return h('p', { class: 'empty' }, 'No revision of this key is left.');
-  return h(
-    'ol',
-    { class: 'history' },
-    list.map((entry, place) => {
-      const before = list[place + 1];
-      const first = entry.deleted || !before || before.deleted;
-      return h(
-        'li',
-        {},
-        h(
-          'p',
-          {},
-          h('strong', {}, count(entry.revision)),
-          ' ',
-          h(
-            'span',
-            { class: 'soft' },
-            entry.deleted ? 'deleted' : entry.version === 1 ? 'created' : `version ${count(entry.version)}`,
-            entry.user && ` by ${entry.user}`,
-            entry.time > 0 && `, ${ago(entry.time)}`,
-          ),
-          !entry.deleted &&
-            entry.revision !== now?.revision &&
-            mayChange(key) &&
-            h('button', { class: 'quiet', onclick: () => back(key, entry, now) }, 'Put this back'),
-        ),
-        entry.deleted
-          ? null
-          : first
-            ? h('pre', { class: 'value', tabindex: 0 }, best(entry).slice(0, 4000))
-            : shownDifference(best(before), best(entry)),
-      );
-    }),
-    more && h('li', { class: 'soft' }, 'There are older revisions.'),
-  );
+function renderHistory({ list, more, errorMessage }, key, current) {
+	if (errorMessage) return h('p', { class: 'empty' }, errorMessage);
+	if (!list.length)
+		return h('p', { class: 'empty' }, 'No revisions found: the key never existed, or its history was compacted.');
+	return h(
+		'ol',
+		{ class: 'history' },
+		list.map((entry, index) => {
+			const previous = list[index + 1];
+			const hasNoPrevious = entry.deleted || !previous || previous.deleted;
+			return h(
+				'li',
+				{},
+				h(
+					'p',
+					{},
+					h('strong', {}, formatCount(entry.revision)),
+					' ',
+					h(
+						'span',
+						{ class: 'muted' },
+						entry.deleted ? 'deleted' : entry.version === 1 ? 'created' : `version ${formatCount(entry.version)}`,
+						entry.user && ` by ${entry.user}`,
+						entry.time > 0 && `, ${formatAge(entry.time)}`,
+					),
+					!entry.deleted &&
+						entry.revision !== current?.revision &&
+						canEdit(key) &&
+						h('button', { class: 'quiet', onclick: () => restoreRevision(key, entry, current) }, 'Restore'),
+				),
+				entry.deleted
+					? null
+					: hasNoPrevious
+						? h('pre', { class: 'value', tabindex: 0 }, formatValue(entry).slice(0, 4000))
+						: renderDiff(formatValue(previous), formatValue(entry)),
+			);
+		}),
+		more && h('li', { class: 'muted' }, 'Older revisions are not shown.'),
+	);
 }
 
-const back = (key, entry, now) =>
-  ask({
-    title: `Put back what it was at revision ${count(entry.revision)}?`,
-    yes: 'Put it back',
-    text: now
-      ? ['This changes the present value so:', shownDifference(best(now), best(entry))]
-      : 'The key is created again.',
-    act: async () => {
-      if (
-        await guarded(
-          key,
-          now?.revision ?? 0,
-          putting({ key, value: entry.value, ...(now && now.lease !== '0' ? { ignore_lease: true } : {}) }),
-        )
-      )
-        throw new Error('It has been changed since. Look at it again first.');
-    },
-  }).then((put) => put && note('Put back.'));
+const restoreRevision = (key, entry, current) =>
+	showDialog({
+		title: `Restore the value of revision ${formatCount(entry.revision)}?`,
+		submitLabel: 'Restore',
+		text: current
+			? ['The current value changes as follows:', renderDiff(formatValue(current), formatValue(entry))]
+			: 'The key is recreated.',
+		onSubmit: async () => {
+			if (
+				await compareAndSwap(
+					key,
+					current?.revision ?? 0,
+					putOp({ key, value: entry.value, ...(current && current.lease !== '0' ? { ignore_lease: true } : {}) }),
+				)
+			)
+				throw new Error('Another client modified the key. Review the new value before you restore.');
+		},
+	}).then((saved) => saved && showToast('Restored.'));

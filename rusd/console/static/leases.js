@@ -1,134 +1,148 @@
-// The Leases page: each lease with the time left and the keys that end with it.
+// The Leases page: each lease with its remaining TTL and its attached keys.
 
-import { call, DENIED } from './api.js';
-import { ask, note } from './dialogs.js';
-import { h, show } from './dom.js';
-import { count, hex, keyText, many, span, toAddress } from './format.js';
-import { learn, mayWrite } from './permissions.js';
+import { call, PERMISSION_DENIED } from './api.js';
+import { showDialog, showToast } from './dialogs.js';
+import { h, render } from './dom.js';
+import { formatCount, formatId, formatKey, pluralize, formatDuration, encodePath } from './format.js';
+import { loadPermissions, canWrite } from './permissions.js';
+import { hasNoLeader } from './status.js';
 
-const PAGE = 50;
+const PAGE_SIZE = 50;
 
-export function mount(page, signal, rest) {
-  let ids = null,
-    seen = PAGE,
-    details = new Map(),
-    failure = '',
-    hidden = false,
-    wanted = rest;
-  const asked = (id) =>
-    call('lease/timetolive', { ID: id, keys: true }).then((answer) =>
-      details.set(id, {
-        end: Date.now() + 1000 * Number(answer.TTL ?? 0),
-        ttl: Number(answer.TTL ?? 0),
-        granted: Number(answer.grantedTTL ?? 0),
-        keys: (answer.keys ?? []).map(atob),
-      }),
-    );
+export function mount(page, signal, path) {
+	let ids = null,
+		limit = PAGE_SIZE,
+		details = new Map(),
+		errorMessage = '',
+		isDenied = false,
+		selectedId = path;
+	const loadLease = (id) =>
+		call('lease/timetolive', { ID: id, keys: true }).then((response) =>
+			details.set(id, {
+				expiresAt: Date.now() + 1000 * Number(response.TTL ?? 0),
+				ttl: Number(response.TTL ?? 0),
+				granted: Number(response.grantedTTL ?? 0),
+				keys: (response.keys ?? []).map(atob),
+			}),
+		);
 
-  async function load() {
-    try {
-      const { leases = [] } = await call('lease/leases');
-      ids = leases.map(({ ID }) => ID);
-      const first = ids.find((id) => hex(id) === wanted);
-      if (first) ids = [first, ...ids.filter((id) => id !== first)];
-      await Promise.all(ids.slice(0, seen).map(asked));
-      hidden = false;
-      failure = '';
-    } catch (error) {
-      hidden = error.code === DENIED;
-      failure = hidden ? '' : error.message;
-    }
-    draw();
-  }
+	async function load() {
+		if (hasNoLeader()) return; // the request would only time out, and occupy a connection until then
+		try {
+			const { leases = [] } = await call('lease/leases');
+			ids = leases.map(({ ID }) => ID);
+			const first = ids.find((id) => formatId(id) === selectedId);
+			if (first) ids = [first, ...ids.filter((id) => id !== first)];
+			await Promise.all(ids.slice(0, limit).map(loadLease));
+			isDenied = false;
+			errorMessage = '';
+		} catch (error) {
+			isDenied = error.code === PERMISSION_DENIED;
+			errorMessage = isDenied ? '' : error.message;
+		}
+		draw();
+	}
 
-  const revoke = (id, { keys }) =>
-    ask({
-      title: 'Revoke this lease?',
-      danger: true,
-      yes: keys.length ? `Revoke, and delete ${many(keys.length, 'key')}` : 'Revoke',
-      text: keys.length
-        ? `${many(keys.length, 'key')} ${keys.length === 1 ? 'ends' : 'end'} with it at once, and its owner has to begin anew.`
-        : 'No key hangs on it.',
-      act: () => call('lease/revoke', { ID: id }),
-    }).then((done) => {
-      if (done) note('The lease is revoked.');
-      load();
-    });
+	const revoke = (id, { keys }) =>
+		showDialog({
+			title: 'Revoke this lease?',
+			danger: true,
+			submitLabel: keys.length ? `Revoke, and delete ${pluralize(keys.length, 'key')}` : 'Revoke',
+			text: keys.length
+				? `This immediately deletes ${pluralize(keys.length, 'attached key')}. The client that holds the lease must request a new one.`
+				: 'No keys are attached to it.',
+			onSubmit: () => call('lease/revoke', { ID: id }),
+		}).then((revoked) => {
+			if (revoked) showToast('Lease revoked.');
+			load();
+		});
 
-  function draw() {
-    if (signal.aborted) return;
-    show(
-      page,
-      h('h1', { class: 'headline' }, ids ? (ids.length ? many(ids.length, 'lease') : 'No leases') : 'Leases'),
-      failure && h('p', { class: 'wrong', role: 'alert' }, failure),
-      hidden &&
-        h('p', { class: 'empty' }, 'Some leases have keys that you may not read: then only root may list them.'),
-      ids?.length === 0 &&
-        h(
-          'p',
-          { class: 'empty' },
-          'A lease lets keys end by themselves when their owner falls silent: services register with one, and locks hold one.',
-        ),
-      h(
-        'ul',
-        { class: 'leases' },
-        (ids ?? []).slice(0, seen).map((id) => {
-          const lease = details.get(id);
-          if (!lease || lease.ttl < 0)
-            return h(
-              'li',
-              { class: 'gone' },
-              h('code', {}, hex(id)),
-              h('span', { class: 'soft' }, lease ? 'ended' : 'asking…'),
-            );
-          const left = Math.max(0, (lease.end - Date.now()) / 1000);
-          return h(
-            'li',
-            { class: hex(id) === wanted ? 'chosen' : '' },
-            h('code', {}, hex(id)),
-            h(
-              'span',
-              { class: 'left' },
-              h('progress', { max: lease.granted, value: left, 'aria-label': 'Time left' }),
-              `${span(left)} of ${span(lease.granted)}`,
-            ),
-            h(
-              'span',
-              { class: 'held' },
-              lease.keys.slice(0, 5).map((key) => h('a', { href: `#/keys/${toAddress(key)}` }, keyText(key))),
-              lease.keys.length > 5 && h('span', { class: 'soft' }, `and ${count(lease.keys.length - 5)} more`),
-              !lease.keys.length && h('span', { class: 'soft' }, 'no keys'),
-            ),
-            lease.keys.every(mayWrite) &&
-              h('button', { class: 'quiet risky', onclick: () => revoke(id, lease) }, 'Revoke'),
-          );
-        }),
-      ),
-      ids?.length > seen &&
-        h(
-          'button',
-          {
-            onclick: () => {
-              seen += PAGE;
-              load();
-            },
-          },
-          `Show more of ${count(ids.length)}`,
-        ),
-    );
-  }
-  draw();
-  load();
-  learn().then(draw, () => {});
-  const timers = [
-    setInterval(() => !document.hidden && load(), 3000),
-    setInterval(() => !document.hidden && draw(), 500),
-  ];
-  signal.addEventListener('abort', () => timers.forEach(clearInterval));
-  return {
-    go: (id) => {
-      wanted = id;
-      load();
-    },
-  };
+	function draw() {
+		if (signal.aborted) return;
+		render(
+			page,
+			h('h1', { class: 'headline' }, ids ? (ids.length ? pluralize(ids.length, 'lease') : 'No leases') : 'Leases'),
+			errorMessage && h('p', { class: 'error', role: 'alert' }, errorMessage),
+			!ids &&
+				!isDenied &&
+				!errorMessage &&
+				h(
+					'p',
+					{ class: 'loading' },
+					hasNoLeader() ? 'Leases cannot be listed until the cluster has a leader.' : 'Loading…',
+				),
+			isDenied &&
+				h(
+					'p',
+					{ class: 'empty' },
+					'Permission denied: some leases have keys that you cannot read, so only root can list leases.',
+				),
+			ids?.length === 0 &&
+				h(
+					'p',
+					{ class: 'empty' },
+					'Keys that are attached to a lease are deleted when its client stops sending keep-alives. Locks and service discovery use leases.',
+				),
+			h(
+				'ul',
+				{ class: 'leases' },
+				(ids ?? []).slice(0, limit).map((id) => {
+					const lease = details.get(id);
+					if (!lease || lease.ttl < 0)
+						return h(
+							'li',
+							{ class: 'deleted' },
+							h('code', {}, formatId(id)),
+							h('span', { class: 'muted' }, lease ? 'expired' : 'Loading…'),
+						);
+					const remaining = Math.max(0, (lease.expiresAt - Date.now()) / 1000);
+					return h(
+						'li',
+						{ class: formatId(id) === selectedId ? 'selected' : '' },
+						h('code', {}, formatId(id)),
+						h(
+							'span',
+							{ class: 'ttl' },
+							h('progress', { max: lease.granted, value: remaining, 'aria-label': 'Remaining TTL' }),
+							`${formatDuration(remaining)} of ${formatDuration(lease.granted)}`,
+						),
+						h(
+							'span',
+							{ class: 'lease-keys' },
+							lease.keys.slice(0, 5).map((key) => h('a', { href: `#/keys/${encodePath(key)}` }, formatKey(key))),
+							lease.keys.length > 5 && h('span', { class: 'muted' }, `and ${formatCount(lease.keys.length - 5)} more`),
+							!lease.keys.length && h('span', { class: 'muted' }, 'no keys'),
+						),
+						lease.keys.every(canWrite) &&
+							h('button', { class: 'quiet destructive', onclick: () => revoke(id, lease) }, 'Revoke'),
+					);
+				}),
+			),
+			ids?.length > limit &&
+				h(
+					'button',
+					{
+						onclick: () => {
+							limit += PAGE_SIZE;
+							load();
+						},
+					},
+					`Show more of ${formatCount(ids.length)}`,
+				),
+		);
+	}
+	draw();
+	load();
+	loadPermissions().then(draw, () => {});
+	const timers = [
+		setInterval(() => !document.hidden && load(), 3000),
+		setInterval(() => !document.hidden && draw(), 500),
+	];
+	signal.addEventListener('abort', () => timers.forEach(clearInterval));
+	return {
+		navigate: (id) => {
+			selectedId = id;
+			load();
+		},
+	};
 }

@@ -1,53 +1,54 @@
-// One login for the consoles of all members. A browser keeps it for each address, so the page of another member asks
-// this one for its token: that is never in an address, a log or the history. Each checks that the other is a member's.
+// Hands the login over to another member's console. Session storage is per origin, so the new tab requests the token
+// from its opener with postMessage; it never appears in a URL, a log or the browser history. Both tabs check the
+// other's origin.
 
-import { call, keep, login } from './api.js';
+import { call, saveLogin, login } from './api.js';
 import { h } from './dom.js';
-import { consoleOf } from './status.js';
+import { consoleUrl } from './status.js';
 
-// Without a login there is nothing to hand over, and from HTTPS to HTTP none is.
-const shares = (url) => login.token && (location.protocol !== 'https:' || url.startsWith('https:'));
+// A token is never handed from HTTPS to HTTP.
+const canHandOver = (url) => login.token && (location.protocol !== 'https:' || url.startsWith('https:'));
 
-export const linkTo = (member, text, look = '') => {
-  const url = consoleOf(member);
-  const onclick = (event) => {
-    if (!shares(url)) return;
-    event.preventDefault();
-    visit(url);
-  };
-  return url && h('a', { class: `button ${look}`, href: url, onclick }, text);
+export const consoleLink = (member, text, className = '') => {
+	const url = consoleUrl(member);
+	const onclick = (event) => {
+		if (!canHandOver(url)) return;
+		event.preventDefault();
+		openConsole(url);
+	};
+	return url && h('a', { class: `button ${className}`, href: url, onclick }, text);
 };
 
-// Opens the console of another member: with this login in a tab of its own, and without one in this tab.
-export function visit(url) {
-  const { origin } = new URL(url),
-    tab = shares(url) ? open(`${url}?arrival`) : null;
-  if (!tab) {
-    location.href = url;
-    return;
-  }
-  addEventListener('message', function give(asked) {
-    if (asked.source !== tab || asked.origin !== origin) return;
-    removeEventListener('message', give);
-    tab.postMessage({ name: login.name, token: login.token }, origin);
-  });
+// Opens another member's console: in a new tab if there is a login to hand over, otherwise in this tab.
+export function openConsole(url) {
+	const { origin } = new URL(url),
+		tab = canHandOver(url) ? window.open(`${url}?arrival`) : null;
+	if (!tab) {
+		location.href = url;
+		return;
+	}
+	addEventListener('message', function sendLogin(event) {
+		if (event.source !== tab || event.origin !== origin) return;
+		removeEventListener('message', sendLogin);
+		tab.postMessage({ name: login.name, token: login.token }, origin);
+	});
 }
 
-// Takes the login of the page that has opened this one, if that is a member's, and goes on to the console.
-export function arrive() {
-  const from = window.opener,
-    goOn = () => location.replace(location.pathname),
-    late = setTimeout(goOn, from ? 10000 : 0);
-  window.opener = null; // no page that this tab shows later reaches the other
-  addEventListener('message', async ({ source, origin, data }) => {
-    if (source !== from) return;
-    Object.assign(login, { name: data.name, token: data.token });
-    clearTimeout(late);
-    const { members = [] } = await call('overview/members').catch(() => ({}));
-    const urls = members.flatMap(({ member }) => member.clientURLs ?? []);
-    // "null" is the origin of a page in a sandbox, and of the URL of a Unix socket.
-    if (origin !== 'null' && urls.some((url) => new URL(url).origin === origin)) keep();
-    goOn();
-  });
-  from?.postMessage('arrival', '*');
+// Accepts the opener's login if its origin is a member's client URL, then loads the console.
+export function receiveLogin() {
+	const opener = window.opener,
+		loadConsole = () => location.replace(location.pathname),
+		timeout = setTimeout(loadConsole, opener ? 10000 : 0);
+	window.opener = null; // later pages in this tab must not reach the opener
+	addEventListener('message', async ({ source, origin, data }) => {
+		if (source !== opener) return;
+		Object.assign(login, { name: data.name, token: data.token });
+		clearTimeout(timeout);
+		const { members = [] } = await call('overview/members').catch(() => ({}));
+		const urls = members.flatMap(({ member }) => member.clientURLs ?? []);
+		// "null" is the origin of a sandboxed page and of a Unix socket URL.
+		if (origin !== 'null' && urls.some((url) => new URL(url).origin === origin)) saveLogin();
+		loadConsole();
+	});
+	opener?.postMessage('arrival', '*');
 }

@@ -1,46 +1,47 @@
-// What the user may do, so that the page offers nothing that the member would refuse.
+// Tracks the user's permissions, so that the console offers no action that the member would reject.
 
 import { call, login } from './api.js';
 
-// `reads` and `writes` are ranges of keys, [first, end]. They count where `all` is false: for all users but root.
-export const rights = { all: !login.name, reads: [], writes: [] };
+// `reads` and `writes` are key ranges, [key, end]. They apply unless `isAdmin` is set: for root, or with auth disabled.
+export const permissions = { isAdmin: !login.name, reads: [], writes: [] };
 
-// Asks for the rights anew: each user may see its own roles. A page does so when it is opened.
-export async function learn() {
-  const { enabled = false } = await call('auth/status');
-  if (enabled && !login.name) await call('maintenance/status'); // any user may ask this: so a login is asked for
-  const { roles = [] } = enabled ? await call('auth/user/get', { name: login.name }) : {};
-  const found = { all: !enabled || roles.includes('root'), reads: [], writes: [] };
-  for (const role of found.all ? [] : roles) {
-    const { perm = [] } = await call('auth/role/get', { role });
-    for (const { permType = 'READ', key, range_end: end } of perm) {
-      const range = [atob(key ?? '') || '\0', atob(end ?? '')];
-      if (permType !== 'WRITE') found.reads.push(range);
-      if (permType !== 'READ') found.writes.push(range);
-    }
-  }
-  found.reads = apart(found.reads);
-  return Object.assign(rights, found);
+// Reloads the permissions; every user may read its own roles. Pages call this when they are mounted.
+export async function loadPermissions() {
+	const { enabled = false } = await call('auth/status');
+	if (enabled && !login.name) await call('maintenance/status'); // open to any user; triggers the login dialog
+	const { roles = [] } = enabled ? await call('auth/user/get', { name: login.name }) : {};
+	const loaded = { isAdmin: !enabled || roles.includes('root'), reads: [], writes: [] };
+	for (const role of loaded.isAdmin ? [] : roles) {
+		const { perm = [] } = await call('auth/role/get', { role });
+		for (const { permType = 'READ', key, range_end: end } of perm) {
+			const range = [atob(key ?? '') || '\0', atob(end ?? '')];
+			if (permType !== 'WRITE') loaded.reads.push(range);
+			if (permType !== 'READ') loaded.writes.push(range);
+		}
+	}
+	loaded.reads = dropNested(loaded.reads);
+	return Object.assign(permissions, loaded);
 }
 
-// What follows a range: it is greater than all of its keys.
-const after = ([first, end]) => (end === '\0' ? '\u0100' : end || `${first}\0`);
-const among = (ranges, key) => ranges.some((range) => range[0] <= key && key < after(range));
+// Returns a string that is greater than every key in the range.
+const upperBound = ([first, end]) => (end === '\0' ? '\u0100' : end || `${first}\0`);
+const anyContains = (ranges, key) => ranges.some((range) => range[0] <= key && key < upperBound(range));
 
-// The ranges in the order of their keys, without those that lie within another.
-function apart(ranges) {
-  let last = '';
-  return ranges
-    .sort((one, other) => (one[0] < other[0] || (one[0] === other[0] && after(one) > after(other)) ? -1 : 1))
-    .filter((range) => {
-      const more = after(range) > last;
-      if (more) last = after(range);
-      return more;
-    });
+// Sorts ranges by key, and drops those that are contained in another.
+function dropNested(ranges) {
+	let maxBound = '';
+	return ranges
+		.sort((a, b) => (a[0] < b[0] || (a[0] === b[0] && upperBound(a) > upperBound(b)) ? -1 : 1))
+		.filter((range) => {
+			const isNeeded = upperBound(range) > maxBound;
+			if (isNeeded) maxBound = upperBound(range);
+			return isNeeded;
+		});
 }
 
-export const mayWrite = (key) => rights.all || among(rights.writes, key);
-// The page compares a key with what it showed before it changes it, and that needs the right to read it too.
-export const mayChange = (key) => mayWrite(key) && (rights.all || among(rights.reads, key));
-// Where a range to read and one to write overlap, the overlap begins with one of them.
-export const mayCreate = () => rights.all || [...rights.reads, ...rights.writes].some(([first]) => mayChange(first));
+export const canWrite = (key) => permissions.isAdmin || anyContains(permissions.writes, key);
+// The console writes with compare-and-swap, which also needs read permission.
+export const canEdit = (key) => canWrite(key) && (permissions.isAdmin || anyContains(permissions.reads, key));
+// If a readable and a writable range overlap, the overlap starts at the first key of one of them.
+export const canCreate = () =>
+	permissions.isAdmin || [...permissions.reads, ...permissions.writes].some(([first]) => canEdit(first));

@@ -1,237 +1,240 @@
-// Shows values: as JSON, YAML, text or bytes, whichever says most; and the difference of two.
+// Renders values as YAML, JSON, text or a hex dump, and the diff of two values.
 
 import { call } from './api.js';
 import { h } from './dom.js';
-import { textOf } from './format.js';
+import { decodeText } from './format.js';
 
-const TINTED = 100000,
-  CHUNK = 20000,
-  DEEP = 60,
-  MOST_LINES = 2000,
-  LONG = 2000;
-// Characters of a value whose parts are told apart; of those after them, how many are laid out together; levels of JSON
-// that are indented; lines of a difference, and the characters of each.
+const MAX_HIGHLIGHTED_CHARS = 100000;
+const LAZY_CHUNK_CHARS = 20000; // the rest of a value is laid out in chunks of this size
+const MAX_JSON_INDENT = 60;
+const MAX_DIFF_LINES = 2000;
+const MAX_DIFF_LINE_CHARS = 2000;
 
-// Gives those of `entries` that are objects of Kubernetes their YAML, as the member writes it. Says whether any is.
-export async function translate(entries) {
-  let size = 0;
-  const objects = entries.filter(
-    ({ value, yaml }) => yaml === undefined && /^(k8s\0|\{"apiVersion")/.test(value) && (size += value.length) < 250000,
-  );
-  if (!objects.length) return false;
-  const { texts = [] } = await call('insight/yaml', { values: objects.map(({ value }) => btoa(value)) });
-  // Who set which field is longer than the object, and kubectl hides it too.
-  const managed = /^  managedFields:\n(?:  [- ].*\n)*/m;
-  objects.forEach((entry, place) => {
-    entry.yaml = (texts[place] || '').replace(managed, '  # managedFields are not shown\n') || null;
-    entry.forms = null;
-  });
-  return true;
+// Sets `yaml` on the entries that are Kubernetes objects; the member converts them. Returns whether there were any.
+export async function loadYaml(entries) {
+	let size = 0;
+	const objects = entries.filter(
+		({ value, yaml }) => yaml === undefined && /^(k8s\0|\{"apiVersion")/.test(value) && (size += value.length) < 250000,
+	);
+	if (!objects.length) return false;
+	const { texts = [] } = await call('insight/yaml', { values: objects.map(({ value }) => btoa(value)) });
+	// managedFields is often longer than the rest of the object, and kubectl hides it too.
+	const managed = /^  managedFields:\n(?:  [- ].*\n)*/m;
+	objects.forEach((entry, index) => {
+		entry.yaml = (texts[index] || '').replace(managed, '  # managedFields are not shown\n') || null;
+		entry.formats = null;
+	});
+	return true;
 }
 
-// The ways in which a value can be shown, the best first: [[name, write], …]. `write` gives the text.
-export function forms(entry) {
-  if (entry.forms) return entry.forms;
-  const { value, yaml } = entry,
-    found = [],
-    text = textOf(value);
-  if (yaml) found.push(['YAML', () => yaml]);
-  if (text !== null) {
-    if (notJson(text) === null) found.push(['JSON', once(() => pretty(text))]);
-    found.push(['Text', () => text]);
-  }
-  found.push(['Bytes', once(() => dump(value))]);
-  return (entry.forms = found);
+// Returns the formats that apply to a value, best first: [[name, format], …]. `format()` returns the text.
+export function formatsOf(entry) {
+	if (entry.formats) return entry.formats;
+	const { value, yaml } = entry,
+		formats = [],
+		text = decodeText(value);
+	if (yaml) formats.push(['YAML', () => yaml]);
+	if (text !== null) {
+		if (jsonErrorOf(text) === null) formats.push(['JSON', memoize(() => indentJson(text))]);
+		formats.push(['Text', () => text]);
+	}
+	formats.push(['Hex', memoize(() => hexDump(value))]);
+	return (entry.formats = formats);
 }
-export const best = (entry) => forms(entry)[0][1]();
+export const formatValue = (entry) => formatsOf(entry)[0][1]();
 
-function once(write) {
-  let text;
-  return () => (text ??= write());
-}
-
-// Why a text is no object or list of JSON; null if it is one.
-export function notJson(text) {
-  if (!/^\ufeff?\s*[[{]/.test(text)) return 'it begins with neither { nor [';
-  try {
-    JSON.parse(text.replace(/^\ufeff/, ''));
-    return null;
-  } catch (error) {
-    return error.message;
-  }
+function memoize(compute) {
+	let text;
+	return () => (text ??= compute());
 }
 
-// JSON with its lines indented. Numbers stay as they are written: a round trip would change large ones.
-export function pretty(text) {
-  const out = [];
-  let depth = 0;
-  const line = () => out.push('\n', '  '.repeat(Math.min(depth, DEEP)));
-  const tokens = /[[{](?:\s*[\]}])?|[\]},:]|"|[^\s[\]{},:"]+/g;
-  for (let found = tokens.exec(text); found; found = tokens.exec(text)) {
-    const [token] = found;
-    if (token === '"') {
-      let end = found.index + 1;
-      while (text[end] !== '"') end += text[end] === '\\' ? 2 : 1;
-      out.push(text.slice(found.index, end + 1));
-      tokens.lastIndex = end + 1;
-    } else if (token === '{' || token === '[') {
-      out.push(token);
-      depth += 1;
-      line();
-    } else if (token === '}' || token === ']') {
-      depth -= 1;
-      line();
-      out.push(token);
-    } else if (token === ',') {
-      out.push(token);
-      line();
-    } else out.push(token === ':' ? ': ' : token.replace(/\s/g, ''));
-  }
-  return out.join('');
+// Returns why `text` is not a JSON object or array, or null if it is one.
+export function jsonErrorOf(text) {
+	if (!/^\ufeff?\s*[[{]/.test(text)) return 'it does not start with { or [';
+	try {
+		JSON.parse(text.replace(/^\ufeff/, ''));
+		return null;
+	} catch (error) {
+		return error.message;
+	}
 }
 
-function dump(value) {
-  const lines = [],
-    room = innerWidth > 760 ? 0.6 * innerWidth : innerWidth, // the tree is beside it, or not
-    width = room < 600 ? 8 : 16;
-  for (let at = 0; at < value.length; at += width) {
-    const part = value.slice(at, at + width);
-    let codes = '';
-    for (let place = 0; place < part.length; place += 1)
-      codes += `${part.charCodeAt(place).toString(16).padStart(2, '0')} `;
-    lines.push(`${at.toString(16).padStart(6, '0')}  ${codes.padEnd(3 * width)} ${part.replace(/[^\x20-\x7e]/g, '·')}`);
-  }
-  return lines.join('\n');
+// Indents JSON without parsing it, because JSON.parse would round large numbers.
+export function indentJson(text) {
+	const out = [];
+	let depth = 0;
+	const newline = () => out.push('\n', '  '.repeat(Math.min(depth, MAX_JSON_INDENT)));
+	const tokens = /[[{](?:\s*[\]}])?|[\]},:]|"|[^\s[\]{},:"]+/g;
+	for (let match = tokens.exec(text); match; match = tokens.exec(text)) {
+		const [token] = match;
+		if (token === '"') {
+			let end = match.index + 1;
+			while (text[end] !== '"') end += text[end] === '\\' ? 2 : 1;
+			out.push(text.slice(match.index, end + 1));
+			tokens.lastIndex = end + 1;
+		} else if (token === '{' || token === '[') {
+			out.push(token);
+			depth += 1;
+			newline();
+		} else if (token === '}' || token === ']') {
+			depth -= 1;
+			newline();
+			out.push(token);
+		} else if (token === ',') {
+			out.push(token);
+			newline();
+		} else out.push(token === ':' ? ': ' : token.replace(/\s/g, ''));
+	}
+	return out.join('');
+}
+
+function hexDump(value) {
+	const lines = [],
+		paneWidth = innerWidth > 760 ? 0.6 * innerWidth : innerWidth, // on wide screens the tree takes the rest
+		bytesPerLine = paneWidth < 600 ? 8 : 16;
+	for (let position = 0; position < value.length; position += bytesPerLine) {
+		const part = value.slice(position, position + bytesPerLine);
+		let codes = '';
+		for (let index = 0; index < part.length; index += 1)
+			codes += `${part.charCodeAt(index).toString(16).padStart(2, '0')} `;
+		lines.push(
+			`${position.toString(16).padStart(6, '0')}  ${codes.padEnd(3 * bytesPerLine)} ${part.replace(/[^\x20-\x7e]/g, '·')}`,
+		);
+	}
+	return lines.join('\n');
 }
 
 const JSON_TOKENS = /("(?:[^"\\]|\\.)*")(\s*:)?|\b(true|false|null)\b|-?\d[\d.eE+-]*/g;
 const YAML_LINE = /^(\s*(?:- )*)((?:"(?:[^"\\]|\\.)*"|[^\s"'#-][^#]*?):(?= |$))?(.*)$/;
 
-// A text as the content of a `pre`: its names, strings and numbers told apart, as far as that is quick. The browser
-// lays the rest out in parts, when they are seen.
-export function shown(name, text) {
-  if (text.length <= TINTED) return tinted(name, text);
-  const first = cut(text, TINTED);
-  const parts = [h('div', {}, tinted(name, text.slice(0, first).replace(/\n$/, '')))];
-  for (let at = first; at < text.length;) {
-    const end = cut(text, at + CHUNK);
-    parts.push(h('div', { class: 'later' }, text.slice(at, end).replace(/\n$/, '')));
-    at = end;
-  }
-  return parts;
+// Returns the children of a `pre` for a text. The start is syntax-highlighted; the browser lays out the rest lazily.
+export function renderText(formatName, text) {
+	if (text.length <= MAX_HIGHLIGHTED_CHARS) return highlight(formatName, text);
+	const first = nextLineStart(text, MAX_HIGHLIGHTED_CHARS);
+	const parts = [h('div', {}, highlight(formatName, text.slice(0, first).replace(/\n$/, '')))];
+	for (let position = first; position < text.length;) {
+		const end = nextLineStart(text, position + LAZY_CHUNK_CHARS);
+		parts.push(h('div', { class: 'lazy' }, text.slice(position, end).replace(/\n$/, '')));
+		position = end;
+	}
+	return parts;
 }
 
-// The place after the next end of a line.
-function cut(text, from) {
-  const end = text.indexOf('\n', from);
-  return end < 0 ? text.length : end + 1;
+// Returns the index after the first newline at or after `from`.
+function nextLineStart(text, from) {
+	const end = text.indexOf('\n', from);
+	return end < 0 ? text.length : end + 1;
 }
 
-function tinted(name, text) {
-  const part = (kind, content) => h('span', { class: kind }, content);
-  if (name === 'YAML') {
-    return text.split('\n').flatMap((line) => {
-      const [, indent, field, rest] = line.match(YAML_LINE);
-      const kind = /^\s*["']/.test(rest)
-        ? 'string'
-        : /^\s*(true|false|null|-?\d[\d.]*)$/.test(rest)
-          ? 'number'
-          : /^\s*#/.test(rest)
-            ? 'comment'
-            : '';
-      return [indent, field && part('name', field), kind ? part(kind, rest) : rest, '\n'];
-    });
-  }
-  if (name !== 'JSON') return [text];
-  const out = [];
-  let at = 0;
-  for (const match of text.matchAll(JSON_TOKENS)) {
-    out.push(text.slice(at, match.index), part(match[2] ? 'name' : match[1] ? 'string' : 'number', match[0]));
-    at = match.index + match[0].length;
-  }
-  return [...out, text.slice(at)];
+function highlight(formatName, text) {
+	const token = (kind, content) => h('span', { class: kind }, content);
+	if (formatName === 'YAML') {
+		return text.split('\n').flatMap((line) => {
+			const [, indent, field, rest] = line.match(YAML_LINE);
+			const kind = /^\s*["']/.test(rest)
+				? 'string'
+				: /^\s*(true|false|null|-?\d[\d.]*)$/.test(rest)
+					? 'number'
+					: /^\s*#/.test(rest)
+						? 'comment'
+						: '';
+			return [indent, field && token('name', field), kind ? token(kind, rest) : rest, '\n'];
+		});
+	}
+	if (formatName !== 'JSON') return [text];
+	const out = [];
+	let position = 0;
+	for (const match of text.matchAll(JSON_TOKENS)) {
+		out.push(text.slice(position, match.index), token(match[2] ? 'name' : match[1] ? 'string' : 'number', match[0]));
+		position = match.index + match[0].length;
+	}
+	return [...out, text.slice(position)];
 }
 
-// What a form can show of a text, and the way back from what was made of it there. A field knows only "\n" and hides a
-// byte order mark: each line keeps its end, and new ones get the first line's.
-export function editable(text) {
-  const mark = text.startsWith('\ufeff') ? '\ufeff' : '',
-    shown = text.slice(mark.length).replace(/\r\n?/g, '\n');
-  const restore = (edited) => {
-    if (edited === shown) return text;
-    if (!text.includes('\r')) return mark + edited;
-    const ends = text.match(/\r\n?|\n/g),
-      out = [];
-    let old = 0,
-      free = []; // the ends of lines that are gone: those in their place get them
-    for (const [sign, line] of difference(shown.split('\n'), edited.split('\n'))) {
-      if (sign !== '+') free = sign === ' ' ? [ends[old]] : [...free, ends[old]];
-      if (sign !== '+') old += 1;
-      if (sign !== '-') out.push(line, free.shift() ?? ends[0]);
-    }
-    return mark + out.slice(0, -1).join('');
-  };
-  return { shown, restore };
+// Prepares a text for a textarea, which normalizes line endings and hides a byte order mark. `restore` undoes that
+// after editing: each line keeps its ending, and new lines get that of the first line.
+export function prepareEdit(text) {
+	const bom = text.startsWith('\ufeff') ? '\ufeff' : '',
+		normalized = text.slice(bom.length).replace(/\r\n?/g, '\n');
+	const restore = (edited) => {
+		if (edited === normalized) return text;
+		if (!text.includes('\r')) return bom + edited;
+		const endings = text.match(/\r\n?|\n/g),
+			out = [];
+		let oldIndex = 0,
+			freedEndings = []; // the endings of removed lines, reused for their replacements
+		for (const [sign, line] of diffLines(normalized.split('\n'), edited.split('\n'))) {
+			if (sign !== '+') freedEndings = sign === ' ' ? [endings[oldIndex]] : [...freedEndings, endings[oldIndex]];
+			if (sign !== '+') oldIndex += 1;
+			if (sign !== '-') out.push(line, freedEndings.shift() ?? endings[0]);
+		}
+		return bom + out.slice(0, -1).join('');
+	};
+	return { text: normalized, restore };
 }
 
-// Two lists of lines: [[' ' | '-' | '+', line], …], by their longest common subsequence.
-function difference(a, b) {
-  let start = 0,
-    enda = a.length,
-    endb = b.length;
-  while (start < enda && start < endb && a[start] === b[start]) start += 1;
-  while (enda > start && endb > start && a[enda - 1] === b[endb - 1]) {
-    enda -= 1;
-    endb -= 1;
-  }
-  const out = a.slice(0, start).map((line) => [' ', line]),
-    n = enda - start,
-    m = endb - start;
-  if (n * m > 4e6) {
-    for (let at = start; at < enda; at += 1) out.push(['-', a[at]]);
-    for (let at = start; at < endb; at += 1) out.push(['+', b[at]]);
-  } else {
-    const longest = Array.from({ length: n + 1 }, () => new Uint32Array(m + 1));
-    for (let i = n - 1; i >= 0; i -= 1) {
-      for (let j = m - 1; j >= 0; j -= 1) {
-        longest[i][j] =
-          a[start + i] === b[start + j] ? longest[i + 1][j + 1] + 1 : Math.max(longest[i + 1][j], longest[i][j + 1]);
-      }
-    }
-    for (let i = 0, j = 0; i < n || j < m;) {
-      if (i < n && j < m && a[start + i] === b[start + j]) {
-        out.push([' ', a[start + i]]);
-        i += 1;
-        j += 1;
-      } else if (i < n && (j === m || longest[i + 1][j] >= longest[i][j + 1])) {
-        out.push(['-', a[start + i]]);
-        i += 1;
-      } else {
-        out.push(['+', b[start + j]]);
-        j += 1;
-      }
-    }
-  }
-  return [...out, ...a.slice(enda).map((line) => [' ', line])];
+// Diffs two arrays of lines by their longest common subsequence. Returns [[' ' | '-' | '+', line], …].
+function diffLines(a, b) {
+	let start = 0,
+		endA = a.length,
+		endB = b.length;
+	while (start < endA && start < endB && a[start] === b[start]) start += 1;
+	while (endA > start && endB > start && a[endA - 1] === b[endB - 1]) {
+		endA -= 1;
+		endB -= 1;
+	}
+	const out = a.slice(0, start).map((line) => [' ', line]),
+		n = endA - start,
+		m = endB - start;
+	if (n * m > 4e6) {
+		for (let position = start; position < endA; position += 1) out.push(['-', a[position]]);
+		for (let position = start; position < endB; position += 1) out.push(['+', b[position]]);
+	} else {
+		const longest = Array.from({ length: n + 1 }, () => new Uint32Array(m + 1));
+		for (let i = n - 1; i >= 0; i -= 1) {
+			for (let j = m - 1; j >= 0; j -= 1) {
+				longest[i][j] =
+					a[start + i] === b[start + j] ? longest[i + 1][j + 1] + 1 : Math.max(longest[i + 1][j], longest[i][j + 1]);
+			}
+		}
+		for (let i = 0, j = 0; i < n || j < m;) {
+			if (i < n && j < m && a[start + i] === b[start + j]) {
+				out.push([' ', a[start + i]]);
+				i += 1;
+				j += 1;
+			} else if (i < n && (j === m || longest[i + 1][j] >= longest[i][j + 1])) {
+				out.push(['-', a[start + i]]);
+				i += 1;
+			} else {
+				out.push(['+', b[start + j]]);
+				j += 1;
+			}
+		}
+	}
+	return [...out, ...a.slice(endA).map((line) => [' ', line])];
 }
 
-// A difference of two texts with three lines around each change, as far as it can be read.
-export function shownDifference(before, after) {
-  const lines = difference(...[before, after].map((text) => text.replace(/\n$/, '').split('\n'))),
-    out = [];
-  let last = -1; // the last line that is shown
-  for (let at = 0; at < lines.length && out.length < MOST_LINES; at += 1) {
-    if (lines[at][0] === ' ') continue;
-    const from = Math.max(last + 1, at - 3);
-    if (last >= 0 && from > last + 1) out.push(h('span', { class: 'gap' }, '  ⋯\n'));
-    last = at;
-    while (last + 1 < lines.length && last < at + 3 && lines[last + 1][0] === ' ') last += 1;
-    for (const [sign, line] of lines.slice(from, last + 1))
-      out.push(
-        h('span', { class: { '-': 'less', '+': 'more', ' ': 'same' }[sign] }, `${sign} ${line.slice(0, LONG)}\n`),
-      );
-  }
-  if (!out.length) return h('p', { class: 'soft' }, 'No difference.');
-  if (out.length >= MOST_LINES) out.push(h('span', { class: 'gap' }, '  and more'));
-  return h('pre', { class: 'difference', tabindex: 0 }, out);
+// Renders the diff of two texts with three lines of context, truncated to a readable size.
+export function renderDiff(before, after) {
+	const lines = diffLines(...[before, after].map((text) => text.replace(/\n$/, '').split('\n'))),
+		out = [];
+	let last = -1; // the index of the last rendered line
+	for (let position = 0; position < lines.length && out.length < MAX_DIFF_LINES; position += 1) {
+		if (lines[position][0] === ' ') continue;
+		const from = Math.max(last + 1, position - 3);
+		if (last >= 0 && from > last + 1) out.push(h('span', { class: 'gap' }, '  ⋯\n'));
+		last = position;
+		while (last + 1 < lines.length && last < position + 3 && lines[last + 1][0] === ' ') last += 1;
+		for (const [sign, line] of lines.slice(from, last + 1))
+			out.push(
+				h(
+					'span',
+					{ class: { '-': 'removed', '+': 'added', ' ': 'same' }[sign] },
+					`${sign} ${line.slice(0, MAX_DIFF_LINE_CHARS)}\n`,
+				),
+			);
+	}
+	if (!out.length) return h('p', { class: 'muted' }, 'No difference.');
+	if (out.length >= MAX_DIFF_LINES) out.push(h('span', { class: 'gap' }, '  (truncated)'));
+	return h('pre', { class: 'diff', tabindex: 0 }, out);
 }
