@@ -1,1 +1,1 @@
-"""The console: a web page that shows a member and its keys to people."""
+"""The web console, and the Insight and Overview services that it and `rusd ctl` call."""

@@ -1,4 +1,6 @@
-"""Insight.KeysAt and Insight.ArchivedHistory: what the archive has, however long ago."""
+"""Insight.KeysAt and Insight.ArchivedHistory: reads of past revisions from the continuous
+backup.
+"""
 
 from typing import Final
 
@@ -21,7 +23,9 @@ _SERVICE: Final = "/rusd.Insight/"
 
 
 class PastService:
-    """Answers from the archive, in a process of its own."""
+    """Checks permissions for queries of the continuous backup, and runs them in a worker
+    process.
+    """
 
     def __init__(
         self,
@@ -35,22 +39,27 @@ class PastService:
         self._tasks = Tasks()
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the gRPC methods of this service."""
         return [
             UnaryMethod(_SERVICE + "KeysAt", self.keys_at),
             UnaryMethod(_SERVICE + "ArchivedHistory", self.history),
         ]
 
     def stop(self) -> None:
-        """Ends the process, and what waits for it."""
+        """Cancels the pending queries and stops the worker process."""
         for task in self._tasks:
             task.cancel()
         self._queries.stop()
 
     def keys_at(self, calls: list[Call]) -> None:
+        """Handles Insight.KeysAt, which returns a key range as of a past time or revision."""
         for caller, tag, message, request in parsed(calls, pb.KeysAtRequest.FromString):
             self._begin(caller, tag, KEYS_AT, message, key_range(request.key, request.range_end))
 
     def history(self, calls: list[Call]) -> None:
+        """Handles Insight.ArchivedHistory, which returns a key's revisions, including compacted
+        ones.
+        """
         for caller, tag, message, request in parsed(calls, pb.ArchivedHistoryRequest.FromString):
             if request.key:
                 self._begin(caller, tag, HISTORY, message, key_range(request.key))
@@ -58,7 +67,10 @@ class PastService:
                 caller.fail(tag, errors.EMPTY_KEY)
 
     def _may_read(self, identity: Identity | None, keys: KeyRange) -> None:
-        """Raises AuthError. What counts are the rights of today, as for all old revisions."""
+        """Raises AuthError unless `identity` may read `keys`.
+
+        Current permissions apply, as they do to any read of an old revision.
+        """
         self._auth.check(identity, READ, keys.start, keys.range_end)
 
     def _begin(self, caller: Client, tag: int, kind: int, message: bytes, keys: KeyRange) -> None:
@@ -83,7 +95,8 @@ class PastService:
         identity = identity_of(caller)
         try:
             answer = await self._queries.query(kind, message, self._keyspace.revision)
-            # That may have taken minutes, in which users have changed, perhaps this one.
+            # The query may have taken minutes, during which the user's permissions may have
+            # changed.
             if identity is not None:
                 identity = self._auth.identity(identity.user)
             self._may_read(identity, keys)

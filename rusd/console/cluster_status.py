@@ -1,4 +1,4 @@
-"""The Overview service: the state of all members, from the one that is asked."""
+"""The Overview service: any member reports the status of all members."""
 
 import asyncio
 import math
@@ -28,11 +28,11 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 
 _SECONDS: Final = 1.0
-"""Time that another member has to answer."""
+"""How long to wait for a peer's status."""
 
 
 class Overview:
-    """Asks the other members for their state, and answers when they ask."""
+    """Collects the status of all members for clients, and reports this member's status to peers."""
 
     def __init__(
         self,
@@ -47,7 +47,11 @@ class Overview:
         backup: BackupService,
         archiver: Archiver,
     ) -> None:
-        """Registers the method STATUS. `level` is the cluster's, `diagnostics` the member's."""
+        """Registers the STATUS peer method.
+
+        `level` is the cluster's feature level. `diagnostics` are the sources of this member's
+        findings.
+        """
         self._archiver = archiver
         self._acts, self._diagnostics, self._backup = acts, diagnostics, backup
         self._finalization, self._level = finalization, level
@@ -57,13 +61,14 @@ class Overview:
         peers.serve(Method.STATUS, self._serve_status)
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the gRPC methods of this service."""
         return [
             UnaryMethod("/rusd.Overview/Members", self.members),
             UnaryMethod("/rusd.Overview/Finalize", self.finalize),
         ]
 
     def members(self, calls: list[Call]) -> None:
-        """Asks once for all calls that have arrived together."""
+        """Handles Overview.Members. Calls that arrive together share one query of the peers."""
         callers = [
             (client, tag) for client, tag, _, _ in parsed(calls, pb.MembersRequest.FromString)
         ]
@@ -71,6 +76,7 @@ class Overview:
             self._tasks.start(self._answer(callers))
 
     def finalize(self, calls: list[Call]) -> None:
+        """Handles Overview.Finalize, which finalizes an upgrade and so rules out a rollback."""
         for client, tag, _, _ in parsed(calls, pb.FinalizeRequest.FromString):
             self._tasks.start(self._finalize(client, tag))
 
@@ -97,13 +103,14 @@ class Overview:
             client.reply(tag, answer)
 
     async def _ask(self, member: Member) -> pb.MemberState:
+        """Returns a member's status, or a state with `error` set if the member is unreachable."""
         try:
             if self._membership.local_id == member.ID:
                 body = self._state()
             else:
                 body = await self._peers.call(member.ID, Method.STATUS, b"", _SECONDS)
         except TimeoutError:
-            return pb.MemberState(member=member, error=f"no answer within {_SECONDS:g} s")
+            return pb.MemberState(member=member, error=f"no response within {_SECONDS:g} s")
         except (PeerCallError, PeerUnreachableError) as error:
             return pb.MemberState(member=member, error=str(error))
         status, report = StatusResponse.FromString(body), pb.Report.FromString(body)
@@ -114,6 +121,7 @@ class Overview:
         return self._state()
 
     def _state(self) -> bytes:
+        """Returns this member's StatusResponse and Report, serialized and concatenated."""
         local_id = self._membership.local_id
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
         report = pb.Report(

@@ -1,4 +1,4 @@
-"""The Insight service: what is stored, what uses it, and how it has changed."""
+"""The Insight service: storage usage, top clients, key history, diffs and key search."""
 
 import asyncio
 from collections import defaultdict
@@ -44,23 +44,29 @@ _MOST_REVISIONS: Final = 1000
 _FOUND: Final = 100
 _MOST_FOUND: Final = 1000
 _MOST_SEEN: Final = 1_000_000
-"""Keys that a search looks at before it answers: half a second of processor time."""
+"""The number of keys that one Search call scans at most: half a second of CPU time."""
 _MOST_PARTS: Final = 10
 _LEAST_MILLISECONDS: Final = 500
 _MOST_MILLISECONDS: Final = 60_000
 _SLICE: Final = 500
-"""Samples or watchers that are counted between two yields: about a millisecond."""
+"""The number of samples or watchers to count between two yields: about a millisecond."""
 _LOOKED_UP: Final = 50
-"""Writers that are looked up between two yields: about a millisecond."""
+"""The number of revision authors to look up between two yields: about a millisecond."""
 _MOST_WATCHERS: Final = 20
-"""Of the watchers that get an event, so many are looked at for their clients."""
+"""An event is attributed to the clients of at most this many of its watchers."""
 _EMPTY: Final = 1
-"""The revision of a keyspace before its first change."""
+"""The revision of a keyspace before its first write."""
 
 Loads = defaultdict[bytes, pb.Load]
 
 
 class Insight:
+    """Serves the read-only `rusd.Insight` RPCs behind the console and `rusd ctl du`, `top`,
+    `history` and `diff`.
+
+    Long scans are generators that run in time slices, so they do not block the event loop.
+    """
+
     def __init__(
         self,
         sampler: Sampler,
@@ -78,6 +84,7 @@ class Insight:
         self.sampler = sampler
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the gRPC methods of this service."""
         return [
             UnaryMethod(_SERVICE + "Usage", self.usage),
             UnaryMethod(_SERVICE + "Top", self.top),
@@ -88,7 +95,7 @@ class Insight:
         ]
 
     def _may_read(self, caller: Client, tag: int, keys: KeyRange) -> bool:
-        """Whether the caller may read all of a range; if not, its call fails."""
+        """Returns whether the caller may read the whole range. If not, it also fails the call."""
         try:
             self._auth.check(identity_of(caller), READ, keys.start, keys.range_end)
         except AuthError as error:
@@ -97,11 +104,15 @@ class Insight:
         return True
 
     def _may_see_users(self, caller: Client) -> bool:
-        """Whether the caller may learn who else uses the cluster."""
+        """Returns whether the caller may see other users and clients: root, or anyone
+        without auth.
+        """
         return not self._auth.enabled or self._auth.is_root(identity_of(caller))
 
     def _run(self, caller: Client, tag: int, answer: Generator[None, None, Message]) -> None:
-        """Makes an answer in slices. Its header has the revision at the end."""
+        """Runs a response generator in time slices, and replies with the revision at its
+        completion.
+        """
 
         def done(response: Message) -> None:
             header = self._headers.at(self._keyspace.revision)
@@ -112,7 +123,9 @@ class Insight:
     def _run_linearizable(
         self, caller: Client, tag: int, answer: Generator[None, None, Message]
     ) -> None:
-        """As `_run`, when this member has applied all that was committed before the call."""
+        """Like `_run_sliced`, but first waits until this member has applied every entry committed
+        before the call.
+        """
 
         def confirmed(error: Exception | None) -> None:
             if error is None:
@@ -128,6 +141,7 @@ class Insight:
     # Usage.
 
     def usage(self, calls: list[Call]) -> None:
+        """Handles Insight.Usage, which returns key counts and sizes by prefix."""
         for caller, tag, _, request in parsed(calls, pb.UsageRequest.FromString):
             if self._may_read(caller, tag, prefix_range(request.grouping.prefix)):
                 self._run(caller, tag, self._usage(request))
@@ -153,6 +167,9 @@ class Insight:
     # Top.
 
     def top(self, calls: list[Call]) -> None:
+        """Handles Insight.Top, which samples requests for an interval and returns the busiest
+        prefixes and clients.
+        """
         for caller, tag, _, request in parsed(calls, pb.TopRequest.FromString):
             if self._may_read(caller, tag, prefix_range(request.grouping.prefix)):
                 wanted = request.milliseconds or 1000
@@ -162,7 +179,8 @@ class Insight:
                 asyncio.get_running_loop().call_later(seconds, done)
 
     def _counted(self, caller: Client, tag: int, request: pb.TopRequest, since: float) -> None:
-        # With their weights as of now: those grow when samples are dropped.
+        """Ends the sampling interval that started at the monotonic time `since`, and responds."""
+        # Copy the weights now: they double whenever the sampler drops samples.
         samples = [(each, each.weight) for each in self.sampler.samples if each.at >= since]
         self.sampler.end()
         self._run(caller, tag, self._top(request, since, samples, self._may_see_users(caller)))
@@ -190,7 +208,7 @@ class Insight:
             group = prefixes[grouping.group(each.key)[0]]
             if each.client is not None and each.head is not None:
                 user = self._user(each)
-                remote = getattr(each.client, "remote", "")  # calls of services have none
+                remote = getattr(each.client, "remote", "")  # internal calls have none
                 _count(each, weight, (total, group, clients[address(remote)], users[user]))
                 continue
             watchers = self._watch.watchers.at(each.key)
@@ -228,7 +246,9 @@ class Insight:
         return response
 
     def _user(self, sample: Sample) -> bytes:
-        """The name of the user behind a request; empty while auth is off, and without a login."""
+        """Returns the user name of a sampled request; empty if auth is disabled or the request is
+        unauthenticated.
+        """
         assert sample.client is not None
         assert sample.head is not None
         if not self._auth.enabled:
@@ -242,6 +262,7 @@ class Insight:
     # History.
 
     def history(self, calls: list[Call]) -> None:
+        """Handles Insight.History, which returns a key's revisions, newest first."""
         for caller, tag, _, request in parsed(calls, pb.HistoryRequest.FromString):
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
@@ -276,6 +297,9 @@ class Insight:
     # Diff.
 
     def diff(self, calls: list[Call]) -> None:
+        """Handles Insight.Diff, which returns the keys that differ between two revisions
+        or times.
+        """
         for caller, tag, _, request in parsed(calls, pb.DiffRequest.FromString):
             if self._may_read(caller, tag, prefix_range(request.prefix)):
                 self._run_linearizable(caller, tag, self._diff(request))
@@ -294,20 +318,22 @@ class Insight:
         )
 
     def _beginning(self, moment: pb.Moment) -> int:
-        """The revision that changes are counted from: 1 for a time before the first change.
+        """Returns the revision that a diff starts from: 1 for a time before the first write.
 
-        The end of a comparison gets the error at such a time: `restore` would delete all keys.
+        Only the start of a diff gets this fallback. At its end such a time raises UnknownTimeError,
+        because `rusd ctl restore` would otherwise delete all keys.
         """
         try:
             return self._revision(moment)
         except UnknownTimeError:
-            if self._times.time_of(_EMPTY + 1):  # so those of all changes are known
+            if self._times.time_of(_EMPTY + 1):  # then the times of all writes are known
                 return _EMPTY
             raise
 
     # Search.
 
     def search(self, calls: list[Call]) -> None:
+        """Handles Insight.Search, which finds keys by substrings."""
         for caller, tag, _, request in parsed(calls, pb.SearchRequest.FromString):
             keys = key_range(request.key, request.range_end)
             if not request.key:
@@ -323,9 +349,10 @@ class Insight:
         found = yield from search(self._keyspace, keys.start, keys.end, parts, most, _MOST_SEEN)
         return pb.SearchResponse(keys=found.keys, next_key=found.following)
 
-    # Moments.
+    # RevisionAt.
 
     def revision_at(self, calls: list[Call]) -> None:
+        """Handles Insight.RevisionAt, which maps a time to a revision."""
         for caller, tag, _, request in parsed(calls, pb.Moment.FromString):
             try:
                 response = pb.RevisionAtResponse(revision=self._revision(request))
@@ -336,14 +363,18 @@ class Insight:
                 caller.reply(tag, header + response.SerializeToString())
 
     def _revision(self, moment: pb.Moment) -> int:
-        """Raises UnknownTimeError."""
+        """Resolves a time or revision to a revision; 0 means the current one. Raises
+        UnknownTimeError.
+        """
         if moment.WhichOneof("moment") == "time":
             return self._times.revision_at(moment.time)
         return moment.revision if moment.revision > 0 else self._keyspace.revision
 
 
 def _grouping(asked: pb.Grouping) -> tuple[Grouping, int]:
-    """The grouping, and the most groups of the answer."""
+    """Returns the requested grouping and the maximum number of groups, with defaults and limits
+    applied.
+    """
     depth = min(asked.depth or 1, _MOST_DEPTH)
     most = min(asked.limit or _MOST_GROUPS, _MOST_GROUPS)
     return Grouping(asked.prefix, depth, asked.delimiter or b"/"), most
@@ -360,7 +391,7 @@ def _usage_of(prefix: bytes, each: Usage) -> pb.Usage:
 
 
 def _count(sample: Sample, times: float, loads: Iterable[pb.Load]) -> None:
-    """Adds a sample that stands for `times` of its kind."""
+    """Adds a sample to each of `loads`, counting it `weight` times."""
     number, size = round(times), round(times * sample.size)
     for load in loads:
         if sample.kind is Kind.READ:
@@ -375,6 +406,7 @@ def _count(sample: Sample, times: float, loads: Iterable[pb.Load]) -> None:
 
 
 def _busiest(loads: Loads, most: int) -> list[pb.Load]:
+    """Returns up to `limit` loads, ordered by operations and then by watchers, highest first."""
     for name, load in loads.items():
         load.name = name
     found = [each for each in loads.values() if each.ByteSize() > 0]

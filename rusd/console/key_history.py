@@ -1,4 +1,4 @@
-"""The history of a key, and the differences between two revisions."""
+"""Reads the revision history of a key, and diffs the keyspace between two revisions."""
 
 from bisect import bisect_left
 from collections.abc import Generator, Iterator
@@ -24,27 +24,30 @@ from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
 
 _MOST_BYTES: Final = 2 << 20
-"""An answer ends with the item that makes it larger than this."""
+"""A page ends with the first item that takes it over this size."""
 _SLICE: Final = 20
-"""Events that are read between two yields: a millisecond or two where they are not cached."""
+"""The number of events to read between two yields: 1 to 2 ms if they are not cached."""
 
 
 _LIVE: Final = 0
-"""In place of the revision that replaced an event, for the event of a live key."""
+"""The "replaced at" revision of a key's current event, which nothing has replaced."""
 
 
 class Page(NamedTuple):
-    """Events, the newest first, and whether there are older ones."""
+    """A page of a key's serialized events, newest first. `more` is set if older events exist."""
 
     events: list[bytes]
     more: bool
 
 
 def history(keyspace: Keyspace, key: bytes, before: int, most: int) -> Generator[None, None, Page]:
-    """The events of a key before a revision, the newest first."""
+    """Returns up to `limit` events of `key` with revisions below `before`, newest first.
+
+    The generator yields between batches of reads. Compacted revisions are omitted.
+    """
     content = keyspace.content
     tables, now, compacted = content.tables, content.revision, content.compacted
-    # Both show the tables as of now, whatever is written or swept before the last step.
+    # Both read a snapshot, so writes and compactions between the yields do not affect them.
     events, start = tables.events.snapshot(), escape(key)
     replaced = backwards(tables.history, start, start + U64.pack(before - 1))
     live = content.index.get(key)
@@ -54,7 +57,7 @@ def history(keyspace: Keyspace, key: bytes, before: int, most: int) -> Generator
     size = following = 0
     for row, until in merge(newest, _places(replaced), deleted, reverse=True):
         main = REVISION.unpack(row)[0]
-        # A large delete may be writing rows ahead.
+        # A large range delete in progress may have written rows for a future revision.
         if main >= before or until > now:
             continue
         if until != _LIVE and until <= compacted:
@@ -74,7 +77,9 @@ def history(keyspace: Keyspace, key: bytes, before: int, most: int) -> Generator
 
 
 def _places(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
-    """Of each replaced revision, its row in the events table, and the revision that replaced it."""
+    """Maps rows of the history table to (row key in the events table, revision that replaced the
+    event).
+    """
     for row, value in replaced:
         yield row[-8:] + value[8:], U64.unpack_from(value)[0]
 
@@ -82,7 +87,9 @@ def _places(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, in
 def _deleted_together(
     content: Content, key: bytes
 ) -> Generator[None, None, list[tuple[bytes, int]]]:
-    """As `_places`, for the revisions that ended with a large delete, the newest first."""
+    """Returns (event row key, delete revision) for each large range delete that removed `key`,
+    newest first.
+    """
     found = []
     events = content.tables.events
     for place in reversed(content.packs):
@@ -90,7 +97,7 @@ def _deleted_together(
             row = get(events, place.row)
             keys, metas = (
                 tombstone_blocks.unpack(row) if row is not None else ([], b"")
-            )  # just swept
+            )  # just removed by a compaction
             at = bisect_left(keys, key)
             if keys[at : at + 1] == [key]:
                 found.append((metas[at * META_SIZE :][: REVISION.size], place.main))
@@ -99,7 +106,7 @@ def _deleted_together(
 
 
 class Difference(NamedTuple):
-    """A key with its items at two revisions; None where it was not live."""
+    """A key's KeyValue at two revisions; None where the key did not exist."""
 
     key: bytes
     before: KeyValue | None
@@ -109,8 +116,10 @@ class Difference(NamedTuple):
 def differences(
     keyspace: Keyspace, prefix: bytes, after: bytes, revisions: tuple[int, int], most: int
 ) -> Generator[None, None, tuple[list[Difference], bool]]:
-    """The keys with a prefix, after `after`, whose values or leases differ between two revisions;
-    and whether there are more. Raises CompactedError and FutureRevisionError.
+    """Returns the keys under `prefix` whose value or lease differs between two revisions.
+
+    The result has up to `limit` keys greater than `after`, and a flag that is set if there are
+    more. Raises CompactedError and FutureRevisionError.
     """
     older, newer = sorted(revisions)
     check_revision(keyspace, newer)
@@ -122,12 +131,12 @@ def differences(
     since_older = dict(zip(*(yield from _changed(keyspace, start, end, older)), strict=True))
     found: list[Difference] = []
     size = 0
-    # A key that was live neither at a revision nor now may be missing in what has changed since.
+    # A key that existed neither at a revision nor now may be absent from that revision's changes.
     for number, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
         if number % _SLICE == _SLICE - 1:
             yield
         row = since_older.get(key, NO_REVISION)
-        # Changes since the snapshots were taken are looked up there.
+        # For keys unchanged since the newer revision, the snapshot has the row.
         other = since_newer.get(key) or (row_if_any(latest, key) or NO_REVISION)[: REVISION.size]
         if row == other:
             continue
@@ -147,7 +156,7 @@ def differences(
 def _changed(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> Generator[None, None, Changed]:
-    """The keys of a range that have changed since a revision."""
+    """Returns the keys in [start, end) that were modified after `revision`."""
     check_revision(keyspace, revision)
     if revision >= keyspace.revision:
         return Changed([], [])

@@ -1,4 +1,4 @@
-"""Finds keys by any parts of them. All live keys are in memory, so nothing is read."""
+"""Finds keys by substrings. All live keys are in memory, so a search does not read the disk."""
 
 from collections.abc import Collection, Generator
 from itertools import islice
@@ -8,13 +8,17 @@ from rusd.mvcc.keyspace import Keyspace
 
 _CHUNK: Final = 1000
 _CHUNK_BYTES: Final = 1 << 20
-"""Keys, and their bytes, between two yields: half a millisecond, or one if all are found."""
+"""Limits a chunk, together with `_CHUNK_KEYS`. One chunk takes 0.5 ms, or 1 ms if all its keys
+match.
+"""
 _MOST_BYTES: Final = 2 << 20
-"""The search pauses with the key that makes its result larger than this."""
+"""A page ends with the first key that takes it over this size."""
 
 
 class Found(NamedTuple):
-    """Keys in order, and the key to go on from; that is empty at the end of the range."""
+    """A page of matching keys in order. `next_key` resumes the search, and is empty at the end of
+    the range.
+    """
 
     keys: list[bytes]
     following: bytes
@@ -28,8 +32,10 @@ def search(
     most: int,
     most_seen: int,
 ) -> Generator[None, None, Found]:
-    """The live keys of [start, end) that have all `parts` in them; ASCII letters match in either
-    case. Pauses after `most` of them, or when it has looked at `most_seen` keys.
+    """Returns the live keys in [start, end) that contain all `substrings`, ignoring ASCII case.
+
+    The page ends after `limit` matches, or once `max_scanned` keys have been scanned. The generator
+    yields after each chunk.
     """
     wanted = [part.lower() for part in parts]
     found: list[bytes] = []
@@ -37,7 +43,7 @@ def search(
     while chunk := list(islice(keyspace.live(start, end), _CHUNK)):
         while len(chunk) > 1 and sum(map(len, chunk)) > _CHUNK_BYTES:
             del chunk[len(chunk) // 2 :]
-        # One look at all of them together: most chunks lack a part.
+        # Test the whole chunk first: most chunks lack one of the substrings.
         text = b"\0".join(chunk).lower()
         if all(part in text for part in wanted):
             for key in chunk:

@@ -1,5 +1,7 @@
-"""The space that keys and their old revisions take, by prefix. Live keys are counted in memory, old
-revisions by a walk over the history table; sizes are estimated (decision 0027).
+"""Computes the storage that keys and their old revisions use, by prefix.
+
+Live keys are counted in memory, and old revisions by a scan of the history table. Sizes are
+estimated from samples (decision 0027).
 """
 
 from bisect import bisect_left
@@ -18,29 +20,35 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.ranges import prefix_end, prefix_range
 
 _CHUNK: Final = 1000
-"""Keys or rows between two yields: about half a millisecond."""
+"""The number of keys or rows between two yields: about half a millisecond."""
 _SAMPLED_KEYS: Final = 10_000
-"""Most keys whose values are read for their sizes."""
+"""The maximum number of live keys whose values are read to estimate sizes."""
 _SAMPLED_AT_FIRST: Final = 20
+"""The sampling stride for old revisions is the number of rows scanned so far, divided by this."""
 _MOST_APART: Final = 500
-"""So many old revisions are read for their sizes; then fewer, down to one of 500."""
+"""At least one in this many old revisions is read for its size."""
 _READ: Final = 20
-"""Rows that are read between two yields: up to 2 ms, where they are not cached."""
+"""The number of rows to read between two yields: up to 2 ms if they are not cached."""
 _PACKED: Final = 100
-"""Of so many keys in a pack, one is read for its size."""
+"""One in this many keys of a tombstone block is read for its size."""
 _MOST_GROUPS: Final = 100_000
 
 
 class Grouping(NamedTuple):
-    """Groups keys by what comes before their last delimiter. See `Grouping` in insight.proto."""
+    """Groups keys by their prefix up to `depth` delimiters below `prefix`. See `Grouping` in
+    insight.proto.
+    """
 
     prefix: bytes
     depth: int = 1
     delimiter: bytes = b"/"
 
     def group(self, key: bytes) -> tuple[bytes, int]:
-        """A key's group, and where to look for one more delimiter; -1 when the group is as deep as
-        groups can be: all keys that begin like it are in it.
+        """Returns a key's group prefix, and the offset from which to search for a further
+        delimiter.
+
+        The offset is -1 if the group is at the full depth. Then every key with that prefix belongs
+        to the group.
         """
         find, delimiter = key.find, self.delimiter
         end, start = len(self.prefix), len(self.prefix) + 1
@@ -54,8 +62,11 @@ class Grouping(NamedTuple):
     def runs(
         self, keys: Sequence[bytes], key_of: Callable[[bytes], bytes] = bytes
     ) -> Iterator[tuple[bytes, int, int]]:
-        """Cuts sorted keys into runs of one group: group, first position, position after the last.
-        With `key_of`, `keys` are rows that have the keys in them, in the same order.
+        """Splits sorted keys into runs of one group, and yields (group prefix, start index, end
+        index).
+
+        The end index is exclusive. `keys` may also be rows in key order, from which `key_of`
+        extracts the key.
         """
         first, number = 0, len(keys)
         while first < number:
@@ -80,7 +91,7 @@ class Grouping(NamedTuple):
 
 @dataclass(slots=True)
 class Usage:
-    """Numbers of a group: keys and old revisions, and the bytes of each."""
+    """The number and total bytes of a group's live keys and of its old revisions."""
 
     keys: int = 0
     size: float = 0
@@ -95,14 +106,15 @@ def usage(
     keys_only: bool = False,
     draw: Callable[[int], int] = randrange,
 ) -> Generator[None, None, dict[bytes, Usage]]:
-    """The usage of all groups of keys that begin with the prefix; changes made meanwhile may be
-    missing. With `keys_only`, nothing is read. `draw` chooses where a sample begins. Raises
-    TooManyGroupsError and DamagedTableError.
+    """Returns the usage of each group under the grouping's prefix. Concurrent writes may be missed.
+
+    With `keys_only`, only live keys are counted and the disk is not read. `random_below(n)` picks
+    the offset of the first sample in a chunk. Raises TooManyGroupsError and DamagedTableError.
     """
     start, end = prefix_range(grouping.prefix)
     found: defaultdict[bytes, Usage] = defaultdict(Usage)
     tables, deleted = keyspace.tables, list(keyspace.content.packs)
-    # The iterator shows the history as of now.
+    # The iterator reads a snapshot of the history table.
     history = rows(tables.history, *history_range(start, end))
     step = -(-keyspace.content.count(start, end) // _SAMPLED_KEYS)
     while chunk := list(islice(keyspace.live(start, end), _CHUNK)):
@@ -131,7 +143,7 @@ def usage(
             continue
         pack = get(tables.events, place.row)
         if pack is None:
-            continue  # just swept
+            continue  # just removed by a compaction
         keys, metas = tombstone_blocks.unpack(pack)
         first = bisect_left(keys, grouping.prefix)
         keys = keys[first : None if end is None else bisect_left(keys, end)]
@@ -149,13 +161,14 @@ def _add_old(each: Usage, number: int, size: float) -> None:
 
 
 def _pause(found: Sized) -> Generator[None, None, None]:
+    """Yields to the event loop. Raises TooManyGroupsError if there are too many groups."""
     if len(found) > _MOST_GROUPS:
         raise TooManyGroupsError
     yield
 
 
 def _live_sizes(tables: Tables, keys: list[bytes]) -> Generator[None, None, list[int]]:
-    """Bytes of the items of live keys."""
+    """Returns the size in bytes of each live key's encoded KeyValue."""
     sizes: list[int] = []
     for first in range(0, len(keys), _READ):
         metas = [row or b"" for row in get_all(tables.latest, keys[first : first + _READ])]
@@ -169,7 +182,9 @@ def _live_sizes(tables: Tables, keys: list[bytes]) -> Generator[None, None, list
 
 
 def _event_sizes(tables: Tables, events: list[bytes]) -> Generator[None, None, list[int]]:
-    """Bytes of events, by their rows. An event that was just swept has none."""
+    """Returns the size in bytes of each event, given its row key; 0 if a compaction just removed
+    it.
+    """
     sizes: list[int] = []
     for first in range(0, len(events), _READ):
         found = get_all(tables.events, events[first : first + _READ])
@@ -179,8 +194,10 @@ def _event_sizes(tables: Tables, events: list[bytes]) -> Generator[None, None, l
 
 
 def _estimate(sizes: list[int], step: int, first: int, last: int) -> float:
-    """Bytes of the rows [first, last) of a chunk, counted from the first that was sampled. Every
-    `step`th has its size in `sizes`. A run without a sample is taken to be like the chunk.
+    """Estimates the total bytes of a chunk's rows [first, last), indexed from its first sampled
+    row.
+
+    `sizes` has the size of every `step`th row. A run that contains no sample uses the chunk's mean.
     """
     sampled = sizes[max(0, -(-first // step)) : max(0, -(-last // step))] or sizes
     return sum(sampled) / len(sampled) * (last - first) if sampled else 0

@@ -1,4 +1,4 @@
-"""Serves the files of the console, which are compressed when the first request comes."""
+"""Serves the console's static files. They are compressed on the first request."""
 
 import gzip
 import hashlib
@@ -29,12 +29,14 @@ _SECURITY: Final[HeaderFields] = (
     ("Referrer-Policy", "same-origin"),
 )
 _OPENER: Final = ("Cross-Origin-Opener-Policy", "same-origin-allow-popups")
-"""The page may open that of another member, and hand the login over."""
+"""Lets the page open another member's console and hand the login over to it."""
 _NOT_FOUND: Final = HttpResponse(404, b"404 page not found\n")
 
 
 @dataclass(frozen=True, slots=True)
 class _File:
+    """A static file with its gzip-compressed form and its ETag."""
+
     content: bytes
     packed: bytes
     content_type: str
@@ -42,11 +44,13 @@ class _File:
 
 
 class Console:
+    """Handles the HTTP requests for /console and the files below it."""
+
     def __init__(self) -> None:
         self._files = {name: _file(name, content) for name, content in _STATIC_FILES.items()}
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
-        """Answers one request. A browser that has the file already gets no content."""
+        """Responds with a file, or with 304 if the request's If-None-Match has its ETag."""
         if request.path == "/console/":
             to = (("Location", "../console"),)
             exchange.respond(HttpResponse(308, b"", headers=to))
@@ -67,7 +71,7 @@ class Console:
             ("Vary", "Accept-Encoding"),
             *_SECURITY,
         ]
-        if request.query != "arrival":  # that page asks the one that opened it for a login
+        if request.query != "arrival":  # the login handoff needs `window.opener`
             headers.append(_OPENER)
         if file.tag in request.headers.get("if-none-match", ""):
             exchange.respond(HttpResponse(304, b"", "", headers))

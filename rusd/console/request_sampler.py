@@ -1,5 +1,6 @@
-"""Samples the requests and the events of this member, while a client asks for `Insight.Top`. The
-more there are, the fewer are looked at (decision 0027).
+"""Samples this member's requests and watch events while an `Insight.Top` call is in progress.
+
+The sampling rate falls as the load rises (decision 0027).
 """
 
 from collections.abc import Callable
@@ -19,12 +20,14 @@ from rusd.wire.grpc import Status
 from rusd.wire.service import Call, Named, ObservedClient, RequestHead
 
 _MOST: Final = 1000
-"""Samples that are kept. With one more, half of them are dropped, and the next ones are rarer."""
+"""Above this number of samples, half are dropped at random and the sampling rate is halved."""
 _MOST_CHANGES: Final = 100
-"""Changes of a transaction that are looked at."""
+"""At most this many changes of one transaction are sampled."""
 
 
 class Kind(Enum):
+    """The type of operation that a sample records."""
+
     READ = auto()
     WRITE = auto()
     EVENT = auto()
@@ -32,32 +35,37 @@ class Kind(Enum):
 
 @dataclass(slots=True)
 class Sample:
-    """A request, or a change that watchers are told of."""
+    """One sampled request or watch event."""
 
     at: float
-    """Monotonic seconds."""
+    """When the sample was taken, in seconds on the monotonic clock."""
     weight: float
-    """Number of requests or changes that it stands for."""
+    """The number of requests or events that this sample represents."""
     kind: Kind
     key: bytes
-    """The first key that it is about."""
+    """The request's first key, or the event's key."""
     size: int
-    """Bytes of a read's answer, of a write's request, or of an event."""
+    """The size in bytes of a read's response, a write's request, or an event."""
     client: Named | None = None
     head: RequestHead | None = None
 
 
 class Sampler:
+    """Collects weighted samples of KV requests and watch events. It costs nothing while no caller
+    is sampling.
+    """
+
     def __init__(self, dispatcher: Turn, after_entry: AfterEntryHooks, keyspace: Keyspace) -> None:
         self._turn, self._after_entry, self._keyspace = dispatcher, after_entry, keyspace
         self._askers = 0
         self.samples: list[Sample] = []
         self._step = 1
-        """One of so many requests is looked at, on average."""
+        """The mean stride: one in this many requests is sampled."""
         self._requests = self._changes = 0
-        """Numbers of requests, and of transactions, to pass over before the next sample."""
+        """The numbers of requests and of transactions to skip before the next sample."""
 
     def begin(self) -> None:
+        """Starts sampling for one more caller. Each call needs a matching `release`."""
         self._askers += 1
         if self._askers > 1:
             return
@@ -67,7 +75,9 @@ class Sampler:
         self._after_entry.subscribe(AfterEntryPhase.OBSERVE, self._look_at_changes)
 
     def end(self) -> None:
-        """A client has its answer, or is gone."""
+        """Ends one caller's sampling. After the last caller, sampling stops and the samples are
+        dropped.
+        """
         self._askers -= 1
         if not self._askers:
             self._turn.remove_observer(self._look_at_calls)
@@ -75,7 +85,9 @@ class Sampler:
             self.samples = []
 
     def _gap(self) -> int:
-        """How far the next sample is: a regular step would always meet the same client."""
+        """Returns a random distance to the next sample. A fixed stride could always hit the same
+        client.
+        """
         return 1 + int(random() * (2 * self._step - 1))
 
     def _add(self, sample: Sample) -> None:
@@ -98,7 +110,9 @@ class Sampler:
         return passed
 
     def _look_at_call(self, path: bytes, call: Call, passed: Call) -> Call:
-        """Samples a call. Returns it as it is to be passed on."""
+        """Samples one call, and returns the call to dispatch. A read is wrapped to record its
+        response size.
+        """
         look = _REQUESTS.get(path)
         if look is None:
             return passed
@@ -106,21 +120,21 @@ class Sampler:
         try:
             kind, key = look(message)
         except DecodeError:
-            return passed  # its service refuses it
+            return passed  # the KV service rejects it
         sample = Sample(monotonic(), self._step, kind, key, len(message), client, head)
         self._add(sample)
         if kind is Kind.WRITE:
             return passed
 
         def answered(answer: bytes | Status) -> None:
-            """A read's size is that of its answer."""
+            """Records the size of the read's response."""
             sample.size = 0 if isinstance(answer, Status) else len(answer)
 
         sample.size = 0
         return ObservedClient(passed[0], answered), tag, head, message
 
     def _look_at_changes(self) -> None:
-        """Samples the changes that watchers are about to be told of."""
+        """Samples the changes that are about to be sent to watchers."""
         transactions = self._keyspace.transactions
         at, number = self._changes, len(transactions)
         while at < number:
@@ -134,7 +148,9 @@ class Sampler:
 
 
 def _of_txn(message: bytes) -> tuple[Kind, bytes]:
-    """Those of its first write, or else of its first read."""
+    """Returns the kind and key of a serialized TxnRequest: those of its first write, or else of its
+    first read.
+    """
     request = TxnRequest.FromString(message)
     read = request.compare[0].key if request.compare else b""
     for operation in (*request.success, *request.failure):
@@ -146,6 +162,7 @@ def _of_txn(message: bytes) -> tuple[Kind, bytes]:
 
 
 def _of(kind: Kind, request: Any) -> Callable[[bytes], tuple[Kind, bytes]]:
+    """Returns a function that extracts the kind and key from a serialized request of one type."""
     parse = request.FromString
     return lambda message: (kind, parse(message).key)
 

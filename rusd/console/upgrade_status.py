@@ -1,4 +1,4 @@
-"""Says what an upgrade of the members needs next."""
+"""Plans rolling upgrades and rollbacks: checks a target version and lists the remaining steps."""
 
 import re
 from collections.abc import Iterator, Sequence
@@ -8,11 +8,11 @@ from rusd.runtime.feature_levels import RELEASES
 
 
 class UnsafeVersionError(Exception):
-    """The members cannot be moved to a version one by one. The text says why, and what to do."""
+    """A rolling restart cannot reach the target version. The message says why, and what to do."""
 
 
 def newest(versions: Sequence[str]) -> str:
-    """The highest of some versions: "0.10.0" of that and "0.9.1"."""
+    """Returns the highest version in numeric order, so "0.10.0" is above "0.9.1"."""
     return max(versions, key=_numbers)
 
 
@@ -49,7 +49,9 @@ def check_target(members: Sequence[MemberState], level: int, target: str) -> Non
 
 
 def steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[str]:
-    """What is to be done, in order, until all members run a release and the upgrade is finalized.
+    """Yields the operator's remaining steps until all members run `release` and the upgrade is
+    finalized.
+
     `level` is the cluster's feature level.
     """
     left = max((each.report.finalizes_in for each in members), default=0)
@@ -62,9 +64,9 @@ def steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[
     responding = [each for each in members if each.HasField("status")]
     for each in members:
         if not each.HasField("status"):
-            yield f"Start {_name_of(each)}, which does not answer ({each.error})."
+            yield f"Start {_name_of(each)}, which does not respond ({each.error})."
     others = [each for each in responding if _version_of(each) != release]
-    # The leader last: so the lead moves once.
+    # Restart the leader last, so that leadership is transferred only once.
     for each in sorted(others, key=lambda each: each.status.leader == each.member.ID):
         name, version = _name_of(each), _version_of(each)
         yield f"Restart {name}, which runs rusd {version}, with rusd {release}."
@@ -78,8 +80,8 @@ def steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[
         "(1h by default; 0 disables this)"
     )
     yield (
-        "When all is well, run `rusd upgrade finalize`. Otherwise the upgrade is finalized "
-        f"automatically {when}. A rollback is possible only until it is finalized."
+        "Once the cluster is healthy, run `rusd upgrade finalize`. Otherwise the upgrade is "
+        f"finalized automatically {when}. A rollback is possible only until it is finalized."
     )
 
 

@@ -1,4 +1,6 @@
-"""Insight.Yaml: shows the objects that Kubernetes stores as text. The console has no other way."""
+"""Insight.Yaml: converts stored Kubernetes objects to YAML for the console, which cannot decode
+protobuf.
+"""
 
 import asyncio
 from concurrent.futures import ThreadPoolExecutor
@@ -11,24 +13,27 @@ from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from rusd.wire.service import Call, Client, UnaryMethod
 
 _MOST_BYTES: Final = 256 << 10
-"""Takes a quarter of a second of processor time, on a thread."""
+"""A request of this size takes a quarter of a second of CPU time on the worker thread."""
 _MOST_WAITING: Final = 16
 
 
 class Objects:
-    """Turns values into YAML, one request after another, on a thread of its own."""
+    """Converts values to YAML on a worker thread, one request at a time."""
 
     def __init__(self) -> None:
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="yaml")
         self._waiting = 0
 
     def methods(self) -> list[UnaryMethod]:
+        """Returns the gRPC methods of this service."""
         return [UnaryMethod("/rusd.Insight/Yaml", self.yaml)]
 
     def stop(self) -> None:
+        """Cancels the queued conversions and shuts the worker thread down without waiting."""
         self._thread.shutdown(wait=False, cancel_futures=True)
 
     def yaml(self, calls: list[Call]) -> None:
+        """Handles Insight.Yaml. Rejects a request if it is too large or the queue is full."""
         for client, tag, message, request in parsed(calls, YamlRequest.FromString):
             if len(message) > _MOST_BYTES:
                 client.fail(tag, errors.TOO_LARGE_FOR_YAML)
@@ -48,6 +53,6 @@ class Objects:
 
 
 def _yaml(values: list[bytes]) -> list[str]:
-    from rusd.console.kubernetes import to_yaml  # on the thread, because it reads a table of 200 kB
+    from rusd.console.kubernetes import to_yaml  # on the thread: it loads a 200 kB table
 
     return [to_yaml(value) or "" for value in values]

@@ -8,7 +8,7 @@ import pytest
 from playwright.sync_api import Browser, Page, expect, sync_playwright
 
 SECONDS = 30.0
-"""How long a page may take to show what a test waits for."""
+"""How long a test waits for a page to show the expected content."""
 
 expect.set_options(timeout=1000 * SECONDS)
 

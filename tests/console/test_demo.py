@@ -1,4 +1,4 @@
-"""rusd/cli/demo.py: the first thing that a new user runs."""
+"""`rusd demo`, the first command that a new user runs."""
 
 import json
 import os
@@ -14,7 +14,7 @@ SECONDS = 60.0
 
 
 class Terminal:
-    """A command in a terminal of its own."""
+    """Runs a command in a pseudo-terminal."""
 
     def __init__(self, *command: str) -> None:
         pid, self.file = pty.fork()
@@ -23,7 +23,9 @@ class Terminal:
         self.pid, self.shown = pid, ""
 
     def wait(self, pattern: str) -> re.Match[str]:
-        """Waits until the terminal shows a text that matches, after the last one that did."""
+        """Waits for output that matches `pattern` after the previous match, and returns
+        the match.
+        """
         deadline = time.monotonic() + SECONDS
         while not (found := re.search(pattern, self.shown)):
             assert select.select([self.file], [], [], deadline - time.monotonic())[0], self.shown
@@ -41,12 +43,12 @@ def test_a_leader_is_killed_and_comes_back() -> None:
     os.write(terminal.file, b"s")
     terminal.wait(f"{killed} is back")
     found = 0
-    while found < 3:  # there is life in it
+    while found < 3:  # wait for the sample traffic
         body = json.dumps({"key": "AA==", "range_end": "AA==", "count_only": True}).encode()
         with urllib.request.urlopen(f"{url}/v3/kv/range", body, SECONDS) as answer:
             found = int(json.load(answer).get("count", 0))
     with urllib.request.urlopen(f"{url}/v3/overview/members", b"{}", SECONDS) as answer:
-        assert b"unsafe" not in answer.read(), "the console would begin with a warning"
+        assert b"unsafe" not in answer.read(), "the console must not open with a warning"
     os.write(terminal.file, b"q")
     terminal.wait("data is removed")
     assert os.waitpid(terminal.pid, 0)[1] == 0

@@ -1,4 +1,4 @@
-"""Decodes the objects that Kubernetes stores, in protobuf (by fields.json) and JSON."""
+"""Decodes stored Kubernetes objects from JSON, or from protobuf with the schema in fields.json."""
 
 import json
 from base64 import b64encode
@@ -14,7 +14,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 MOST_LINES: Final = 100_000
-"""Of an object in YAML; printing them takes one or two seconds."""
+"""The maximum number of YAML lines of an object. Formatting this many takes one or two seconds."""
 MOST_LEVELS: Final = 100
 
 _FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
@@ -26,8 +26,10 @@ _UNKNOWN_KIND: Final = {"1": "metadata ObjectMeta"}
 
 
 def decoded(value: bytes) -> dict[str, Any] | list[Any] | None:
-    """Return an object of Kubernetes, or other JSON, as data; None for other, damaged and large
-    values. A damaged part of an object is shown as text or in base64.
+    """Decodes a Kubernetes object or other JSON. Returns None for any other, corrupt or oversized
+    value.
+
+    A corrupt field of an otherwise valid object is returned as text or in base64.
     """
     with suppress(DecodeError, ValueError, RecursionError, _LimitError):
         if value.startswith(_MAGIC):
@@ -40,29 +42,33 @@ def decoded(value: bytes) -> dict[str, Any] | list[Any] | None:
 
 
 class _LimitError(Exception):
-    """The object has too many lines or levels."""
+    """The object has too many lines or is nested too deeply."""
 
 
 class _Reader:
-    """Reads the messages of one object, and counts its lines; raises _LimitError."""
+    """Decodes the protobuf messages of one object. Raises _ObjectTooLargeError if it exceeds the
+    limits.
+    """
 
     def __init__(self) -> None:
         self._lines = 0
 
     def stored(self, data: bytes) -> dict[str, Any]:
-        """Return the object in an envelope, the message `Unknown`."""
+        """Decodes the object inside Kubernetes' `runtime.Unknown` envelope."""
         envelope = _strings(data)
         names = _strings(envelope.get(1, b""))
         version, kind = _text(names.get(1, b"")), _text(names.get(2, b""))
         if not (version and kind):
-            raise ValueError("no type")
+            raise ValueError("the envelope has no apiVersion or kind")
         table = _table()
         fields = table["messages"].get(table["kinds"].get(f"{version} {kind}"), _UNKNOWN_KIND)
         content = self._message(_split(envelope.get(2, b"")), fields, 1)
         return {"apiVersion": version, "kind": kind, **content}
 
     def count(self, value: Any, level: int) -> None:
-        """Count the lines of a value; raises ValueError if it has text that is not Unicode."""
+        """Adds a value's lines to the total. Raises ValueError for a string that is not valid
+        Unicode.
+        """
         self._lines += 1 + (value.encode().count(b"\n") if isinstance(value, str) else 0)
         if self._lines > MOST_LINES or level > MOST_LEVELS:
             raise _LimitError
@@ -75,7 +81,7 @@ class _Reader:
                 self.count(each, level + 1)
 
     def _message(self, parts: Iterable[Any], fields: dict[str, str], level: int) -> Any:
-        """Return a message as a dict, or as the list that it stands for."""
+        """Decodes a message to a dict, or to a list if the message only wraps one."""
         shown: dict[str, Any] = {}
         others: dict[str, list[Any]] = {}
         for part in parts:
@@ -102,7 +108,9 @@ class _Reader:
         return shown.get("", shown)
 
     def _value(self, part: Any, kind: str, level: int) -> Any:
-        """Return the value of a field; raises an error if the kind is unknown or does not fit."""
+        """Decodes a field of the type `kind`. Raises ValueError or DecodeError if that is unknown
+        or does not match.
+        """
         if kind in _FORMS:
             value = _FORMS[kind](part)
             self.count(value, level)
@@ -113,7 +121,9 @@ class _Reader:
         return self._message(_split(_bytes(part)), _table()["messages"][kind], level + 1)
 
     def _guessed(self, part: Any, level: int) -> Any:
-        """Return the value of an unknown field: a number, text, a message, or bytes in base64."""
+        """Decodes a field without a schema, as a number, a string, a message, or bytes in
+        base64.
+        """
         self.count(None, level)
         if part.wire_type == _GROUP:
             return self._message(part.data, {}, level + 1)
@@ -132,13 +142,13 @@ class _Reader:
 
 def _bytes(part: Any) -> bytes:
     if part.wire_type != _BYTES:
-        raise ValueError("no bytes")
+        raise ValueError("expected a length-delimited field")
     return part.data  # type: ignore[no-any-return]
 
 
 def _int(part: Any) -> int:
     if part.wire_type != _VARINT:
-        raise ValueError("no varint")
+        raise ValueError("expected a varint field")
     return _signed(part.data)
 
 
@@ -155,7 +165,7 @@ def _base64(part: Any) -> str:
 
 
 def _split(data: bytes) -> Any:
-    """Return the fields of a message, without knowing their types; raises DecodeError."""
+    """Returns the raw fields of a protobuf message, without a schema. Raises DecodeError."""
     return UnknownFieldSet(Empty.FromString(data))
 
 
@@ -184,7 +194,9 @@ def _int_or_string(part: Any) -> int | str:
 
 
 def _time(part: Any, timespec: str = "seconds") -> str | None:
-    """Return a time as RFC 3339 has it; Go's zero time has no fields, and is null."""
+    """Formats a Kubernetes timestamp as RFC 3339. Go's zero time has no fields, and
+    becomes None.
+    """
     numbers = _numbers(_bytes(part))
     if not numbers:
         return None

@@ -1,4 +1,4 @@
-"""Makes manifests of stored objects: what `kubectl apply` takes to create them again."""
+"""Turns stored Kubernetes objects into manifests that `kubectl apply` can recreate them from."""
 
 from typing import Any, Final
 
@@ -11,7 +11,7 @@ _OF_THE_SERVER: Final = (
     "deletionGracePeriodSeconds",
     "managedFields",
     "selfLink",
-    "ownerReferences",  # they name objects by uid
+    "ownerReferences",  # these refer to objects by UID
 )
 _OF_CONTROLLERS: Final = (
     "kubectl.kubernetes.io/last-applied-configuration",
@@ -31,16 +31,18 @@ _CHOSEN: Final = {
     "PersistentVolumeClaim": ("volumeName",),
     "Pod": ("nodeName",),
 }
-"""Fields of `spec` that the cluster chooses anew."""
+"""By kind, the fields of `spec` that the cluster assigns when an object is created."""
 _MADE_AGAIN: Final = {
     ("ConfigMap", "kube-root-ca.crt"),
     ("ServiceAccount", "default"),
 }
-"""Kinds and names of what each namespace gets by itself."""
+"""The (kind, name) of the objects that Kubernetes creates in every namespace."""
 
 
 def manifest(found: dict[str, Any]) -> dict[str, Any] | None:
-    """Return an object as its author wrote it; None for one that a controller makes."""
+    """Returns an object without its status and server-assigned fields, or None if a controller
+    creates it.
+    """
     kind, metadata = found.get("kind"), dict(found.get("metadata") or {})
     if (
         any(owner.get("controller") for owner in metadata.get("ownerReferences") or ())
@@ -55,7 +57,7 @@ def manifest(found: dict[str, Any]) -> dict[str, Any] | None:
     made = {**found, "metadata": metadata}
     made.pop("status", None)
     spec = made["spec"] = dict(found.get("spec") or {})
-    if kind != "Service" or spec.get("clusterIP") != "None":  # a headless one stays so
+    if kind != "Service" or spec.get("clusterIP") != "None":  # keep a Service headless
         for name in _CHOSEN.get(str(kind), ()):
             spec.pop(name, None)
     if kind == "Job" and not spec.get("manualSelector"):
@@ -69,7 +71,9 @@ def manifest(found: dict[str, Any]) -> dict[str, Any] | None:
 
 
 def _drop(metadata: dict[str, Any], part: str, names: tuple[str, ...]) -> None:
-    """Remove some labels or annotations."""
+    """Removes the labels or annotations `names` from `metadata[section]`, and the section if it
+    becomes empty.
+    """
     kept = {name: text for name, text in (metadata.get(part) or {}).items() if name not in names}
     if kept:
         metadata[part] = kept

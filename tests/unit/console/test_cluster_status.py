@@ -1,4 +1,4 @@
-"""rusd/console/cluster_status.py: one member says how all are."""
+"""The Overview service reports the status of all members."""
 
 import rusd
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse

@@ -1,4 +1,4 @@
-"""The Insight service: its answers for each user, and its counts."""
+"""The Insight service: permissions, diffs, search and request sampling."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -23,7 +23,7 @@ PUT, RANGE = b"/etcdserverpb.KV/Put", b"/etcdserverpb.KV/Range"
 
 
 async def test_each_user_sees_what_it_may_read(tmp_path: Path) -> None:
-    """A whole prefix, or nothing of it. Other users and clients are shown to root alone."""
+    """A user needs read permission on the whole prefix. Only root sees other users and clients."""
     async with running(tmp_path) as member:
         users = Users(member)
         await users.set_up()
@@ -58,7 +58,7 @@ async def test_each_user_sees_what_it_may_read(tmp_path: Path) -> None:
             assert isinstance(answer, bytes)
             (revision,) = pb.HistoryResponse.FromString(answer).revisions
             assert revision.user == writer
-        # Both ask while root reads two keys.
+        # Both users call Top while root reads two keys.
         turn = sampled(member)
         top = pb.TopRequest(grouping=pb.Grouping(prefix=b"p"), milliseconds=500)
         callers = [Calling(users.identity(user)) for user in ("reader", "root")]
@@ -78,7 +78,9 @@ async def test_each_user_sees_what_it_may_read(tmp_path: Path) -> None:
 
 
 async def test_changes_are_shown_since_before_the_first_one(tmp_path: Path) -> None:
-    """An hour ago there was no key. `restore`, which would delete all of them, gets an error."""
+    """A diff may start before the first write, but not end there: `restore` would delete
+    all keys.
+    """
     async with running(tmp_path) as member:
         await member.ask_all(PutRequest(key=b"a"), PutRequest(key=b"b"))
         early = pb.Moment(time=1)
@@ -93,12 +95,12 @@ async def test_changes_are_shown_since_before_the_first_one(tmp_path: Path) -> N
         response = pb.DiffResponse.FromString(found)
         assert [each.after.key for each in response.changes] == [b"a", b"b"]
         assert isinstance(await answer(pb.DiffRequest(after=early)), Status)
-        member.services.insight._times.restart()  # as when another member's state arrives
+        member.services.insight._times.restart()  # as after installing a snapshot
         assert isinstance(await answer(pb.DiffRequest(before=early)), Status)
 
 
 async def test_a_search_pauses_and_goes_on(tmp_path: Path) -> None:
-    """It finds parts in either case. What is found later comes with the next request."""
+    """Search ignores case, and `next_key` resumes it."""
     async with running(tmp_path) as member:
         keys = [b"/Pods/shop/web-%04d" % number for number in range(3000)]
         puts = [PutRequest(key=key) for key in (*keys, b"/pods/bank/web-0001")]
@@ -128,7 +130,7 @@ async def test_a_search_pauses_and_goes_on(tmp_path: Path) -> None:
 
 
 async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
-    """While no client asks, nothing is looked at."""
+    """Also checks that the sampler removes its hooks when the last caller is done."""
     async with running(tmp_path) as member:
         insight, turn, client = member.services.insight, sampled(member), Recorder()
         applied = member.entry_applier.after_entry.callbacks.copy()
@@ -142,7 +144,7 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
             await make(turn, client, PUT, puts)
             await make(turn, client, RANGE, reads)
         assert len(insight.sampler.samples) <= 1000
-        insight._counted(caller, 1, pb.TopRequest(), began)  # what `top` does in a second
+        insight._counted(caller, 1, pb.TopRequest(), began)  # as `top` does after its interval
         answer = await caller.answer()
         assert isinstance(answer, bytes)
         found = pb.TopResponse.FromString(answer)
@@ -155,12 +157,12 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
 
 
 def sampled(member: Running) -> Turn:
-    """A turn that the member's Insight looks at."""
+    """Returns the dispatcher that the member's request sampler observes."""
     return called_inside(member.services, member.log).turn
 
 
 async def make(turn: Turn, client: Recorder, path: bytes, requests: Sequence[Message]) -> None:
-    """Calls that arrive together; returns when all are answered."""
+    """Dispatches `requests` as one batch, and waits for all responses."""
     client.answers.clear()
     turn.batches[path] += [call(client, tag, each) for tag, each in enumerate(requests)]
     turn.wake()

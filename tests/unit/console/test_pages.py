@@ -1,4 +1,4 @@
-"""rusd/console/pages.py: what a browser gets of the page."""
+"""The console's static files: references, caching and security headers."""
 
 import gzip
 import re
@@ -57,4 +57,4 @@ def test_other_requests_are_refused(console: Console) -> None:
     assert ask(console, "/console/none").status == 404
     assert ask(console, "/console/../pages.py").status == 404
     assert ask(console, "/console", "POST").status == 405
-    assert ask(console, "/console/").status == 308  # its files are named from /console
+    assert ask(console, "/console/").status == 308  # relative URLs resolve against /console

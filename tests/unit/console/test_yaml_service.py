@@ -1,4 +1,4 @@
-"""rusd/console/yaml_service.py: what Kubernetes stores, as text."""
+"""The Insight.Yaml service converts stored Kubernetes objects to YAML."""
 
 from collections.abc import Iterator
 from pathlib import Path

@@ -1,6 +1,8 @@
-"""Objects of Kubernetes as YAML. Those in objects/ were stored by a real API server of 1.37; beside
-each is the output of `kubectl get -o yaml --show-managed-fields`, without the resourceVersion. The
-deployment has no managed fields: the others have some.
+"""Decoding of Kubernetes objects to YAML.
+
+The files in objects/ were stored by a real 1.37 API server. Next to each is the output of `kubectl
+get -o yaml --show-managed-fields`, without the resourceVersion. All but the deployment have managed
+fields.
 """
 
 from pathlib import Path
@@ -15,25 +17,27 @@ OBJECTS: Final = Path(__file__).with_name("objects")
 
 
 def field(number: int, content: bytes) -> bytes:
-    """Return a field of protobuf with up to 2 MiB of content; its number is below 16."""
+    """Encodes a length-delimited protobuf field with a number below 16 and up to 2 MiB of
+    content.
+    """
     size = len(content)
     length = bytes([size & 127 | 128, size >> 7 & 127 | 128, size >> 14])
     return bytes([number << 3 | 2]) + length + content
 
 
 def stored(version: bytes, kind: bytes, content: bytes) -> bytes:
-    """Return an object as the API server stores it."""
+    """Encodes an object in the API server's storage format."""
     return b"k8s\0" + field(1, field(1, version) + field(2, kind)) + field(2, content)
 
 
 @pytest.mark.parametrize("name", [path.stem for path in sorted(OBJECTS.glob("*.yaml"))])
 def test_an_object_looks_as_kubectl_shows_it(name: str) -> None:
-    """Byte for byte."""
+    """The output matches byte for byte."""
     assert to_yaml((OBJECTS / name).read_bytes()) == (OBJECTS / f"{name}.yaml").read_text()
 
 
 def test_unknown_kinds_and_fields_are_shown_by_their_numbers() -> None:
-    """Their metadata is known all the same."""
+    """The metadata of an unknown kind is still decoded by name."""
     inner = field(1, b"inner") + b"\x10\x05"
     content = field(1, field(1, b"one") + field(15, b"new")) + field(2, inner) + field(3, b"\xff")
     assert decoded(stored(b"example.com/v1", b"Other", content + field(3, b"a\nb"))) == {
@@ -50,13 +54,13 @@ def test_unknown_kinds_and_fields_are_shown_by_their_numbers() -> None:
     [b"", b"text", b'"text"', b"k8s\0", b"k8s\0\xff", b'{"kind": "Pod"}', b'{"kind": ', b"[1]"],
 )
 def test_other_values_are_no_objects(value: bytes) -> None:
-    """Nor is an object whose envelope is damaged."""
+    """This includes objects with a corrupt envelope."""
     assert to_yaml(value) is None
 
 
 @pytest.mark.parametrize("name", ["controllerrevision", "secret"])
 def test_damage_raises_nothing(name: str) -> None:
-    """Each byte is left out, and changed."""
+    """Drops each byte in turn, and flips a bit in it."""
     value = (OBJECTS / name).read_bytes()
     for place in range(len(value)):
         for other in (b"", bytes([value[place] ^ 8])):
@@ -64,14 +68,14 @@ def test_damage_raises_nothing(name: str) -> None:
 
 
 def test_a_time_after_the_last_year_is_shown_by_its_numbers() -> None:
-    """Python has no date for it."""
+    """The timestamp is beyond the range of `datetime`."""
     created = b"\x08" + b"\xff" * 8 + b"\x7f"
     found = decoded(stored(b"v1", b"Pod", field(1, field(8, created))))
     assert found == {"apiVersion": "v1", "kind": "Pod", "metadata": {"8": {"1": 2**63 - 1}}}
 
 
 def test_an_object_that_would_be_shown_for_minutes_is_not() -> None:
-    """It has too many lines, or is too deep."""
+    """Objects with too many lines or too much nesting would take minutes to format."""
     deep, wide = b"[" * 101 + b"]" * 101, b"[" + b"1," * MOST_LINES + b"1]"
     for content in (deep, wide, b'"' + b"\\n" * MOST_LINES + b'"', b"[" * 500_000):
         assert decoded(b'{"apiVersion": "v1", "kind": "A", "data": ' + content + b"}") is None
@@ -83,7 +87,7 @@ def test_an_object_that_would_be_shown_for_minutes_is_not() -> None:
 
 
 def test_text_that_kubectl_would_read_as_another_type_is_quoted() -> None:
-    """It reads YAML 1.1 and 1.2."""
+    """Kubectl accepts the scalars of both YAML 1.1 and YAML 1.2."""
     for text in ("", "y", "on", "null", "1", "1.5", "1e3", "08", "0o7", "0x1", "1:30", "~"):
         assert as_yaml(text).startswith(f'"{text}"\n')
     assert as_yaml(["1.2.3", "1Gi", "e3"]) == "- 1.2.3\n- 1Gi\n- e3\n"

@@ -1,4 +1,4 @@
-"""What `kubectl apply` is given has nothing that only the old object could have."""
+"""Manifests for `kubectl apply` omit the fields that the cluster assigned to the stored object."""
 
 from typing import Any
 
@@ -16,7 +16,7 @@ OWNED = {
 
 
 def stored(kind: str, spec: dict[str, Any] | None = None, **metadata: Any) -> dict[str, Any]:
-    """An object as a cluster has it."""
+    """Returns an object with server-assigned fields, as a cluster stores it."""
     names = {
         "name": "web",
         "namespace": "shop",
