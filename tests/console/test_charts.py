@@ -40,13 +40,12 @@ def test_charts_show_latency_and_errors_with_a_y_axis(member: Member, open_page:
     page.route("**/metrics/recent*", lambda route: route.fulfill(json=history))
     page.get_by_role("link", name="Load").click()
 
-    no_data = "\N{EN DASH}"
     for title, ticks, legend in (
-        ("Write latency", ["40 ms", "20 ms", "0"], ["7.0 ms p99", "3.0 ms mean"]),
-        ("Errors per second", ["20", "10", "0"], ["2.5 server errors", "12 client errors"]),
-        ("DB size", ["4 MiB", "2 MiB", "0"], ["3.0 MiB on disk", "0 B in use"]),
-        ("Linearizable read", ["1 ms", "500 µs", "0"], [f"{no_data} p99", f"{no_data} mean"]),
-        ("Event loop lag", ["1 ms", "500 µs", "0"], [f"{no_data} p99", f"{no_data} mean"]),
+        ("Write latency", ["40 ms", "20 ms", "0"], ["p99 7.0 ms", "mean 3.0 ms"]),
+        ("Errors per second", ["20", "10", "0"], ["server errors 2.5", "client errors 12"]),
+        ("DB size", ["4 MiB", "2 MiB", "0"], ["on disk 3.0 MiB", "in use 0 B"]),
+        ("Linearizable read", ["1 ms", "500 µs", "0"], ["p99 no data", "mean no data"]),
+        ("Event loop lag", ["1 ms", "500 µs", "0"], ["p99 no data", "mean no data"]),
     ):
         chart = page.locator("figure", has_text=title)
         expect(chart.locator(".y-axis span")).to_have_text(ticks)

@@ -14,6 +14,7 @@ def test_pages_report_quorum_loss_and_recover(open_page: OpenPage) -> None:
         other.kill()
         page = open_page(f"{survivor.client_url}/console")
         expect(page.get_by_role("heading", level=1)).to_have_text("No quorum")
+        expect(page.get_by_role("button", name="Remove")).to_have_count(0)  # it needs quorum
 
         banner = page.locator("#banner")
         for name, message in (

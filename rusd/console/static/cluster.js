@@ -8,6 +8,7 @@ import { formatAge, formatCount, formatId, pluralize, now, formatBytes } from '.
 import {
 	pollStatus,
 	consoleUrl,
+	hasNoLeader,
 	subscribe,
 	memberName,
 	maxCommitIndex,
@@ -181,7 +182,7 @@ function renderMember(member, commitIndex, maxLag) {
 					status &&
 					!isLeader &&
 					!learner &&
-					cluster.leader !== '0' &&
+					!hasNoLeader() &&
 					h('button', { class: 'quiet', onclick: () => requestLeaderTransfer(member) }, 'Transfer leadership'),
 				permissions.isAdmin &&
 					status &&
@@ -190,6 +191,7 @@ function renderMember(member, commitIndex, maxLag) {
 				id !== cluster.localId && status && consoleLink(member, 'Console', 'quiet'),
 				permissions.isAdmin &&
 					allMembers().length > 1 &&
+					!hasNoLeader() &&
 					!status &&
 					h('button', { class: 'quiet destructive', onclick: () => removeMember(member) }, 'Remove'),
 			),

@@ -62,7 +62,7 @@ const CHARTS = [
 		unit: 'bytes',
 	},
 	{
-		title: 'Client traffic per second',
+		title: 'gRPC traffic per second',
 		lines: [
 			['sent', 'sent'],
 			['received', 'received'],
@@ -210,7 +210,7 @@ export function mount(page, signal) {
 		const toY = (value) => (CHART_HEIGHT - (CHART_HEIGHT * value) / ticks[0]).toFixed(1);
 		const formatAtCursor = (values) => {
 			const value = values.at(cursor === null ? -1 : Math.round(cursor * (length - 1)) - length) ?? null;
-			return value === null ? '–' : format(value);
+			return value === null ? 'no data' : format(value);
 		};
 		// The newest sample is on the right; a member that started later has fewer. "h0" draws an isolated sample as a dot.
 		const path = (values) =>
@@ -260,7 +260,7 @@ export function mount(page, signal) {
 				'p',
 				{ class: 'legend' },
 				lines.map(([text, values, color]) =>
-					h('span', { class: `line-${color}` }, h('b', {}, formatAtCursor(values)), ` ${text}`),
+					h('span', { class: `line-${color}` }, `${text} `, h('b', {}, formatAtCursor(values))),
 				),
 			),
 		);
