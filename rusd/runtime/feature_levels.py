@@ -1,26 +1,29 @@
-"""Feature levels: what members of several releases may write for each other.
+"""Feature levels: what members of different versions may write to the log, to disk and to each
+other.
 
-A cluster has one feature level, a number in its replicated state. A release knows all levels up to
-its own, `LEVEL`. What has come with a higher level than the cluster's is not written: so an older
-release never meets it, and can be started again on the same data. The level is raised, by an entry
-of the log, when all members know the higher one (`rusd.membership.upgrade_finalizer`).
+A cluster has one feature level, a number in its replicated state. Each version supports all levels
+up to its own, `MAX_FEATURE_LEVEL`. Nothing that belongs to a higher level than the cluster's is
+written, so a member can be rolled back to the previous version on the same data. A log entry raises
+the level once all members support the higher one (`rusd.membership.upgrade_finalizer`).
 
-`SINCE` has a line for all that is new since the first release. The line is enough for a new entry
-kind: the proposer rejects it below its level. Code that adds anything else, such as a request
-field, a peer message or a row, must check the cluster's level first (`Level.has`).
+`FEATURE_MIN_LEVELS` lists everything that was added after the first release. For a new entry kind
+that is enough: the proposer rejects it below its level. Code that adds anything else, such as a
+request field, a peer message or a row, must check the cluster's level first (`Level.has`).
 """
 
 from collections.abc import Mapping
 from typing import Final
 
 LEVEL: Final = 2
-"""The highest feature level that this release knows."""
+"""The highest feature level that this version supports."""
 
 RELEASES: Final = {1: "0.1.0", 2: "0.2.0"}
-"""The first release that knows each level."""
+"""The first release that supports each feature level."""
 
 _HARMLESS: Final = 1
-"""For what may be written at any level: an older release ignores it, or never gets it."""
+"""Marks a feature that is safe at any level, because older versions ignore it or never
+receive it.
+"""
 
 SINCE: Final[Mapping[str, int]] = {
     "row logged": 2,  # without it, a member whose tables are ahead of its log does not start
@@ -31,7 +34,7 @@ SINCE: Final[Mapping[str, int]] = {
     "call ARCHIVE_FLAGS": _HARMLESS,
     "call ARCHIVE_STATUS": _HARMLESS,
     "entry LEVEL": _HARMLESS,  # written when all members know it
-    "call PREPARE": _HARMLESS,  # an older member answers that it knows no such method
+    "call PREPARE": _HARMLESS,  # an older member responds that the method is unknown
     "call REJOIN": _HARMLESS,  # as above
     "call TOKEN": _HARMLESS,
     "snapshot refusal CORRUPT": _HARMLESS,  # an older member logs it with the reason
@@ -47,16 +50,18 @@ SINCE: Final[Mapping[str, int]] = {
     "field rusdpeer.Position.index": _HARMLESS,
     "field rusdpeer.Position.epoch": _HARMLESS,
     "field rusdpeer.Position.incarnation": _HARMLESS,
-    "frame LEND": 2,  # sent to a member whose hello tells this level
+    "frame LEND": 2,  # sent only to a member whose hello reports this level
     "purpose LENT": 2,  # for a member that has sent that frame
     "field rusdpeer.Hello.level": _HARMLESS,
     "field rusdpeer.Welcome.level": _HARMLESS,
 }
-"""The first level of each new part, by its sort and name."""
+"""The minimum feature level of each addition, keyed by its category and name."""
 
 
 def later_than(level: int, sort: str) -> frozenset[str]:
-    """The names of one sort ("entry", "field", "message") that need a higher level."""
+    """Returns the names of the features in one category, such as "entry", that need a level above
+    `level`.
+    """
     return frozenset(
         name.removeprefix(f"{sort} ")
         for name, since in SINCE.items()
@@ -65,5 +70,5 @@ def later_than(level: int, sort: str) -> frozenset[str]:
 
 
 def release_for(level: int) -> str:
-    """The release that a member needs for a level, for messages."""
+    """Describes the release that a member needs for a feature level, for error messages."""
     return f"rusd {RELEASES[level]} or later" if level in RELEASES else "a later rusd"

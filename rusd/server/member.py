@@ -253,45 +253,16 @@ class Member:
             environment,
         )
 
-        # Its part in the cluster.
+        # Raft and the peer connections.
         data = Path(config.data_dir)
         persisted = replace(recovered.persisted, divergence=quarantine.kept_divergence(data))
         self.raw = raw = RawNode(self._raft(), persisted)
         self.headers = headers = Headers(membership.cluster_id, membership.local_id, raw.term)
-
-        def connected(replica: Replica) -> tuple[Proposer, EntryApplier, Connections]:
-            """Creates the parts that the replica calls and that need the replica themselves."""
-            self.peers, self.snapshot_sender = self._reach_others(replica)
-            self.connections = Connections(replica, self.peers, self.snapshot_sender)
-            pending = PendingProposals()
-            self.pipeline = Proposer(
-                replica,
-                pending,
-                self.connections,
-                applier.rights.store,
-                applier.level,
-                membership,
-                keyspace.log_extent.term,
-                status_of,
-                log,
-                limits,
-                environment.random,
-            )
-            self.entry_applier = EntryApplier(
-                applier,
-                raw,
-                pending,
-                replica.conf_changed,
-                headers,
-                status_of,
-                log,
-                limits,
-                environment.now,
-            )
-            return self.pipeline, self.entry_applier, self.connections
-
+        create_parts = partial(self._create_replica_parts, status_of, limits)
         tick = config.heartbeat_interval if environment.ticks else 0
-        self.replica = replica = Replica(raw, wal, log, tick, ends.failed, connected, environment)
+        self.replica = replica = Replica(
+            raw, wal, log, tick, ends.failed, create_parts, environment
+        )
         pipeline, peers, timeout = self.pipeline, self.peers, limits.request_timeout
         replica.on_leader_change.append(lambda: headers.set_term(raw.term))
         replica.on_leader_change.append(self._look_whether_removed)
@@ -351,6 +322,39 @@ class Member:
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota.check)
         after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
         self._opened = opened.pop_all()
+
+    def _create_replica_parts(
+        self, status_of: Callable[[Exception], Status], limits: ProposalLimits, replica: Replica
+    ) -> tuple[Proposer, EntryApplier, Connections]:
+        """Creates the parts that the replica calls and that need the replica themselves."""
+        self.peers, self.snapshot_sender = self._reach_others(replica)
+        self.connections = Connections(replica, self.peers, self.snapshot_sender)
+        pending = PendingProposals()
+        self.pipeline = Proposer(
+            replica,
+            pending,
+            self.connections,
+            self.rights.store,
+            self.level,
+            self.membership,
+            self.keyspace.log_extent.term,
+            status_of,
+            self._log,
+            limits,
+            self._environment.random,
+        )
+        self.entry_applier = EntryApplier(
+            self.applier,
+            self.raw,
+            pending,
+            replica.conf_changed,
+            self.headers,
+            status_of,
+            self._log,
+            limits,
+            self._environment.now,
+        )
+        return self.pipeline, self.entry_applier, self.connections
 
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:
         """Creates the components that maintain the log, the database and the disk.

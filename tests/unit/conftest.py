@@ -1,5 +1,6 @@
-"""Tests that are coroutines, and how much the property tests try: HYPOTHESIS_PROFILE=long tries a
-hundred times as much.
+"""Runs coroutine tests, provides shared fixtures, and configures Hypothesis.
+
+HYPOTHESIS_PROFILE=long tries a hundred times as many examples.
 """
 
 import asyncio
@@ -27,7 +28,7 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "short"))
 
 @pytest.fixture(scope="session", autouse=True)
 def _short_logs() -> Iterator[None]:
-    """Many tests make a log, in memory or to be copied, and none needs 64 MiB for it."""
+    """Shrinks WAL segments from 64 MiB to 1 MiB, because many tests create or copy a WAL."""
     with pytest.MonkeyPatch.context() as patch:
         # Not `setattr`, for which tests/compiled.py would skip every test. Compiled code reads
         # this variable from the module's dictionary too.
@@ -37,7 +38,7 @@ def _short_logs() -> Iterator[None]:
 
 @pytest.fixture(scope="module")
 def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Stage"]:
-    """The event loop of `trio`."""
+    """The three-member cluster behind `trio` with its event loop, shared by a module's tests."""
     from tests.unit.trio import Stage
 
     opened = Stage(tmp_path_factory.mktemp("trio"))
@@ -47,13 +48,13 @@ def stage(tmp_path_factory: pytest.TempPathFactory) -> Iterator["Stage"]:
 
 @pytest.fixture
 def trio(stage: "Stage") -> "Trio":
-    """Three members, healthy and led by member 1, which the tests of a module use in turn."""
+    """A healthy three-member cluster with member 1 as the leader, shared by a module's tests."""
     return stage.trio
 
 
 @pytest.fixture
 def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator["Callable[[Zone], None]"]:
-    """Lets this process know of these names, and of no others."""
+    """A function that makes this process resolve the SRV records of a zone, and no other names."""
     import dns.resolver
 
     from tests.unit.dns_server import answering, resolver
@@ -69,8 +70,8 @@ def zone(monkeypatch: pytest.MonkeyPatch) -> Iterator["Callable[[Zone], None]"]:
 
 @pytest.hookimpl(tryfirst=True)
 def pytest_pyfunc_call(pyfuncitem: pytest.Function) -> bool | None:
-    """Runs a coroutine in an event loop of its own, or in that of its `trio`. No exception may end
-    in the loop.
+    """Runs a coroutine test in a new event loop, or in that of its `trio`. An unhandled exception
+    in the loop fails the test.
     """
     if not inspect.iscoroutinefunction(pyfuncitem.obj):
         return None

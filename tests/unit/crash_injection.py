@@ -1,4 +1,4 @@
-"""A process that ends between any two of its steps on disk."""
+"""Simulates a process crash between any two disk operations."""
 
 from collections.abc import Callable, Iterable
 from typing import Any
@@ -7,12 +7,13 @@ import pytest
 
 
 class CrashError(Exception):
-    """The process ends here."""
+    """Raised in place of a disk operation, to simulate a crash."""
 
 
 def crashes(work: Callable[[], object], survived: int, steps: Iterable[tuple[Any, str]]) -> bool:
-    """Works until so many of the steps are done, which are functions of a module or a class; the
-    next one crashes. Returns whether there was one.
+    """Runs `work`, and injects a crash after `completed_steps` calls of the functions in `steps`.
+
+    Each step is a module or class with an attribute name. Returns whether the crash was reached.
     """
     left = survived
 

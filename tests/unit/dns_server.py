@@ -1,4 +1,4 @@
-"""A domain with SRV records: a small DNS server on loopback answers for it."""
+"""A small DNS server on loopback that serves SRV records."""
 
 import socket
 import threading
@@ -17,7 +17,7 @@ Zone = Mapping[str, Sequence[str]]
 
 @contextmanager
 def answering(zone: Zone) -> Iterator[int]:
-    """Yield the port of a server that has these SRV records, by name, and no other name."""
+    """Runs a DNS server for `zone`, and yields its port. Other names get NXDOMAIN."""
     with socket.socket(socket.AF_INET, socket.SOCK_DGRAM) as server:
         server.bind(("127.0.0.1", 0))
 
@@ -47,7 +47,7 @@ def answering(zone: Zone) -> Iterator[int]:
 
 
 def resolver(port: int) -> dns.resolver.Resolver:
-    """A resolver that asks only the server on this port."""
+    """Returns a resolver that queries only the loopback server at `port`."""
     made = dns.resolver.Resolver(configure=False)
     made.nameservers = ["127.0.0.1"]
     made.port = port

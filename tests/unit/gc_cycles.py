@@ -1,4 +1,4 @@
-"""Objects that wait for the garbage collector, which hardly ever runs in a member."""
+"""Finds reference cycles. They matter because a member rarely runs the garbage collector."""
 
 import gc
 from collections import Counter
@@ -9,8 +9,8 @@ from types import CoroutineType, FrameType, GeneratorType
 
 @contextmanager
 def uncollected() -> Iterator[Counter[str]]:
-    """Names, at the end, the objects of rusd's and the calls of its functions that only the
-    collector would free.
+    """Yields a counter that, after the block, has the names of rusd's objects and frames that only
+    the garbage collector could free.
     """
     found: Counter[str] = Counter()
     gc.collect()

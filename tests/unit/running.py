@@ -1,5 +1,5 @@
-"""The way to run a member in a unit test: the member that users run, with its services, in the
-test's event loop and on the test's clock. It has no listeners.
+"""Runs a real member with its services in a unit test's event loop, without listeners. The test
+controls its lease clock.
 """
 
 import asyncio
@@ -28,14 +28,14 @@ from tests.files import copy_at_one_moment
 from tests.methods import UNARY
 
 SECONDS = 30.0
-"""Longest wait of a test for an expected event."""
+"""How long a test waits for an expected event before it fails."""
 
 CLUSTER_ID, MEMBER_ID = 0xCDF818194E3A8C32, 0x8E9E05C52164694D
-"""The ids of a member that is started without flags, as in etcd."""
+"""The cluster and member IDs of a member that is started without flags, as in etcd."""
 
 
 class Clock:
-    """Seconds, moved by the test."""
+    """A clock in seconds that only the test advances."""
 
     def __init__(self) -> None:
         self.now = 1000.0
@@ -45,7 +45,7 @@ class Clock:
 
 
 class Recorder:
-    """Keeps the answers to its calls; to the services, it is a connection."""
+    """A fake client connection that records the responses to its calls, by tag."""
 
     def __init__(self) -> None:
         self.answers: dict[int, bytes | Status] = {}
@@ -57,22 +57,23 @@ class Recorder:
         return True
 
     def defer(self, _tag: int, _again: Callable[[], None], /) -> None:
-        raise AssertionError("it takes all answers")
+        raise AssertionError("this client never applies backpressure")
 
     def wants(self, _tag: int, /) -> bool:
         return True
 
     def reply(self, tag: int, message: bytes, /) -> None:
-        assert tag not in self.answers, "answered twice"
+        assert tag not in self.answers, "responded twice"
         self.answers[tag] = message
         self._arrived.set()
 
     def fail(self, tag: int, status: Status, /) -> None:
-        assert tag not in self.answers, "answered twice"
+        assert tag not in self.answers, "responded twice"
         self.answers[tag] = status
         self._arrived.set()
 
     async def answer(self, tag: int = 1) -> bytes | Status:
+        """Waits for the response to the call with `tag`, and returns it."""
         async with asyncio.timeout(SECONDS):
             while tag not in self.answers:
                 self._arrived.clear()
@@ -81,19 +82,19 @@ class Recorder:
 
 
 def call(recorder: Recorder, tag: int, request: Any) -> Call:
-    """A unary call of a message, or of bytes as they are."""
+    """Returns a unary call with `request`, which is a protobuf message or raw bytes."""
     message = request if isinstance(request, bytes) else request.SerializeToString()
     return recorder, tag, RequestHead(b"", {}), message
 
 
 class Running(Member):
-    """A member with its services, as a test sees it."""
+    """A member with its services, and helpers to send it requests."""
 
     config: Config
     log: Logger
     clock: Clock
     failures: list[Exception]
-    """Why the member would have stopped."""
+    """The errors that would have stopped the member."""
     services: Services
 
     @classmethod
@@ -105,8 +106,8 @@ class Running(Member):
         environment: Environment = REAL,
         **parts: Any,
     ) -> Self:
-        """Opens a member in a data directory, new or not, with etcd's flags. `parts` are further
-        parameters of `Member.open`.
+        """Opens a member in a new or existing data directory, with command-line flags.
+        `open_options` are passed to `Member.open`.
         """
         config = load([f"--data-dir={directory}", "--bcrypt-cost=4", *flags], {})
         log, clock, failures = log or Logger(outputs=()), Clock(), list[Exception]()
@@ -122,13 +123,13 @@ class Running(Member):
         return Path(self.config.data_dir)
 
     async def propose(self, kind: int, request: Any) -> bytes | Status:
-        """Proposes a request and waits for its answer."""
+        """Proposes a request, and waits for its response."""
         caller = Recorder()
         self.submit(kind, request, caller, 1)
         return await caller.answer()
 
     def submit(self, kind: int, request: Any, caller: Any = MEMBER_CALLER, tag: int = 0) -> bool:
-        """Proposes a request. Returns False when it is refused at once."""
+        """Proposes a request without waiting. Returns False if it is rejected immediately."""
         message = request.SerializeToString()
         return self.pipeline.propose(kind, message, request, caller, tag)
 
@@ -143,14 +144,16 @@ class Running(Member):
             return await done
 
     async def ask(self, request: Any, caller: Recorder | None = None) -> Any:
-        """Calls the unary method that takes such a request. Returns the response, or the status of
-        the failure.
+        """Calls the unary method for the request's type. Returns the response, or the error
+        status.
         """
         (answer,) = await self.ask_all(request, caller=caller)
         return answer
 
     async def ask_all(self, *requests: Any, caller: Recorder | None = None) -> list[Any]:
-        """Answers to calls of one method that arrive together. Bytes are sent as they are."""
+        """Sends requests of one method as a batch, and returns the responses. Bytes are sent
+        unchanged.
+        """
         caller = caller or Recorder()
         asked = UNARY[type(requests[0])]
         (method,) = [each for each in self.services.methods if each.path == asked.path]
@@ -163,7 +166,7 @@ class Running(Member):
         ]
 
     def _read(self, read: Any) -> Any:
-        """Checks the header of a response."""
+        """Checks the header of a response, and returns the response."""
         if not isinstance(read, DefragmentResponse):
             header, membership = read.header, self.membership
             assert header.cluster_id == membership.cluster_id
@@ -172,12 +175,12 @@ class Running(Member):
         return read
 
     def crash_copy(self, target: Path) -> Path:
-        """The files that a kill at this moment would leave."""
+        """Copies the data directory to `target` as a kill at this instant would leave it."""
         copy_at_one_moment(self.directory, target)
         return target
 
     async def stop(self) -> None:
-        """Ends the member, in the server's order."""
+        """Shuts the member down in the same order as the server does."""
         has_failed = self.replica.failure is not None
         if not has_failed:
             await self.resign()
@@ -188,23 +191,27 @@ class Running(Member):
         await self.disconnect()
         self.services.close()
         await self.close(has_failed)
-        # The database's lock goes with the last reference to a column family; tests hold members.
+        # RocksDB's lock is released with the last reference to a column family, but tests keep the
+        # member.
         self.keyspace.content.tables = Tables.__new__(Tables)
         vars(self.engine).clear()
         self.log.close()
 
 
 def called_inside(services: Services, log: Logger) -> Server:
-    """A server without listeners: only the process itself calls the services."""
+    """Returns a server without listeners, whose services are called through its in-process
+    channel.
+    """
 
     def no_http(*_: object) -> None:
-        raise AssertionError("no plain request is made")
+        raise AssertionError("unexpected plain HTTP request")
 
     logger = standard_logger(log, "rusd.tests")
     return Server(services.guarded(), no_http, Limits(), logger, services.loopback)
 
 
 async def until(done: Any, what: str) -> None:
+    """Polls `condition` until it is true. Fails the test with `description` after the timeout."""
     try:
         async with asyncio.timeout(SECONDS):
             while not done():
@@ -215,7 +222,7 @@ async def until(done: Any, what: str) -> None:
 
 @asynccontextmanager
 async def running(directory: Path, *flags: str, **parts: Any) -> AsyncIterator[Running]:
-    """Runs a member alone in its cluster. The parameters are those of `Running.at`."""
+    """Runs a single-member cluster. Takes the parameters of `RunningMember.open_at`."""
     member = await Running.at(directory, *flags, **parts)
     try:
         member.start()

@@ -1,7 +1,8 @@
-"""Holds the modules that hatch_build.py compiles to what mypyc makes of them.
+"""Checks that the modules that hatch_build.py compiles avoid constructs that mypyc handles
+differently.
 
-mypyc makes a list of each generator expression. That is the same where all is consumed at once, and
-a fault where the expression is kept to be consumed later: it is then long, or never ends.
+mypyc turns each generator expression into a list. That is equivalent if it is consumed immediately,
+but a bug if it is kept for lazy consumption: the list may be huge or infinite.
 """
 
 import ast
@@ -28,7 +29,7 @@ LAZY = {
     "takewhile",
     "zip",
 }
-"""Functions that do not consume what they are given at once."""
+"""Functions that consume an iterable lazily."""
 
 
 def compiled_modules() -> list[Path]:
@@ -39,7 +40,7 @@ def compiled_modules() -> list[Path]:
 
 
 def kept_generators(source: str) -> Iterator[str]:
-    """Generator expressions that are not consumed where they stand."""
+    """Yields the generator expressions in `source` that are not consumed immediately."""
     for node in ast.walk(ast.parse(source)):
         for child in ast.iter_child_nodes(node):
             if not isinstance(child, ast.GeneratorExp):
@@ -58,7 +59,9 @@ def kept_generators(source: str) -> Iterator[str]:
 
 
 def derived_from_compiled() -> Iterator[str]:
-    """Interpreted classes with a compiled base: to make an object of one is a TypeError."""
+    """Yields the interpreted classes with a compiled base class. Instantiating one raises
+    TypeError.
+    """
     for found in pkgutil.walk_packages(rusd.__path__, "rusd."):
         if not found.name.endswith("__main__"):
             importlib.import_module(found.name)
@@ -78,7 +81,7 @@ def test_no_interpreted_class_has_a_compiled_base() -> None:
 
 
 def test_no_compiled_object_has_a_weak_reference() -> None:
-    """Compiled classes do not support them: the attempt is a TypeError."""
+    """Compiled classes do not support weak references: creating one raises TypeError."""
     found = {
         file.name: re.findall(
             r"^from weakref import .*|\bweakref\..*", file.read_text(), re.MULTILINE

@@ -1,5 +1,6 @@
-"""The rooms of rusd/: each uses those below it, and none above. What depends on clocks, chance or
-threads gets them from `rusd/node/environment.py`.
+"""The layering of rusd's packages: each imports only from its own layer or those below it.
+
+Simulated code gets clocks, randomness and threads from `rusd/node/environment.py`.
 """
 
 import ast
@@ -28,14 +29,14 @@ ROOMS: Final = """
     wire raft mvcc
     runtime pb
 """
-"""From the top down. Rooms of one line may use each other."""
+"""The packages by layer, from the top down. Packages on one line may import each other."""
 
 LEVELS: Final = {
-    room: level for level, line in enumerate(ROOMS.strip().splitlines()) for room in line.split()
+    name: layer for layer, line in enumerate(ROOMS.strip().splitlines()) for name in line.split()
 }
 SIMULATED: Final = {"membership", "node", "maintenance", "statemachine.lessor", "mvcc"}
-"""Rooms that take clocks, chance and threads from their caller, so that a simulation can give them
-its own.
+"""The packages that get clocks, randomness and threads from their caller, so that the simulator can
+replace them.
 """
 OUTSIDE: Final = {
     *(f"time.{name}" for name in ("monotonic", "perf_counter", "time", "time_ns", "sleep")),
@@ -53,8 +54,10 @@ MODULES: Final = {
 
 
 def imported(node: ast.AST, *, at_start: bool) -> Iterator[str]:
-    """The modules of rusd that a part of a file imports. With `at_start`, only those that must be
-    loaded before this one can be: not those for type hints, or for a function that is called later.
+    """Yields the rusd modules that an AST node imports.
+
+    With `at_start`, it skips imports under TYPE_CHECKING and inside functions, which do not run at
+    import time.
     """
     match node:
         case ast.ImportFrom(module=str(module)):
@@ -77,7 +80,7 @@ def room(module: str) -> str:
 
 def test_every_room_has_its_place_in_the_order() -> None:
     found = {room(module) for module in MODULES if module != "rusd"}
-    assert found == LEVELS.keys(), "add the rooms to ROOMS in this file, or remove them there"
+    assert found == LEVELS.keys(), "update the list of layers in this file"
 
 
 def test_imports_go_downward() -> None:
@@ -99,8 +102,8 @@ def test_no_modules_need_each_other_to_be_loaded() -> None:
 
 
 def taken_from_outside(tree: ast.AST) -> Iterator[str]:
-    """The clocks and the like that a module uses, but for defaults of parameters: there the caller
-    can give another one.
+    """Yields the nondeterministic functions that a module uses. Parameter defaults are allowed,
+    because a caller can override them.
     """
     names: dict[str, str] = {}
     defaults: set[ast.AST | None] = set()

@@ -1,4 +1,4 @@
-"""The site's reference, which `make docs` writes from the code, leaves nothing out."""
+"""The reference pages that `make docs` generates from the code are complete."""
 
 import re
 import subprocess
@@ -25,12 +25,12 @@ def pages(tmp_path_factory: pytest.TempPathFactory) -> Pages:
 
 
 def rows(page: str) -> list[str]:
-    """The lines of tables, but for their heads."""
+    """Returns the rows of a page's Markdown tables, without the headers."""
     return re.findall(r"^\| (`.+) \|$", page, re.MULTILINE)
 
 
 def cells(row: str) -> list[str]:
-    """The texts of a row's cells."""
+    """Returns the text of each cell in a table row."""
     return [text.strip(" `").replace("\\|", "|") for text in re.split(r"(?<!\\)\|", row)]
 
 

@@ -1,8 +1,8 @@
-"""Three members in one event loop: real sockets, logs and databases. The test is their clock, and
-has gates on their disks and on the network between them.
+"""A three-member cluster in one event loop, with real sockets, WALs and databases. The test
+controls the Raft ticks, and can block disks and drop messages.
 
-No time passes by itself: elections and heartbeats begin only with `elect` and `tick`. So the steps
-of a test happen in order, on a slow machine too.
+No Raft time passes automatically: elections and heartbeats start only with `elect` and `tick`. So
+the steps of a test happen in order, even on a slow machine.
 """
 
 import asyncio
@@ -36,20 +36,22 @@ from tests.unit.running import CLUSTER_ID, SECONDS, Running, until
 
 IDS = (1, 2, 3)
 ELECTION = 10
-"""Ticks without a word of its leader after which a member helps to elect another."""
+"""The election timeout in ticks, after which a follower grants votes to another candidate."""
 
 _NEVER = 1_000_000
 
 
 class _Never(Random):
-    """Chance, but for the delay of an election: no member begins one by itself."""
+    """A random source whose election timeouts never expire, so that no member campaigns
+    automatically.
+    """
 
     def randrange(self, start: int, stop: int | None = None, step: int = 1) -> int:  # noqa: ARG002
         return _NEVER
 
 
 class Disk:
-    """A gate on a log's syncs."""
+    """Lets a test block a member's WAL writes."""
 
     def __init__(self, wal: Wal) -> None:
         self._gate, self.waiting = threading.Event(), threading.Event()
@@ -62,7 +64,7 @@ class Disk:
         self._wal_put(descriptor, data, offset)
 
     def stop(self) -> None:
-        """Syncs wait from now on; the next one sets `waiting`."""
+        """Blocks WAL writes from now on. The next one sets `waiting`."""
         self.waiting.clear()
         self._gate.clear()
 
@@ -71,7 +73,7 @@ class Disk:
 
 
 class Link(Peers):
-    """A member's way to the others: the real one, unless it is cut."""
+    """The real peer transport, with the test's partitions and message drops applied."""
 
     def __init__(
         self,
@@ -87,7 +89,7 @@ class Link(Peers):
         def received(messages: Sequence[Message]) -> None:
             receive([message for message in messages if trio.passes(message)])
 
-        # A member whose connections a test has ended is not taken for one that has ended.
+        # A member whose connections the test has closed must not be taken for one that has exited.
         named["on_end"] = lambda _: None
         super().__init__(cluster_id, local_id, received, *others, **named)
 
@@ -101,7 +103,7 @@ class Link(Peers):
 
 
 class Member(Running):
-    """One of three."""
+    """A member of the three-member test cluster."""
 
     peers: Link
     disk: Disk
@@ -121,23 +123,23 @@ class Member(Running):
         return self.replica.in_charge
 
     async def read(self) -> Exception | None:
-        """Waits for a linearizable point; returns the error if it was refused."""
+        """Waits for a linearizable read barrier. Returns the error if it fails."""
         passed: asyncio.Future[Exception | None] = asyncio.get_running_loop().create_future()
         self.reads.wait(passed.set_result)
         async with asyncio.timeout(SECONDS):
             return await passed
 
     def hold_up(self) -> None:
-        """Stops the disk, and applies nothing that is not there, as below feature level 2."""
+        """Blocks the WAL, and applies only entries that are in it, as below feature level 2."""
         self.raw._core.log.applies_unwritten = False
         self.disk.stop()
 
     def has(self, key: bytes) -> bool:
-        """Whether a key is applied on this member."""
+        """Returns whether a key exists in this member's applied state."""
         return self.keyspace.get(key) is not None
 
     def version(self, key: bytes) -> int:
-        """How often a key was put, according to this member."""
+        """Returns a key's version on this member; 0 if it does not exist."""
         item = self.keyspace.get(key)
         return 0 if item is None else RangeResponse.FromString(item).kvs[0].version
 
@@ -157,7 +159,7 @@ class Member(Running):
 
 
 class Trio:
-    """Three members, and the network between them."""
+    """A three-member test cluster and its network, indexed by member ID."""
 
     def __init__(self, limits: ProposalLimits) -> None:
         self._limits = limits
@@ -169,7 +171,7 @@ class Trio:
         self._cut: set[tuple[int, int]] = set()
         self._lost: frozenset[tuple[int, int]] = frozenset()
         self.dropped: list[Message] = []
-        """The messages that were lost or cut off since the last `heal`."""
+        """The messages that were dropped since the last `heal`."""
 
     def __iter__(self) -> Iterator[Member]:
         return iter(self.members.values())
@@ -201,7 +203,7 @@ class Trio:
         self._lost = frozenset((each, receiver) for each in kinds for receiver in receivers)
 
     def cut_off(self, member: int) -> None:
-        """Nothing passes between it and the others any more."""
+        """Partitions a member from the others, in both directions."""
         for other in set(IDS) - {member}:
             self._cut |= {(member, other), (other, member)}
 
@@ -211,15 +213,15 @@ class Trio:
         self.lose(0)
 
     async def start(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
-        """Starts a member with a data directory, an empty one for a new member. `level` is the
-        highest feature level that its release knows.
+        """Starts a member on a data directory, which is empty for a new member. `level` is the
+        highest feature level that it supports.
         """
         self.members[id_] = member = await _start(self, id_, directory, self._limits, level)
         return member
 
     async def come_back(self, id_: int, directory: Path) -> Member:
-        """Starts a member whose data is lost, as its user does: with the flags of its first start.
-        It gets another id.
+        """Starts a member that has lost its data with its original flags, as an operator would. It
+        rejoins with a new member ID.
         """
         url, ids = self.rows[id_].peerURLs[0], self.rows.items()
         flags = (
@@ -243,20 +245,20 @@ class Trio:
         return member
 
     async def restart(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
-        """Ends a member, and starts it with another data directory, or the same."""
+        """Stops a member, and starts it on the same or another data directory."""
         await stop(self[id_])
         return await self.start(id_, directory, level)
 
     async def elect(self, id_: int) -> Member:
-        """Makes a member the leader of all that it reaches, once the others have not heard of one
-        for long.
+        """Makes a member the leader of all members that it reaches, by expiring their election
+        timeouts.
         """
         member, loop = self[id_], asyncio.get_running_loop()
         again, attempts = loop.time(), count()
 
         def leads() -> bool:
             nonlocal again
-            # Late messages of the previous leader may still arrive, and spoil an election.
+            # Late messages from the previous leader may still arrive and disrupt an election.
             if not member.replica.is_leader and loop.time() >= again:
                 again = loop.time() + 0.2
                 leaders = [other for other in self if other.replica.is_leader]
@@ -281,14 +283,14 @@ class Trio:
         return member
 
     async def depose(self, id_: int) -> Member:
-        """Has a leader find out that it is cut off from the others."""
+        """Partitions the leader, and ticks it until it steps down."""
         self.cut_off(id_)
         self[id_].tick(2 * ELECTION)
         assert self[id_].replica.leader == NOBODY
         return self[id_]
 
     async def level(self) -> None:
-        """Waits until all have applied the same."""
+        """Waits until all members have the same commit index and applied index."""
 
         def is_level() -> bool:
             for member in self:
@@ -306,7 +308,7 @@ class Trio:
         await self.level()
 
     async def reset(self) -> None:
-        """Heals everything, and has member 1 lead."""
+        """Heals all faults, and makes member 1 the leader."""
         self.heal()
         for member in self:
             member.disk.go_on()
@@ -318,7 +320,7 @@ class Trio:
                 leader.tick()
             return len(leaders) <= 1
 
-        await until(one_leads, "those of earlier terms know it")
+        await until(one_leads, "leaders of earlier terms have stepped down")
         if not all(member.replica.leader == 1 for member in self):
             # Member 1 can only be elected when its log is as long as the others'.
             if not any(member.replica.is_leader for member in self):
@@ -343,7 +345,7 @@ async def _start(
             ),
             limits=limits,
         )
-    # The members share a loop, which must not wait for a disk that the test has stopped.
+    # The members share an event loop, which must not wait for a disk that the test has blocked.
     member.replica.inline_sync_bytes = -1
     member.disk = Disk(member.wal)
     await member.peers.listen("127.0.0.1", int(local.peerURLs[0].rpartition(":")[2]))
@@ -362,7 +364,7 @@ async def stop(member: Member) -> None:
 
 
 async def joined(leader: Member, member: Member) -> None:
-    """Returns when a member serves."""
+    """Waits until `member` is ready to serve, while ticking the leader."""
     joining = asyncio.create_task(member.join())
 
     def has_joined() -> bool:
@@ -375,8 +377,8 @@ async def joined(leader: Member, member: Member) -> None:
 
 @asynccontextmanager
 async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncIterator[Trio]:
-    """Three members that are connected; member 1 leads. Time-outs are long unless `limits` says
-    otherwise.
+    """Runs three connected members with member 1 as the leader. Timeouts are long unless `limits`
+    is given.
     """
     limits = limits or ProposalLimits(request_timeout=SECONDS)
     trio = Trio(limits)
@@ -399,7 +401,7 @@ async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncI
 
 
 class Stage:
-    """Three members that several tests use one after the other."""
+    """A three-member cluster with its own event loop, which several tests use in sequence."""
 
     def __init__(self, directory: Path, limits: ProposalLimits | None = None) -> None:
         self._runner = asyncio.Runner(loop_factory=uvloop.new_event_loop)
@@ -415,7 +417,7 @@ class Stage:
         return result
 
     def play(self, test: Coroutine[Any, Any, None]) -> None:
-        """Runs a test on them, healthy and led by member 1."""
+        """Resets the cluster to healthy with member 1 as the leader, and runs a test on it."""
 
         async def played() -> None:
             await self.trio.reset()
@@ -429,6 +431,6 @@ class Stage:
 
 
 def revision(answer: bytes | Status) -> int:
-    """The revision in the header of a put's answer."""
+    """Returns the header revision of a serialized put response."""
     assert isinstance(answer, bytes), answer
     return PutResponse.FromString(answer).header.revision

@@ -1,4 +1,4 @@
-"""A member with auth on, and its users, each with the rights of its role."""
+"""Sets up authentication on a test member, with users of different permissions."""
 
 from typing import Any
 
@@ -29,11 +29,13 @@ RIGHTS: dict[str, list[tuple[Permission.Type, bytes, bytes]]] = {
     "writer": [(WRITE, b"a", b""), (WRITE, b"p", b"q")],
     "both": [(BOTH, b"a", b""), (BOTH, b"p", b"q")],
 }
-"""Users, each with a role of the same name, from the least on; there is root as well."""
+"""The permissions of each test user, who has a role of the same name. The user root exists
+as well.
+"""
 
 
 def knows(tokens: Tokens, token: str) -> bool:
-    """Whether a token is good, or refused."""
+    """Returns whether the provider accepts a token."""
     try:
         tokens.resolve(token)
     except InvalidAuthTokenError:
@@ -42,7 +44,7 @@ def knows(tokens: Tokens, token: str) -> bool:
 
 
 class Calling(Recorder):
-    """A client with a user's identity, or with None: a client without a user."""
+    """A test client with a user's identity, or anonymous if that is None."""
 
     remote = ""
 
@@ -52,13 +54,13 @@ class Calling(Recorder):
 
 
 class Users:
-    """Calls of a member's users, through its log."""
+    """Manages a member's users, and proposes requests on their behalf."""
 
     def __init__(self, member: Running) -> None:
         self.member, self.store = member, member.applier.rights.store
 
     async def set_up(self) -> None:
-        """Makes the users and turns auth on."""
+        """Creates the users and roles, and enables authentication."""
         for user, permissions in RIGHTS.items():
             await self.add(user)
             await self._do(Kind.ROLE_ADD, AuthRoleAddRequest(name=user))
@@ -95,14 +97,14 @@ class Users:
         return None if user is None else self.store.identity(user)
 
     async def ask(self, user: str | None, kind: int, request: Any) -> bytes | Status:
-        """The answer to a user's request."""
+        """Proposes a request as `user`, and returns the response."""
         return await self.ask_as(self.identity(user), kind, request)
 
     async def ask_as(self, identity: Identity | None, kind: int, request: Any) -> bytes | Status:
         return await self.propose(identity, kind, request).answer()
 
     def propose(self, identity: Identity | None, kind: int, request: Any) -> Calling:
-        """Asks, and returns the caller that waits for the answer, with tag 1."""
+        """Proposes a request with tag 1, and returns the client that will get the response."""
         caller = Calling(identity)
         message = request.SerializeToString()
         self.member.pipeline.propose(kind, message, PARSE[kind](message), caller, 1)

@@ -1,4 +1,4 @@
-"""The conditions that keep a member from clearing an alarm, or from compacting, on its own."""
+"""The conditions that keep a member from automatically clearing an alarm or compacting."""
 
 import asyncio
 from pathlib import Path
@@ -58,7 +58,7 @@ async def test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_relea
     tmp_path: Path, rule: tuple[str, ...]
 ) -> None:
     async with running(tmp_path) as member:
-        await overwritten(member, 2)  # history from before the rule's first sample
+        await overwritten(member, 2)  # history from before the policy's first sample
     async with running(tmp_path, QUOTA, *rule) as member:
         assert await overwritten(member, 100) == NO_SPACE
         assert await alarms_after_polls(member) == {(MEMBER_ID, NOSPACE)}

@@ -1,6 +1,4 @@
-"""rusd/maintenance/auto_compaction.py: when each mode compacts, and where, on a clock that
-is set.
-"""
+"""When, and at which revision, each auto-compaction mode compacts."""
 
 from itertools import pairwise
 from pathlib import Path
@@ -15,7 +13,9 @@ HOUR = 3600.0
 
 
 def run(policy: Policy, revisions_per_second: float, seconds: float) -> list[tuple[float, int]]:
-    """All compactions of a time, each of which succeeds: when, and at which revision."""
+    """Runs a policy for `seconds` in which every compaction succeeds. Returns the time and revision
+    of each.
+    """
     done = []
     now = 0.0
     while now <= seconds:
@@ -50,7 +50,7 @@ def test_periodic_does_nothing_twice_and_tries_again_what_failed() -> None:
     for now in range(0, 100, 10):
         assert policy.due(now, 5) == 0
     assert policy.due(100, 5) == 5
-    assert policy.due(110, 5) == 5  # it was not done
+    assert policy.due(110, 5) == 5  # the compaction has failed
     policy.compacted(110, 5)
     for now in range(120, 400, 10):
         assert policy.due(now, 5) == 0
@@ -61,7 +61,7 @@ def test_revisions_keeps_so_many() -> None:
     assert policy.interval == 300
     assert policy.due(0, 1000) == 0
     assert policy.due(300, 1500) == 500
-    assert policy.due(600, 1500) == 500  # it was not done
+    assert policy.due(600, 1500) == 500  # the compaction has failed
     policy.compacted(600, 500)
     assert policy.due(900, 1500) == 0
     assert policy.due(1200, 1501) == 501
@@ -86,4 +86,4 @@ async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
         await Users(member).set_up()
         compaction.start()
         await until(lambda: member.keyspace.compacted == 36, "a compaction while auth is on")
-        await until(lambda: policy.due(0, 41) == 0, "the rule's hearing of it")
+        await until(lambda: policy.due(0, 41) == 0, "the policy has recorded it")

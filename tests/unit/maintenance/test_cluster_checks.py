@@ -1,4 +1,4 @@
-"""rusd/maintenance/cluster_checks.py: a check passes only with evidence from every member."""
+"""The cluster checks of `rusd doctor`: a check passes only with evidence from every member."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""The compactor with a real keyspace: work in slices, waiting for it, failure."""
+"""Failure handling of physical compaction, on a real keyspace."""
 
 from pathlib import Path
 from typing import Any

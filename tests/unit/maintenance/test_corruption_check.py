@@ -1,7 +1,6 @@
-"""rusd/maintenance/corruption_check.py with three members: one that differs is found, and changes
-end.
+"""The corruption check finds the member whose data differs, and raises the CORRUPT alarm.
 
-Each test has members of its own: spoiled data stays spoiled.
+Each test has its own cluster, because the corruption is permanent.
 """
 
 from pathlib import Path
@@ -20,7 +19,7 @@ from tests.unit.trio import Member, Trio, three
 
 
 async def comparing(trio: Trio) -> list[HashComparison]:
-    """A check of each member, which all have the same ten keys."""
+    """Writes ten keys to all members, and returns each member's corruption checker."""
     recorder = Recorder()
     for number in range(10):
         trio[1].put(recorder, number, b"key%d" % number)
@@ -30,7 +29,7 @@ async def comparing(trio: Trio) -> list[HashComparison]:
 
 
 def spoil(member: Member) -> None:
-    """Changes one bit of a member's stored data."""
+    """Flips one bit of a member's stored data."""
     events = member.keyspace.tables.events
     row, value = next(iter(rows(events, b"", b"\xff" * 20)))
     events[row] = value[:-1] + bytes([value[-1] ^ 1])
@@ -70,7 +69,7 @@ async def test_who_differs_from_the_others_is_named_the_leader_too(
         await until(lambda: all(alarms(m) == [(spoiled, CORRUPT)] for m in trio), "the alarm")
         assert all(member.applier.alarms.refusal is CorruptError for member in trio)
         trio.cut_off(spoiled)
-        await checks[spoiled - 1].check_before_serving()  # no other member can be asked
+        await checks[spoiled - 1].check_before_serving()  # passes, because no peer is reachable
 
 
 async def test_where_two_of_three_are_heard_nobody_is_named(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""rusd/maintenance/member_checks.py: each check of a member fires, and only when it should."""
+"""Each `rusd doctor` check of a member reports its problem, and only when the problem exists."""
 
 import time
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A member makes room when its quota is near, and ends the quota's alarm."""
+"""A member reclaims space near its quota, and clears the NOSPACE alarm."""
 
 import secrets
 from collections.abc import Callable
@@ -26,7 +26,9 @@ QUOTA = "--quota-backend-bytes=4194304"
 
 
 async def overwritten(member: Running, times: int) -> object:
-    """Writes 100 kB to one key, again and again; returns the last answer."""
+    """Overwrites one key with 100 kB up to `count` times. Returns the last response, which is the
+    first error if there is one.
+    """
     answer: object = None
     for _ in range(times):
         answer = await member.ask(PutRequest(key=b"a", value=secrets.token_bytes(100_000)))
@@ -39,12 +41,14 @@ async def test_after_a_compaction_nobody_needs_to_defragment_and_disarm(tmp_path
     async with running(tmp_path, QUOTA) as member:
         assert await overwritten(member, 100) == NO_SPACE
         await member.ask(CompactionRequest(revision=member.keyspace.revision))
-        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
+        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
         assert member.engine.size() < 500_000
         assert isinstance(await overwritten(member, 1), PutResponse)
-        await until(lambda: member.acts.counts["disarmed"] == 1, "it is told")
-        # The alarm may end before the defragmentation that has made the room.
-        await until(lambda: bool(member.acts.counts["reclaimed"]), "that is told, too")
+        await until(lambda: member.acts.counts["disarmed"] == 1, "the cleared alarm is recorded")
+        # The alarm may be cleared before the defragmentation has finished.
+        await until(
+            lambda: bool(member.acts.counts["reclaimed"]), "the reclaimed space is recorded"
+        )
 
 
 async def test_what_is_removed_during_a_defragmentation_is_given_back_by_the_next(
@@ -69,7 +73,7 @@ async def test_what_is_removed_during_a_defragmentation_is_given_back_by_the_nex
             await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
             assert member.engine.size() > 2_000_000
             may_end.set()
-            await until(lambda: member.engine.size() < 500_000, "the space is given back")
+            await until(lambda: member.engine.size() < 500_000, "the space is reclaimed")
 
 
 async def test_with_a_rule_for_compactions_nobody_is_needed(tmp_path: Path) -> None:
@@ -77,7 +81,7 @@ async def test_with_a_rule_for_compactions_nobody_is_needed(tmp_path: Path) -> N
     async with running(tmp_path, QUOTA, *rule) as member:
         while member.keyspace.revision < 200:
             if await overwritten(member, 200) == NO_SPACE:  # this test writes faster than it sweeps
-                await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
+                await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
         assert member.acts.counts["reclaimed"]
 
 
@@ -96,7 +100,7 @@ async def test_the_alarm_ends_although_the_member_was_killed_after_it(tmp_path: 
     async with running(killed, QUOTA) as member:
         assert NOSPACE in member.applier.alarms
         await member.ask(CompactionRequest(revision=member.keyspace.revision))
-        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
+        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
 async def test_the_alarm_ends_after_a_restart_between_a_compaction_and_the_end_of_its_work(
@@ -106,14 +110,14 @@ async def test_the_alarm_ends_after_a_restart_between_a_compaction_and_the_end_o
         assert await overwritten(member, 100) == NO_SPACE
         await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
     async with running(tmp_path, QUOTA) as member:
-        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
+        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
 async def test_the_alarm_ends_when_the_member_has_a_larger_quota(tmp_path: Path) -> None:
     async with running(tmp_path, QUOTA) as member:
         assert await overwritten(member, 100) == NO_SPACE
     async with running(tmp_path, "--quota-backend-bytes=8388608") as member:
-        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
+        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
 async def test_the_log_says_how_much_must_go_for_the_alarm_to_end(tmp_path: Path) -> None:
@@ -123,10 +127,12 @@ async def test_the_log_says_how_much_must_go_for_the_alarm_to_end(tmp_path: Path
             await member.ask(PutRequest(key=b"%d" % number, value=secrets.token_bytes(100_000)))
         assert await overwritten(member, 100) == NO_SPACE
         await member.ask(CompactionRequest(revision=member.keyspace.revision))
-        await until(lambda: "alarm remains until 0.1 MiB more are freed" in log.read_text(), "told")
+        await until(
+            lambda: "alarm remains until 0.1 MiB more are freed" in log.read_text(), "the warning"
+        )
         await member.ask(DeleteRangeRequest(key=b"1", range_end=b"2"))
         await member.ask(CompactionRequest(revision=member.keyspace.revision))
-        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm ends")
+        await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
 
 
 async def test_the_alarm_of_a_member_that_is_down_ends_when_the_leader_has_room(
@@ -139,4 +145,4 @@ async def test_the_alarm_of_a_member_that_is_down_ends_when_the_leader_has_room(
         await joined(leader, leader)
         assert NOSPACE in leader.applier.alarms, "it takes part in writes"
         await stop(trio.members.pop(3))
-        await until(lambda: NOSPACE not in leader.applier.alarms, "the alarm ends")
+        await until(lambda: NOSPACE not in leader.applier.alarms, "the alarm is cleared")

@@ -1,4 +1,4 @@
-"""Which revision was the latest when, over restarts, with a full disk, and with many notes."""
+"""The index from revisions to times: across restarts, after write errors, and with many samples."""
 
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -22,7 +22,7 @@ def opened(tmp_path: Path) -> Iterator[Opened]:
 
 
 class Noted:
-    """The times of a keyspace whose member is started again and again."""
+    """A revision time index on a real keyspace, with a manual clock and simulated restarts."""
 
     def __init__(self, opened: Opened, path: Path) -> None:
         self.opened, self.path, self.clock = opened, path, Clock()
@@ -34,7 +34,7 @@ class Noted:
         self.times = RevisionTimes(self.path, keyspace, self.background, self.clock)
 
     def second(self, puts: int) -> None:
-        """A second with some writes, each of which makes a revision."""
+        """Simulates one second with `puts` writes, each of which creates a revision."""
         for _ in range(puts):
             self.opened.ask(PutRequest(key=b"k"))
         self.clock.now += 1
@@ -61,7 +61,7 @@ def test_revisions_have_their_times_after_a_crash(opened: Opened, tmp_path: Path
         noted.crash()
     noted.path.write_bytes(noted.path.read_bytes()[:16] * 2)
     noted.crash()
-    assert noted.times.time_of(6) == 0, "a damaged file tells nothing"
+    assert noted.times.time_of(6) == 0, "a corrupt file is ignored"
 
 
 def test_notes_are_written_once_there_is_room(opened: Opened, tmp_path: Path) -> None:

@@ -108,7 +108,7 @@ class Row:
     flags: Sequence[str] = ()
     elapsed: float = 60.0
     text: str = ""
-    """Part of the reason for waiting or refusing."""
+    """A substring of the expected reason for waiting or refusing."""
     member_id: int = 0
 
 
@@ -171,7 +171,7 @@ TABLE = {
     ),
     "late, a lagging peer is not trusted": Row(EMPTY, [running(1, M3_LATE), down(2)], Rejoin),
     "late, peers disagree": Row(EMPTY, [running(1, M3_LATE), running(2)], Rejoin),
-    "late, nobody is elected yet": Row(EMPTY, [running(1, NONE_STARTED), down(2)], Wait),
+    "late, no leader is elected yet": Row(EMPTY, [running(1, NONE_STARTED), down(2)], Wait),
     "late, others were restored": Row(
         EMPTY, [running(n, NONE_STARTED, CONFLICTS) for n in (1, 2)], Rejoin
     ),

@@ -1,4 +1,4 @@
-"""A new member finds the others in the SRV records of a domain."""
+"""DNS discovery: a new member finds its peers in the SRV records of a domain."""
 
 import sys
 from collections.abc import Callable
@@ -28,13 +28,13 @@ main()
 
 
 def member(host: str, *flags: str) -> Config:
-    """The configuration of a member of example.test."""
+    """Returns the configuration of a member that uses discovery in example.test."""
     url = f"--initial-advertise-peer-urls=http://{host}:2380"
     return load(["--name=local", "--discovery-srv=example.test", url, *flags], {})
 
 
 async def test_members_agree_on_the_cluster_in_dns(zone: Callable[[Zone], None]) -> None:
-    """The id of a cluster is made of all members' URLs."""
+    """The cluster ID is derived from the URLs of all members."""
     zone({PLAIN: [ONE, TWO], "_etcd-server-two._tcp.example.test": [TWO]})
     one, two = [founder(await discovered(member(f"127.0.0.{n}"), SILENT)) for n in (1, 2)]
     assert one.cluster_id == two.cluster_id
@@ -79,8 +79,8 @@ async def test_a_member_that_dns_does_not_name_does_not_start(
 def test_members_that_dns_names_form_a_cluster(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Where the system's authorities are trusted, their certificates name the domain, as in etcd:
-    DNS may be forged, and then names hosts that have certificates too.
+    """With the system's CAs, peer certificates must name the domain, as in etcd. Forged DNS records
+    could otherwise name any host that has a valid certificate.
     """
     zone: dict[str, list[str]] = {}
     made = Certificates.made(tmp_path / "certificates")

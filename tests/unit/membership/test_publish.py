@@ -1,6 +1,5 @@
-"""rusd/membership/publish.py: when it returns, the cluster knows this member as it is.
-
-The simulation has members that publish while leaders come and go.
+"""Publishing a member's name and client URLs. The simulator covers publishing during leader
+changes.
 """
 
 import asyncio
@@ -11,7 +10,7 @@ from tests.unit.trio import Member, Trio
 
 
 def known(trio: Trio, of: int) -> list[tuple[str, list[str]]]:
-    """Each member's record of one member."""
+    """Returns the name and client URLs that each member has stored for one member."""
     rows = [member.applier.membership.members[of] for member in trio]
     return [(row.name, list(row.clientURLs)) for row in rows]
 
@@ -27,7 +26,7 @@ async def test_all_members_know_what_was_published(trio: Trio) -> None:
     assert known(trio, 2) == [("new name", ["http://two:2379"])] * 3
     last = trio[1].raw.last_index
     await published(trio[2], "new name", ["http://two:2379"])
-    assert trio[1].raw.last_index == last, "what is known is not published again"
+    assert trio[1].raw.last_index == last, "unchanged attributes are not published again"
 
 
 async def test_it_waits_until_who_joins_has_the_members(trio: Trio) -> None:

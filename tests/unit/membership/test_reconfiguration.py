@@ -1,4 +1,4 @@
-"""Changes of the members are refused in the same cases as by etcd 3.5.30."""
+"""Membership changes are rejected in the same cases as by etcd 3.5.30."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -8,7 +8,7 @@ from typing import Any, cast
 
 import pytest
 
-from rusd.membership.reconfiguration import HEALTH_INTERVAL, Reconfiguration
+from rusd.membership.reconfiguration import _BY_NAME, HEALTH_INTERVAL, Reconfiguration
 from rusd.node.errors import (
     LearnerNotReadyError,
     NoLeaderError,
@@ -37,8 +37,8 @@ def member(id_: int, *, started: bool = True, learner: bool = False) -> Member:
 
 
 class Cluster:
-    """Member 1 of a cluster, with everything around its `Reconfiguration` as a test sets it:
-    connections, the leader and the others' progress. Changes are applied at once.
+    """The membership changer of member 1, with fake connections, leader and replication progress.
+    Changes are applied immediately.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class Cluster:
 
 
 def refused(error: type[Exception] | None) -> AbstractContextManager[object]:
-    """For a change that gets this error, or none."""
+    """Returns a context that expects `error`, or no error if that is None."""
     return nullcontext() if error is None else pytest.raises(error)
 
 
@@ -116,9 +116,10 @@ async def test_a_removal_and_a_promotion_leave_a_quorum_that_was_started() -> No
 
 
 DOWN_AT_MOST = {1: 0, 2: 0, 3: 0, 4: 1, 5: 1}
-"""By the number of voters: how many may be down when etcd 3.5.30 adds a member, or removes one that
-is up. It was asked for each number, with `--strict-reconfig-check`, of a cluster that had been up
-for longer than HEALTH_INTERVAL.
+"""By number of voters: how many may be down when etcd 3.5.30 adds a member or removes a live one.
+
+Measured for each size with `--strict-reconfig-check`, on a cluster that had been up for longer than
+the health interval.
 """
 
 
@@ -145,7 +146,7 @@ async def test_a_change_leaves_a_quorum_that_is_connected(voters: int, down: int
             await cluster().reconfiguration.remove(id_)
     await cluster(strict=False).reconfiguration.remove(1)
     if down:
-        # Whether there is a quorum for it shows when the removal is proposed.
+        # Whether the removal has a quorum shows only when it is proposed.
         await cluster().reconfiguration.remove(voters)
 
 
@@ -207,3 +208,9 @@ async def test_one_change_at_a_time_is_proposed_and_who_waits_is_told_in_time() 
     assert [type(each) for each in done] == [TimedOutError] * 3
     cluster.hold.set()
     await cluster.reconfiguration.add(URL, True)
+
+
+def test_promotion_errors_keep_the_names_that_peers_send() -> None:
+    """The PROMOTE RPC identifies an error by its class name, also between different versions."""
+    names = "LearnerNotReady MemberNotFound NotEnoughStarted NotLearner TimedOut"
+    assert set(_BY_NAME) == {f"{name}Error" for name in names.split()}

@@ -1,4 +1,4 @@
-"""A member whose disk is lost comes back, and nobody has to do anything."""
+"""A member that has lost its data rejoins automatically."""
 
 from pathlib import Path
 from typing import Any
@@ -18,7 +18,9 @@ from tests.unit.trio import Trio, joined, stop, three
 
 
 async def rejection(trio: Trio, id_: int, **fields: Any) -> int:
-    """Returns the code of the response to a process elsewhere that requests a member's slot."""
+    """Sends a rejoin request for a member's URLs with a wrong token, and returns the
+    response code.
+    """
     request = pb.RejoinRequest(token=b"a guess", peer_urls=trio.rows[id_].peerURLs, **fields)
     body = await ask(trio.rows[2].peerURLs, Method.REJOIN, request.SerializeToString(), 10)
     return pb.RejoinResponse.FromString(body).code
@@ -36,14 +38,14 @@ async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Pa
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
         await leader.propose(Kind.ALARM, alarm)
         await stop(trio.members.pop(3))
-        await until(lambda: not trio[2].connections.is_reachable(3), "its end is noticed")
+        await until(lambda: not trio[2].connections.is_reachable(3), "its exit is noticed")
         assert await rejection(trio, 3) == pb.TOKEN_MISMATCH
         assert await rejection(trio, 3, incarnation=b"another") == pb.TRY_AGAIN
         assert 3 in leader.membership.members
 
         back = await trio.come_back(3, tmp_path / "empty")
         await joined(leader, back)
-        await until(lambda: leader.acts.counts["promoted"], "it has a vote again")
+        await until(lambda: leader.acts.counts["promoted"], "it is promoted")
         assert back.has(b"k")
         assert set(leader.raw.conf_state.voters) == {1, 2, back.id}
         assert leader.membership.removed == {3}
@@ -58,17 +60,19 @@ async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
         leader.pipeline.raise_alarm(NOSPACE, 2)
         leader.start()
         await stop(trio.members.pop(3))
-        await until(lambda: not leader.connections.is_reachable(3), "its end is noticed")
+        await until(lambda: not leader.connections.is_reachable(3), "its exit is noticed")
         await leader.reconfiguration.remove(3)
         alarms = leader.applier.alarms
-        await until(lambda: alarms.raised() == [(2, NOSPACE)], "the alarm of a member stays")
+        await until(
+            lambda: alarms.raised() == [(2, NOSPACE)], "only a current member's alarm remains"
+        )
 
 
 async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
     """Its member list may be outdated: here it takes a member for one that was never started."""
     async with three(tmp_path) as trio:
         await stop(trio.members.pop(3))
-        await until(lambda: not trio[2].connections.is_reachable(3), "its end is noticed")
+        await until(lambda: not trio[2].connections.is_reachable(3), "its exit is noticed")
         assert await rejection(trio, 3) == pb.GRANTED
         trio.cut_off(1)
         with patch.object(rejoin, "_CONFIRM_TIMEOUT_S", 0.01):

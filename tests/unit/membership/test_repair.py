@@ -40,7 +40,7 @@ async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) ->
     async with three(tmp_path) as trio:
         await verify_leader(trio)
         await stop(trio.members.pop(2))
-        await until(lambda: not trio[1].connections.is_reachable(2), "its end is noticed")
+        await until(lambda: not trio[1].connections.is_reachable(2), "its exit is noticed")
         assert "no quorum" in await request_replacement(trio, 3)
         assert 3 in trio[1].membership.members
 

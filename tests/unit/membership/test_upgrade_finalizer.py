@@ -1,4 +1,4 @@
-"""A member is upgraded to a release that knows one feature level more, and that is finalized."""
+"""Features of the next level stay disabled until the upgrade is finalized."""
 
 from collections.abc import Iterator
 from contextlib import contextmanager

@@ -1,5 +1,5 @@
-"""What is new since a release has a line in `rusd/runtime/feature_levels.py`, and nothing of it
-ever changes.
+"""Every addition since a release has a feature level, and nothing that was released changes its
+number.
 """
 
 from pathlib import Path
@@ -15,21 +15,19 @@ _TODAY: Final = list(vocabulary())
 
 
 def known_to(release: str) -> set[str]:
-    """What a release knows: sort, name and number."""
+    """Returns the stored and wire identifiers of a release, each with category, name and number."""
     return set((_RELEASED / release / "vocabulary").read_text().splitlines())
 
 
 @pytest.mark.parametrize("release", sorted(each.name for each in _RELEASED.iterdir()))
 def test_what_a_release_has_written_keeps_its_meaning(release: str) -> None:
     changed = known_to(release) - set(_TODAY)
-    assert not changed, (
-        f"{release} has these in its logs and messages: give them back their numbers"
-    )
+    assert not changed, f"{release} uses these in its logs and messages: restore their numbers"
 
 
 def test_all_that_is_new_has_a_level() -> None:
-    """To a developer who adds a kind of entry, a field or a message: it needs a line in the table
-    `SINCE`. Then no member of an older release meets it.
+    """A new entry kind, field or message needs a row in `SINCE`, so that older members never see
+    it.
     """
     released = [level for level in RELEASES if (_RELEASED / RELEASES[level]).is_dir()]
     known = known_to(RELEASES[max(released)])

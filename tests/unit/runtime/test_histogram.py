@@ -1,4 +1,4 @@
-"""rusd/runtime/histogram.py: each value is counted once, in the bucket that its size asks for."""
+"""A histogram counts each value once, in the right bucket."""
 
 from hypothesis import given
 from hypothesis import strategies as st

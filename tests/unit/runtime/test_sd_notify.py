@@ -1,4 +1,4 @@
-"""A service manager hears when a member serves and when it stops."""
+"""A member notifies systemd when it is ready and when it stops."""
 
 import os
 import socket
@@ -40,7 +40,7 @@ def test_a_member_tells_that_it_serves_and_that_it_stops(
 
 
 def test_a_manager_that_is_gone_stops_no_member(tmp_path: Path) -> None:
-    environment = {"NOTIFY_SOCKET": str(tmp_path / "nobody")}
+    environment = {"NOTIFY_SOCKET": str(tmp_path / "missing")}
     member = Member(rusd_command(), tmp_path / "member", environment=environment)
     try:
         member.start()

@@ -1,6 +1,4 @@
-"""rusd/runtime/syscalls.py: files are on disk as told, with the calls that macOS lacks and without
-them.
-"""
+"""The system call wrappers work both with and without the calls that macOS lacks."""
 
 import fcntl
 import os
@@ -12,12 +10,12 @@ from rusd.runtime import syscalls
 
 LINUX = ("RWF_DSYNC", "fdatasync", "posix_fallocate", "sched_getaffinity")
 UNKNOWN = 9999
-"""A command that no file knows."""
+"""An fcntl command that no file supports."""
 
 
 @pytest.fixture(params=["linux", "macos"])
 def calls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """Of which system the calls are. "macos" is a disk there that cannot allocate."""
+    """Selects the platform to imitate. "macos" has a file system that cannot preallocate."""
     if request.param == "macos":
         for name in LINUX:
             monkeypatch.delattr(os, name, raising=False)
@@ -61,7 +59,9 @@ def test_the_processors_are_counted(calls: str) -> None:
 def test_macos_is_asked_for_its_honest_sync_and_else_for_fsync(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, command: int, syncs: int
 ) -> None:
-    """Other commands stand in for F_FULLFSYNC: one that succeeds, and one that no file knows."""
+    """Other fcntl commands stand in for F_FULLFSYNC: one that succeeds, and one that is
+    unsupported.
+    """
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
     monkeypatch.setattr(syscalls, "_FULL_SYNC", command)

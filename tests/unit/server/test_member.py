@@ -1,4 +1,4 @@
-"""rusd/server/member.py: a start that fails at any step closes what it opened."""
+"""Opening a member: cleanup after failures, `--force-new-cluster`, and a misplaced or lost WAL."""
 
 import gc
 import os
@@ -8,19 +8,24 @@ from typing import Any
 
 import pytest
 
-from rusd.membership.local import restart_after
+from rusd.membership.local import inspect, restart_after
+from rusd.membership.startup import Startup
 from rusd.node.errors import BootstrapError, DamagedDataError
+from rusd.node.recovery import recover
+from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import MemberAddRequest, PutRequest
-from rusd.storage.datadir import wal_directory
+from rusd.storage.datadir import lock_directory, wal_directory
+from rusd.storage.engine import Engine
+from rusd.storage.format_version import claim
 from rusd.storage.wal import Wal
 from tests.unit.running import running
 
-STEPS = ("lock_directory", "claim", "Engine", "Wal", "inspect", "Startup", "recover", "Replica")
+STEPS = (lock_directory, claim, Engine, Wal, inspect, Startup, recover, Replica)
 """The steps of `Member.open`, in order."""
 
 
 def open_files(directory: Path) -> set[str]:
-    """The files in a directory that this process has open."""
+    """Returns the files below `directory` that this process has open."""
     found = set()
     for descriptor in Path("/proc/self/fd").iterdir():
         try:
@@ -40,7 +45,7 @@ async def test_a_start_that_fails_closes_what_it_opened(
 
     for step in STEPS:
         with monkeypatch.context() as patched:
-            patched.setattr(f"rusd.server.member.{step}", fail)
+            patched.setattr(f"rusd.server.member.{step.__name__}", fail)
             with pytest.raises(OSError, match="a fault of the test"):
                 async with running(tmp_path):
                     pass
@@ -53,7 +58,7 @@ async def test_a_start_that_fails_closes_what_it_opened(
 
 
 async def test_a_flag_that_forces_a_new_cluster_does_so_once(tmp_path: Path) -> None:
-    """Left in a unit file, it would remove at each restart what has joined since."""
+    """If the flag is left in a unit file, it must not remove the newer members at each restart."""
     force, url = "--force-new-cluster", "http://127.0.0.1:1"
     async with running(tmp_path, force) as member:
         await member.ask(MemberAddRequest(peerURLs=[url], isLearner=True))
@@ -63,7 +68,7 @@ async def test_a_flag_that_forces_a_new_cluster_does_so_once(tmp_path: Path) -> 
 
 
 async def test_a_log_that_is_not_where_the_flag_says_is_named_and_kept(tmp_path: Path) -> None:
-    """--wal-dir is added, changed and taken away."""
+    """`--wal-dir` is added, changed and removed."""
     data, place = tmp_path / "data", tmp_path / "data" / "member" / "wal"
     async with running(data) as member:
         await member.ask(PutRequest(key=b"k"))
@@ -95,9 +100,9 @@ async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_p
     with pytest.raises(BootstrapError, match="only the WAL is lost, start once with --force-new"):
         async with running(tmp_path / "data", f"--wal-dir={log}", restart=restart):
             pass
-    log.rmdir()  # nothing is in the way of the files that come back
+    log.rmdir()  # it is empty, so the files can be moved back
     kept.rename(log)
-    # Now the disk of the data is there too late.
+    # Now the data disk is mounted too late.
     away = (tmp_path / "data").rename(tmp_path / "away")
     with pytest.raises(BootstrapError, match=r"no database in .* mount it"):
         async with running(tmp_path / "data", f"--wal-dir={log}"):

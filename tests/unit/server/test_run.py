@@ -1,6 +1,4 @@
-"""rusd/server/run.py: a server stops in a fixed order, and a start that fails leaves
-nothing open.
-"""
+"""The server shuts down in a fixed order, and a failed start leaves nothing open."""
 
 import asyncio
 import socket
@@ -20,21 +18,22 @@ from tests.members import free_ports
 from tests.unit.running import SECONDS, until
 from tests.unit.server.test_member import open_files
 
-STEPS = (
-    (Member, "resign"),  # clients that wait for a leader are refused, another member leads
-    (Services, "stop"),  # streams end: their clients go on at another member
-    (Member, "rest"),
-    (Server, "drain"),  # no new calls; those that were taken are answered
-    (Member, "settle"),  # proposals are applied, and the log has the leases' remaining time
-    (Member, "disconnect"),  # other members hear this one until here
-    (Services, "close"),
-    (Member, "close"),  # the log and the database, when nothing uses them any more
+STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
+    (Member, Member.resign),  # leadership is transferred; requests without a leader fail
+    (Services, Services.stop),  # streams end, and their clients move to another member
+    (Member, Member.rest),
+    (Server, Server.drain),  # no new calls; those in flight get their responses
+    (Member, Member.settle),  # proposals are applied, and lease TTLs are checkpointed
+    (Member, Member.disconnect),  # peers can reach this member until here
+    (Services, Services.close),
+    (Member, Member.close),  # the WAL and the database, once nothing uses them
 )
-"""The calls of a server that stops, in order."""
+"""The methods that a shutdown calls, in order."""
+SKIPPED_AFTER_FAILURE = (Member.resign, Member.settle)
 
 
 class Running:
-    """A server in this process, which stops when it is told to."""
+    """A server in this process that records its shutdown steps. The test triggers the shutdown."""
 
     def __init__(self, directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
         self.stops: list[Callable[[int | Exception], None]] = []
@@ -50,25 +49,18 @@ class Running:
             {},
         )
         monkeypatch.setattr(run, "stop_on_signals", lambda *given: self.stops.append(given[2]))
-        # They are the process's, which goes on here.
-        for name in (
-            "raise_limit",
-            "_calm_garbage_collector",
-            "_share_the_interpreter",
-            "_keep_freed_memory",
-        ):
-            monkeypatch.setattr(run, name, lambda: None)
-        for kind, name in STEPS:
-            monkeypatch.setattr(kind, name, self._noting(kind, name))
+        # These would change the whole test process.
+        monkeypatch.setattr(run, "raise_limit", lambda: None)
+        monkeypatch.setattr(run, "_tune_process", lambda: None)
+        for owner, method in STEPS:
+            monkeypatch.setattr(owner, method.__name__, self._recording(method))
 
-    def _noting(self, kind: type, name: str) -> Callable[..., Any]:
-        step = getattr(kind, name)
+    def _recording(self, method: Callable[..., Any]) -> Callable[..., Any]:
+        def record(*arguments: Any) -> Any:
+            self.steps.append(method.__qualname__)
+            return method(*arguments)
 
-        def noting(*given: Any) -> Any:
-            self.steps.append(f"{kind.__name__}.{name}")
-            return step(*given)
-
-        return noting
+        return record
 
     async def serve(self) -> object:
         return await run._serve(self.config, Logger(outputs=()))
@@ -78,7 +70,7 @@ class Running:
 def test_a_server_stops_from_its_clients_to_its_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, code: int
 ) -> None:
-    """A server whose member has failed hands nothing over, and waits for nothing."""
+    """After a failure, the server neither transfers leadership nor waits for proposals."""
     running = Running(tmp_path, monkeypatch)
 
     async def test() -> None:
@@ -90,9 +82,9 @@ def test_a_server_stops_from_its_clients_to_its_disk(
         assert await asyncio.wait_for(served, SECONDS) == code
 
     asyncio.run(test())
-    in_order = [f"{kind.__name__}.{name}" for kind, name in STEPS]
-    skipped = {"Member.resign", "Member.settle"} if code else set()
-    assert running.steps == [step for step in in_order if step not in skipped]
+    assert running.steps == [
+        method.__qualname__ for _, method in STEPS if not (code and method in SKIPPED_AFTER_FAILURE)
+    ]
 
 
 def test_a_server_that_cannot_listen_leaves_nothing_open(

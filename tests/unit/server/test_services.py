@@ -1,4 +1,4 @@
-"""rusd/server/services.py: all methods of a member."""
+"""Behaviour that all gRPC methods of a member share."""
 
 from pathlib import Path
 

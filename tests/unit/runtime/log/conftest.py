@@ -1,4 +1,4 @@
-"""A place for the log."""
+"""Fixtures for the logging tests."""
 
 from pathlib import Path
 
@@ -7,5 +7,5 @@ import pytest
 
 @pytest.fixture
 def path(tmp_path: Path) -> Path:
-    """A file that does not exist yet."""
+    """The path of a log file that does not exist yet."""
     return tmp_path / "member.log"

@@ -5,7 +5,7 @@ from pathlib import Path
 
 
 def events(path: Path) -> list[dict[str, object]]:
-    """Parse every line; NaN and other extensions of JSON are errors."""
+    """Parses each line of a log file as strict JSON. NaN and other extensions are errors."""
 
     def refuse(constant: str) -> None:
         raise AssertionError(f"{constant} is not JSON")

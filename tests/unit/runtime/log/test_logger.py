@@ -1,4 +1,4 @@
-"""Lines that machines can read, for any values."""
+"""The logger writes one machine-readable line per event, whatever the field values are."""
 
 import calendar
 import json
@@ -20,7 +20,7 @@ from tests.unit.runtime.log.log_files import events
 
 
 def here() -> int:
-    """The caller's line number."""
+    """Returns the caller's line number."""
     return sys._getframe(1).f_lineno
 
 
@@ -77,14 +77,14 @@ def test_a_field_cannot_hide_what_begins_the_line(path: Path) -> None:
 
 
 class Unwritable:
-    """Raises when it is made text."""
+    """A value whose `__str__` raises."""
 
     def __str__(self) -> str:
         raise RuntimeError
 
 
 class Unprintable(Unwritable):
-    """Raises from every method that shows it."""
+    """A value whose `__str__` and `__repr__` both raise."""
 
     def __repr__(self) -> str:
         raise RuntimeError
@@ -165,7 +165,7 @@ def test_the_silent_logger_writes_nothing(capfd: pytest.CaptureFixture[str]) -> 
 
 
 def test_a_logger_loads_nothing_else_of_rusd() -> None:
-    """Above all not the flags."""
+    """In particular, it must not import the configuration package."""
     program = (
         "import sys; from rusd.runtime.log import Logger; Logger().info('x')\n"
         "print(*sorted(name for name in sys.modules if name.startswith('rusd')))"
@@ -175,6 +175,7 @@ def test_a_logger_loads_nothing_else_of_rusd() -> None:
     )
     assert done.stdout.split() == [
         "rusd",
+        "rusd.runtime",
         "rusd.runtime.log",
         "rusd.runtime.log.logger",
         "rusd.runtime.log.sinks",

@@ -1,4 +1,4 @@
-"""Outputs that neither stop nor block the member, and lose lines only where they must."""
+"""Log sinks never block or fail the member, and drop lines only when they must."""
 
 import gzip
 import json
@@ -50,7 +50,9 @@ def test_a_file_that_cannot_be_opened_is_an_error(tmp_path: Path) -> None:
 
 @contextmanager
 def stderr_to(make: Callable[[], tuple[int, int]]) -> Iterator[int]:
-    """Make one of two file descriptors this process's stderr, as a shell does. Yields the other."""
+    """Redirects stderr to the write end of a descriptor pair, as a shell does. Yields the
+    read end.
+    """
     reader, writer = make()
     kept = os.dup(2)
     os.dup2(writer, 2)
@@ -79,7 +81,7 @@ def _read_until(fd: int, wanted: bytes) -> bytes:
 
 
 def _refuse_reopening(monkeypatch: pytest.MonkeyPatch) -> None:
-    """As without /proc, or with a pipe of another user."""
+    """Makes reopening stderr fail, as it does without /proc or with another user's pipe."""
     real_open = os.open
 
     def refuse(path: str, *args: int) -> int:
@@ -120,7 +122,7 @@ def test_a_reader_that_stops_loses_lines_but_never_blocks_the_writer(
         log = Logger(outputs=["stderr"])
         for number in range(count):
             log.info("filling", number=number, padding="x" * 500)
-        # The reader comes back: waiting lines go out, and the log tells how many were lost.
+        # The reader resumes: buffered lines are written, and the log reports how many were dropped.
         tail = b""
         for number in range(count, count + 100_000):
             tail += os.read(reader, 1 << 16)
@@ -239,7 +241,7 @@ def test_a_rotating_file_makes_its_folder_and_keeps_its_mode(path: Path) -> None
 
 @pytest.fixture
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
-    """A socket that takes entries in journald's place."""
+    """A socket that stands in for journald."""
     where = str(tmp_path / "journal")
     monkeypatch.setattr(sinks, "JOURNAL", where)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:

@@ -1,4 +1,4 @@
-"""Messages of asyncio and of standard loggers are in rusd's log, too."""
+"""Event loop exceptions, warnings and `logging` records appear in rusd's log."""
 
 import asyncio
 import logging
@@ -42,7 +42,7 @@ def test_a_librarys_warning_is_a_line_of_the_log(
         warnings.warn("a certificate is odd", stacklevel=1)
     (event,) = events(path)
     assert (event["level"], event["msg"]) == ("warn", "a certificate is odd")
-    assert str(event["caller"]).startswith("log/test_bridge.py:")
+    assert str(event["caller"]).startswith("log/test_stdlib_handler.py:")
     assert capfd.readouterr().err == ""
 
 
@@ -57,5 +57,5 @@ def test_events_of_a_standard_logger_keep_their_level_place_and_fields(path: Pat
     assert not logging.getLogger("rusd.tests").propagate
     slow, failed = events(path)
     assert (slow["level"], slow["msg"], slow["took"]) == ("warn", "disk is slow", 3)
-    assert str(slow["caller"]).startswith("log/test_bridge.py:")
+    assert str(slow["caller"]).startswith("log/test_stdlib_handler.py:")
     assert (failed["level"], failed["error"]) == ("error", "'lost'")

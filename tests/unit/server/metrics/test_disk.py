@@ -1,4 +1,4 @@
-"""The free space that a scrape tells is that of the folder's disk."""
+"""The free space metric reports the file system of each directory."""
 
 import shutil
 from collections.abc import Mapping

@@ -1,4 +1,6 @@
-"""rusd/server/metrics/handler.py: values read on the loop come out in Prometheus' format."""
+"""The /metrics handler reads values on the event loop, and formats them for Prometheus on a
+thread.
+"""
 
 import threading
 from collections.abc import Callable

@@ -1,4 +1,4 @@
-"""rusd/server/metrics/history.py: the last hour of a member, in memory."""
+"""The in-memory metrics history behind the console's charts."""
 
 import json
 from itertools import count
