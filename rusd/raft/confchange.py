@@ -1,9 +1,13 @@
-"""Changes of a configuration: their encoding in log entries, and their effect on a `ConfState`
-(thesis, chapter 4).
+"""Configuration changes: their encoding in log entries and their effect on a `ConfState` (thesis,
+4).
 
-A single change takes one step, as majorities before and after it overlap. Several changes together
-go through a joint configuration: until it is left, a majority of the old voters and one of the new
-voters must agree.
+A change of one member takes effect in one step, because the majorities before and after it overlap.
+A change of several members goes through a joint configuration, which needs a majority of both the
+old and the new voters.
+
+Joint consensus is unused in production: rusd proposes only single-member changes with
+`Transition.AUTO` (`rusd.statemachine.membership`). Only the unit tests and the simulator exercise
+it.
 """
 
 import struct
@@ -15,34 +19,38 @@ from rusd.raft.message import NOBODY, ConfState
 
 
 class ChangeKind(IntEnum):
-    """A kind of change to a member. The numbers are on disk."""
+    """What a configuration change does to one member. The values are stored in the log."""
 
     ADD_VOTER = 0
-    """Also promotes a learner."""
+    """Adds a voter, or promotes a learner."""
     ADD_LEARNER = 1
-    """Also demotes a voter."""
+    """Adds a learner, or demotes a voter."""
     REMOVE = 2
 
 
 class Transition(IntEnum):
-    """How to get to the new configuration. The numbers are on disk."""
+    """Whether a configuration change uses joint consensus. The values are stored in the log."""
 
     AUTO = 0
-    """In one step where that is safe, otherwise as IMPLICIT."""
+    """Changes a single member in one step, and several members as with IMPLICIT."""
     IMPLICIT = 1
-    """Through a joint configuration, which the leader leaves by itself."""
+    """Enters a joint configuration, which the leader leaves automatically."""
     EXPLICIT = 2
-    """Through a joint configuration, which lasts until a LEAVE is proposed."""
+    """Enters a joint configuration, which lasts until a LEAVE is proposed."""
     LEAVE = 3
-    """Leaves a joint configuration. Encoded as nothing at all."""
+    """Leaves a joint configuration. It is encoded as empty data."""
 
 
 class ConfChangeError(ValueError):
-    """A change that does not fit the configuration, or data that is no encoded change."""
+    """A configuration change is malformed, or invalid for the current configuration."""
 
 
 @dataclass(frozen=True, slots=True)
 class Change:
+    """The addition, promotion, demotion or removal of one member, like etcd's
+    `ConfChangeSingle`.
+    """
+
     kind: ChangeKind
     member: int
 
@@ -53,8 +61,10 @@ _CHANGE: Final = struct.Struct(">BQ")
 
 @dataclass(frozen=True, slots=True)
 class ConfChange:
-    """A proposed change. Without `changes` the configuration stays as it is, but the `context` may
-    mean something to the node. A LEAVE has neither changes nor context.
+    """A proposed configuration change, like etcd's `ConfChangeV2`.
+
+    `context` is opaque data for the node, and may be all there is: without `changes`, the
+    configuration stays the same. A LEAVE has neither changes nor context.
     """
 
     changes: tuple[Change, ...] = ()
@@ -62,8 +72,10 @@ class ConfChange:
     context: bytes = b""
 
     def encode(self) -> bytes:
-        """The data of a CONF_CHANGE entry: transition (1 byte), number of changes (2), then for
-        each change its kind (1) and member (8), then the context. Integers are big-endian.
+        """Returns the data of a CONF_CHANGE entry.
+
+        The layout is the transition (1 byte), the number of changes (2), each change's kind (1) and
+        member ID (8), and then the context. Integers are big-endian.
         """
         if self.transition == Transition.LEAVE:
             return b""
@@ -72,7 +84,7 @@ class ConfChange:
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
-        """Raises ConfChangeError."""
+        """Parses the data of a CONF_CHANGE entry. Raises ConfChangeError if it is malformed."""
         if not data:
             return cls(transition=Transition.LEAVE)
         try:
@@ -93,17 +105,19 @@ LEAVE_JOINT: Final = ConfChange(transition=Transition.LEAVE)
 
 
 def is_joint(state: ConfState) -> bool:
-    """Whether two majorities must agree."""
+    """Returns whether the configuration is joint, and so needs two majorities."""
     return bool(state.outgoing)
 
 
 def members(state: ConfState) -> frozenset[int]:
-    """The ids of all members, learners included."""
+    """Returns the IDs of all voters and learners."""
     return frozenset((*state.voters, *state.outgoing, *state.learners))
 
 
 def changed(state: ConfState, change: ConfChange) -> ConfState:
-    """The configuration after the change. Raises ConfChangeError."""
+    """Returns the configuration that results from `change`. Raises ConfChangeError if it is
+    invalid.
+    """
     if change.transition == Transition.LEAVE:
         return _left(state)
     if not change.changes:

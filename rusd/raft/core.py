@@ -1,6 +1,7 @@
-"""A member of a Raft cluster: its term, vote, role, log and configuration, and the rules for
-followers and candidates (paper, figure 2; thesis, chapters 3, 4, 6 and section 9.6). The rules for
-leaders are in `leader.py`, the interface for the node in `raw_node.py`.
+"""The Raft state of one member, and the rules for followers and candidates.
+
+See the paper, figure 2, and the thesis, chapters 3, 4 and 6 and section 9.6. The rules for leaders
+are in `leader.py`, and the interface for the node is in `raw_node.py`.
 """
 
 from collections.abc import Callable, Sequence
@@ -32,7 +33,7 @@ from rusd.raft.message import (
 from rusd.raft.quorum import Outcome
 
 TRANSFER: Final = b"transfer"
-"""The context of a vote request by which the leader is to be succeeded."""
+"""The context of a vote request that is part of a leader transfer."""
 
 Handler = Callable[[Message], None]
 
@@ -41,7 +42,7 @@ _ABOUT_VOTES: Final = _ASKS_FOR_VOTES | {MessageKind.VOTE_REPLY, MessageKind.PRE
 _TO_LEADER: Final = frozenset(
     (MessageKind.PROPOSE, MessageKind.READ_INDEX, MessageKind.TRANSFER_LEADER)
 )
-"""Requests that a member passes on for its own clients; they have no term."""
+"""Requests that a follower forwards to the leader. They bypass the term checks in `step`."""
 _FROM_LEADER: Final = frozenset(
     (
         MessageKind.APPEND,
@@ -62,34 +63,41 @@ _REPLIES: Final = frozenset(
 
 
 class Core:
-    """See the module. Messages to be sent gather in `messages` and `promises`, and reads to be
-    answered in `reads`; `RawNode` hands them out.
+    """The Raft state machine of one member: its term, vote, role, log and configuration.
+
+    Output accumulates in `messages`, `messages_after_sync` and `reads` until `RawNode` returns it
+    in a `Ready`.
     """
 
     def __init__(self, config: Config, persisted: Persisted) -> None:
-        """Raises LogError when log, snapshot and hard state from disk do not fit together."""
+        """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         self.config, self.id = config, config.id
         self.timeout = 0
-        """Ticks without a word of a leader after which the member stands for election."""
+        """The randomized election timeout: the ticks without a leader after which to campaign."""
         self.term, self.vote, _ = persisted.hard_state
         self.durable_vote = (self.term, self.vote)
-        """Term and vote as they are on disk."""
+        """The term and vote in the last fsynced hard state."""
         self.log = Log(persisted)
         self._configure(persisted.snapshot.conf_state)
         self.leading: Leader | None = None
-        """A leader's state, while this member is one."""
+        """The leader's state while this member is the leader; otherwise None."""
         self.divergence = persisted.divergence
-        """Why this member takes no part any more; None while it does."""
+        """The divergence that made this member stop taking part in Raft, or None."""
         self.new_epoch_id: Callable[[], bytes] | None = None
-        """Returns a random epoch ID. None while a member may not know EPOCH entries."""
+        """Returns a random epoch ID. It is None until all members support EPOCH entries."""
         self.conflicts: list[int] = []
-        """Senders of messages that contradict the committed log, until the node takes them."""
+        """The senders of messages that contradicted the committed log, until the node collects
+        them.
+        """
         self.messages: list[Message] = []
         self.promises: list[Message] = []
+        """Messages that may be sent only after the current state is fsynced (etcd's
+        `msgsAfterAppend`).
+        """
         self.reads: list[ReadState] = []
         self._held_snapshot: Message | None = None
         self._received = 0
-        """In this term, the log is the leader's up to here, on disk or not yet."""
+        """The index up to which the log matches the current leader's, whether fsynced or not."""
         self._handlers: dict[Role, dict[int, Handler]] = self._handlers_by_role()
         self.become_follower(self.term, NOBODY)
 
@@ -121,18 +129,20 @@ class Core:
 
     @property
     def holds_snapshot(self) -> bool:
-        """See RawNode."""
+        """Whether a received snapshot is waiting for the entries that are being applied."""
         return self._held_snapshot is not None
 
     @property
     def can_lead(self) -> bool:
-        """Not learners, removed or diverged members, nor those that install a snapshot."""
+        """Whether this member may campaign: it is a voter, not diverged and not installing a
+        snapshot.
+        """
         return self.is_voter and not self.log.is_installing and self.divergence is None
 
     # Time.
 
     def tick(self) -> None:
-        """A tick of the clock has passed."""
+        """Advances the logical clock by one tick, which may start an election or a heartbeat."""
         self.elapsed += 1
         if self.leading is not None:
             self.leading.tick()
@@ -141,7 +151,7 @@ class Core:
 
     def _stand_for_election(self) -> None:
         if self.log.has_unapplied_conf_change():
-            # This member may have no vote any more in a configuration that it has yet to apply.
+            # The unapplied configuration may no longer include this member as a voter.
             self.become_follower(self.term, NOBODY)
         elif self.config.pre_vote:
             self.become_pre_candidate()
@@ -149,21 +159,27 @@ class Core:
             self.become_candidate()
 
     def campaign(self, context: bytes = b"") -> None:
-        """Stands for election at once. Does nothing when this member cannot lead."""
+        """Starts an election immediately, without a pre-vote. Does nothing if this member cannot
+        lead.
+        """
         if self.leading is None and self.can_lead and not self.log.has_unapplied_conf_change():
             self.become_candidate(context)
 
     def forget_leader(self) -> None:
-        """Lets a follower vote at once, and stand for election soon: its leader's process has
-        ended. If it lives after all, its next heartbeat is followed.
+        """Forgets a leader whose process has exited, so that this follower can vote and campaign
+        soon.
+
+        If the leader is alive after all, its next heartbeat restores it.
         """
         if self.role is Role.FOLLOWER and self.leader != NOBODY and self.config.pre_vote:
             self._become(Role.FOLLOWER, NOBODY)
             self.hasten_election()
 
     def hasten_election(self) -> None:
-        """Lets a member that knows no leader stand for election within a few ticks. Only with
-        pre-votes: they disturb nobody if the others have a leader.
+        """Shortens the election timeout to a few ticks if no leader is known.
+
+        This needs pre-vote, which keeps the election from disrupting a leader that the others still
+        have.
         """
         if self.leader == NOBODY and self.config.pre_vote:
             soon = self.elapsed + 1 + self.config.random_ticks(_SOON)
@@ -172,7 +188,7 @@ class Core:
     # Messages.
 
     def step(self, message: Message) -> None:
-        """Handles a message. Never raises: a message that makes no sense is ignored."""
+        """Handles a message from a peer. It never raises: invalid messages are ignored."""
         kind, sender = message.kind, message.sender
         if message.to != self.id or sender in (self.id, NOBODY):
             return
@@ -202,8 +218,9 @@ class Core:
             handler(message)
 
     def _meet_newer_term(self, message: Message) -> bool:
-        """Figure 2, all servers 2: a member that sees a higher term becomes a follower. Returns
-        whether the message is to be handled.
+        """Becomes a follower of a higher term where required (figure 2, all servers 2).
+
+        Returns whether the message should be handled further.
         """
         kind = message.kind
         if kind in _ASKS_FOR_VOTES and self._leader_is_near(message):
@@ -217,8 +234,9 @@ class Core:
         return True
 
     def _leader_is_near(self, message: Message) -> bool:
-        """Whether to ignore a request for a vote: a member that has heard of a leader lately does
-        not help to disturb it (thesis, 4.2.3, 9.6), unless the leader itself wants to be succeeded.
+        """Returns whether to ignore a vote request because the leader was heard from recently.
+
+        This prevents disruptive elections (thesis, 4.2.3 and 9.6). A leader transfer overrides it.
         """
         return (
             self.leader != NOBODY
@@ -228,12 +246,14 @@ class Core:
         )
 
     def is_stale(self, message: Message) -> bool:
-        """Whether the message is of an earlier term."""
+        """Returns whether the message is from an earlier term."""
         return message.term < self.term
 
     def _answer_stale(self, message: Message) -> None:
-        """Figure 2, AppendEntries 1 and RequestVote 1. From the reply the sender learns the current
-        term, so that it can follow, or stand for election in a newer term.
+        """Rejects a request from an earlier term (figure 2, AppendEntries 1 and RequestVote 1).
+
+        The reply carries the current term, so that the sender can step down or campaign in a newer
+        term.
         """
         reply = _STALE_REPLY.get(message.kind)
         if reply is not None and message.term > 0:
@@ -244,13 +264,15 @@ class Core:
     # Roles.
 
     def become_follower(self, term: int, leader: int) -> None:
-        """Follows `leader` in `term`; NOBODY if the leader is not known yet."""
+        """Becomes a follower of `leader` in `term`. `leader` is `NO_MEMBER` if it is not
+        known yet.
+        """
         if term > self.term:
             self.term, self.vote = term, NOBODY
         self._become(Role.FOLLOWER, leader)
 
     def become_pre_candidate(self) -> None:
-        """Asks the voters before it disturbs them with a new term (thesis, 9.6)."""
+        """Starts a pre-vote, which polls the voters without incrementing the term (thesis, 9.6)."""
         self._become(Role.PRE_CANDIDATE, NOBODY)
         self._count_vote(self.id, granted=True)
         if self.role is Role.PRE_CANDIDATE:
@@ -258,8 +280,10 @@ class Core:
             self.hasten_election()
 
     def become_candidate(self, context: bytes = b"") -> None:
-        """Figure 2, candidates 1. The requests wait until log, term and vote are on disk: after a
-        crash, a candidate could be elected by votes for a longer log.
+        """Starts an election in the next term (figure 2, candidates 1).
+
+        The vote requests wait until the log, term and vote are fsynced. Otherwise a candidate that
+        crashed could be elected by votes that were cast for a longer log.
         """
         self.term += 1
         self.vote = self.id
@@ -268,7 +292,7 @@ class Core:
         self._count_own_vote()
 
     def become_leader(self) -> None:
-        """Figure 2, candidates 2."""
+        """Becomes the leader after winning an election (figure 2, candidates 2)."""
         self._become(Role.LEADER, self.id)
         self.leading = Leader(self)
         self.leading.begin()
@@ -279,14 +303,17 @@ class Core:
         self.votes: dict[int, bool] = {}
         self.elapsed = self._received = 0
         election_ticks = self.config.election_ticks
-        # With pre-votes, members that stand at the same time cost little: see `_on_vote_reply`.
+        # With pre-vote, split votes are cheap (see `_on_vote_reply`), so a small spread suffices.
         spread = _SOON if self.config.pre_vote else election_ticks
         self.timeout = election_ticks + self.config.random_ticks(spread)
 
     # Votes.
 
     def _requests_for_votes(self, kind: int, term: int, context: bytes) -> list[Message]:
-        """Learners are asked too: their votes do not count, but see `_learn_commit`."""
+        """Builds a vote request for every other member.
+
+        Learners get one too. Their votes do not count, but see `_learn_commit`.
+        """
         log = self.log
         return [
             Message(
@@ -309,7 +336,7 @@ class Core:
             self._count_vote(self.id, granted=True)
 
     def own_vote_counts(self) -> bool:
-        """Whether this candidate's vote for itself is on disk."""
+        """Returns whether this candidate's vote for itself has been fsynced."""
         return self.durable_vote == (self.term, self.id)
 
     def _count_vote(self, member: int, granted: bool) -> None:
@@ -350,8 +377,10 @@ class Core:
             self._learn_commit(message)
 
     def _on_vote(self, message: Message) -> None:
-        """Figure 2, RequestVote 2. Learners vote too when asked: they may be voters in a
-        configuration that they do not have yet.
+        """Grants or rejects a vote request (figure 2, RequestVote 2).
+
+        Learners vote too, because they may be voters in a configuration that they have not received
+        yet.
         """
         granted = self.may_vote_for(message)
         if granted:
@@ -376,11 +405,12 @@ class Core:
         )
 
     def _learn_commit(self, message: Message) -> None:
-        """Commits what the sender of a vote request or its reply knows to be committed.
+        """Advances the commit index to the one in a vote request or vote reply.
 
-        Otherwise there may be no leader for ever. A member that does not know that a change of the
-        configuration is committed goes by the old configuration, and may need the vote of a removed
-        member. The members that know the change cannot be elected if its log is longer than theirs.
+        Without this, the cluster could stay leaderless forever. A member that does not know that a
+        configuration change is committed uses the old configuration, and may need the vote of a
+        removed member. If its log is the longest, the members that know of the change cannot be
+        elected either.
         """
         if not self.log.has_epoch(message.commit, message.epoch):
             if message.commit <= self.log.commit:
@@ -391,8 +421,8 @@ class Core:
         if not self.log.commit_to(message.commit):
             return
         if message.kind == MessageKind.PRE_VOTE and message.term - 1 > self.term:
-            # The entry may have been committed in the sender's term. A leader of an earlier term,
-            # who may lack it, is not to be followed any more.
+            # The entry may have been committed in the sender's term. Stop following any leader of
+            # an earlier term, which may lack the entry.
             self.become_follower(message.term - 1, NOBODY)
         if self.log.has_unapplied_conf_change():
             if self.role is not Role.FOLLOWER:
@@ -400,14 +430,14 @@ class Core:
             self.hasten_election()
 
     def may_vote_for(self, message: Message) -> bool:
-        """One vote a term, and none for a log that is behind."""
+        """Returns whether to grant a vote: at most one per term, and only to an up-to-date log."""
         return (
             self.vote == message.sender or (self.vote == NOBODY and self.leader == NOBODY)
         ) and self.log.is_up_to_date(message.index, message.log_term)
 
     def _on_pre_vote(self, message: Message) -> None:
         granted = self.may_pre_vote_for(message)
-        # A grant has the term that was asked for; a rejection has this member's own term, which the
+        # A grant carries the requested term. A rejection carries this member's own term, which the
         # sender may not know.
         term = message.term if granted else self.term
         self.messages.append(
@@ -416,19 +446,22 @@ class Core:
         self._learn_commit(message)
 
     def may_pre_vote_for(self, message: Message) -> bool:
-        """Whether this member would vote for the sender in the message's later term."""
+        """Returns whether this member would vote for the sender in the message's later term."""
         return message.term > self.term and self.log.is_up_to_date(message.index, message.log_term)
 
-    # Following.
+    # Rules for followers.
 
     def _on_rival(self, _: Message) -> None:
-        """Another member leads in this leader's term: a member that lost its disk has voted twice.
-        A later term decides.
+        """Steps down on seeing a second leader in the same term, so that a later term decides.
+
+        This can happen only if a member lost its disk and voted twice.
         """
         self.become_follower(self.term, NOBODY)
 
     def _follow(self, message: Message) -> None:
-        """The message shows that its sender leads in this term."""
+        """Accepts the message's sender as the leader of the current term, and resets the election
+        timer.
+        """
         if self.role is Role.FOLLOWER:
             self.leader, self.elapsed = message.sender, 0
             if self.timeout < self.config.election_ticks:  # undo `hasten_election`
@@ -437,7 +470,7 @@ class Core:
             self.become_follower(self.term, message.sender)
 
     def _on_append(self, message: Message) -> None:
-        """Figure 2, AppendEntries 2 to 5."""
+        """Handles an AppendEntries request (figure 2, AppendEntries 2 to 5)."""
         self._follow(message)
         log, previous, term, entries = self.log, message.index, message.log_term, message.entries
         if not _is_sequence(entries, message):
@@ -480,10 +513,10 @@ class Core:
             self._diverge(message, index, is_loss=False)
 
     def _diverge(self, message: Message, index: int, is_loss: bool) -> None:
-        """Takes no part any more: the leader's message proves that this log is not the cluster's.
+        """Stops this member, because the leader's message proves that its log is not the cluster's.
 
-        The leader was elected by a majority, and Raft promises that it has all committed entries. A
-        disk was lost, here or elsewhere. This member must not vote, and has nothing right to say.
+        Raft guarantees that an elected leader has all committed entries, so a disk has lost data,
+        here or elsewhere. This member must neither vote nor serve its data.
         """
         self.stop(Divergence(self.id, message.sender, index, is_loss))
         self._tell_divergence(message)
@@ -538,10 +571,11 @@ class Core:
         )
 
     def _on_heartbeat(self, message: Message) -> None:
-        """The message's commit index is never higher than what this member has acknowledged to the
-        leader. If the log is shorter, the disk has lost entries. The other entries may then be
-        older than those that were acknowledged, so only one of the leader's own term is taken to
-        be the same.
+        """Handles a heartbeat: advances the commit index, or detects lost entries.
+
+        The heartbeat's commit index never exceeds what this member has acknowledged, so a shorter
+        log means that the disk has lost entries. The remaining entries may then be older than the
+        acknowledged ones. Therefore only an entry of the leader's own term is trusted to match.
         """
         self._follow(message)
         log, commit = self.log, message.commit
@@ -562,7 +596,9 @@ class Core:
         )
 
     def _on_snapshot(self, message: Message) -> None:
-        """Figure 13, InstallSnapshot 6 to 8. The snapshot waits while entries are being applied."""
+        """Handles InstallSnapshot (figure 13, steps 6 to 8), deferring it while entries are being
+        applied.
+        """
         self._follow(message)
         snapshot, log = message.snapshot, self.log
         if snapshot is None or snapshot.term > message.term:
@@ -593,22 +629,24 @@ class Core:
         self._configure(snapshot.conf_state)
 
     def _on_timeout_now(self, message: Message) -> None:
-        """The leader wants this member to succeed it (thesis, 3.10)."""
+        """Campaigns immediately, because the leader is transferring leadership here
+        (thesis, 3.10).
+        """
         if self.role is Role.FOLLOWER and self.leader in (NOBODY, message.sender):
             self.campaign(TRANSFER)
 
     def _on_read_index_reply(self, message: Message) -> None:
-        """A leader answers once it has committed an entry of its own term."""
+        """Records a confirmed read index. The entry there is always of the leader's own term."""
         self._follow(message)
         if self.log.contradicts(message.index, message.term, message.epoch):
             self._on_conflict(message, min(message.index, self.log.commit))
         else:
             self.reads.append(ReadState(message.index, message.context))
 
-    # Requests of the node. Those that only a leader can carry out go to the leader.
+    # Requests from the node. A follower forwards them to the leader.
 
     def propose(self, data: Sequence[bytes], kind: int) -> None:
-        """Raises ProposalDroppedError."""
+        """Appends entries on the leader, or forwards them to it. Raises ProposalDroppedError."""
         if self.leading is not None:
             self.leading.propose(data, kind)
             return
@@ -620,7 +658,7 @@ class Core:
         )
 
     def read_index(self, context: bytes) -> bool:
-        """Returns False when there is no leader to ask."""
+        """Starts a ReadIndex request (thesis, 6.4). Returns False if no leader is known."""
         if self.leading is not None:
             self.leading.read(self.id, context)
             return True
@@ -630,7 +668,7 @@ class Core:
         return True
 
     def transfer_leader(self, to: int) -> None:
-        """Does nothing when there is no leader to ask, or `to` cannot lead."""
+        """Requests a leader transfer. Does nothing if no leader is known or `to` is not a voter."""
         if self.leading is not None:
             self.leading.transfer(to)
         elif self.leader != NOBODY:
@@ -639,10 +677,10 @@ class Core:
                 Message(MessageKind.TRANSFER_LEADER, self.leader, self.id, context=context)
             )
 
-    # Reports of the node on its work.
+    # Progress reports from the node.
 
     def written(self, number: int, hard_state: HardState) -> None:
-        """Write `number`, all writes before it, and this hard state are on disk."""
+        """Records that the writes up to `number`, and `hard_state`, have been fsynced."""
         durable_vote = hard_state[:2]
         self.log.durable_commit = hard_state.commit
         if durable_vote != self.durable_vote:
@@ -653,7 +691,10 @@ class Core:
             self.leading.own_log_written()
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied up to `index`. Raises LogError."""
+        """Records that the entries up to `index` are applied, and resumes a deferred snapshot.
+
+        Raises LogError if those entries were not returned for applying.
+        """
         log = self.log
         log.applied_to(index)
         if self.leading is not None:
@@ -663,7 +704,7 @@ class Core:
             self.step(held)
 
     def apply_conf_change(self, change: ConfChange) -> None:
-        """The entry with this change is applied. Raises ConfChangeError."""
+        """Switches to the configuration that results from `change`. Raises ConfChangeError."""
         self._configure(confchange.changed(self.conf_state, change))
         if self.leading is not None:
             self.leading.reconfigured()
@@ -673,20 +714,20 @@ class Core:
         self.members = confchange.members(conf_state)
         self.is_voter = self.id in conf_state.voters or self.id in conf_state.outgoing
 
-    # Work for the node.
+    # Output for the node.
 
     @property
     def hard_state(self) -> HardState:
-        """Figure 2, persistent state; and the commit index."""
+        """The current term, vote and commit index (figure 2, persistent state)."""
         return HardState(self.term, self.vote, self.log.commit)
 
     @property
     def has_committed(self) -> bool:
-        """Whether there are entries to apply."""
+        """Whether committed entries are ready to be applied."""
         return self._held_snapshot is None and self.log.has_committed
 
     def hand_out_committed(self) -> tuple[Entry, ...]:
-        """The entries that can be applied and were not handed out yet."""
+        """Returns the next committed entries to apply; none while a snapshot is deferred."""
         if self._held_snapshot is not None:
             return ()
         return self.log.hand_out_committed(self.config.max_committed_bytes)
@@ -702,11 +743,13 @@ _STALE_REPLY: Final[dict[int, int]] = {
 
 
 _SOON: Final = 3
-"""Ticks over which members spread elections for which they do not wait an election timeout."""
+"""The number of ticks over which members randomize an election that skips the full timeout."""
 
 
 def _is_sequence(entries: tuple[Entry, ...], message: Message) -> bool:
-    """Whether entries and terms follow the message's previous entry without a gap."""
+    """Returns whether `entries` follow the message's previous entry without gaps and with valid
+    terms.
+    """
     index, term = message.index, message.log_term
     for entry in entries:
         if entry.index != index + 1 or not term <= entry.term <= message.term:

@@ -99,7 +99,9 @@ class History:
         return Position(index, self.epoch_at(index), roots[-1] if roots else b"")
 
     def compare(self, commit: int, other: Position) -> Relation:
-        """Compares this history, which is committed up to `commit`, with another one's position."""
+        """Compares this history, which is committed up to `commit`, with another member's
+        position.
+        """
         incarnation = self.position(commit).incarnation
         if incarnation and other.incarnation and incarnation != other.incarnation:
             return Relation.CONFLICTS

@@ -1,6 +1,4 @@
-"""A leader's state and rules (paper, figure 2; thesis, 3.10, 4, 6.2, 6.4), which begin anew with
-each election, and end when the member steps down.
-"""
+"""The Raft rules for leaders (paper, figure 2; thesis, 3.10, 4, 6.2 and 6.4)."""
 
 from __future__ import annotations
 
@@ -34,10 +32,14 @@ _NORMAL: Final = EntryKind.NORMAL
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 
 Slices = dict[int, tuple[Entry, ...]]
+"""The entries for one APPEND by start index, cached so that followers can share them."""
 
 
 class Leader:
-    """See the module. `core` is the member that leads."""
+    """The state and rules of a Raft leader for one term.
+
+    `RaftCore` creates it on winning an election, and discards it on stepping down.
+    """
 
     def __init__(self, core: Core) -> None:
         self.core, self.log = core, core.log
@@ -45,20 +47,23 @@ class Leader:
         self.transferee = NOBODY
         self.reads = ReadQueue()
         self._early_reads: list[tuple[int, bytes]] = []
-        """Member and context of reads that came before an entry of this term was committed."""
+        """The member and context of each read that arrived before an entry of this term was
+        committed.
+        """
         self._heartbeat_due = False
         self._heartbeat_elapsed = 0
         self._appends_due = False
         self._uncommitted_bytes = 0
         self.last_conf_index = core.log.last_index
-        """No configuration change is in the log after this index; there may be one before."""
+        """An upper bound on the index of the last configuration change in the log."""
         self._step_down_after = 0
-        """Set when this leader loses its vote: it steps down once a quorum of the others knows this
-        commit index. 0 before."""
+        """The commit index at which this leader ceased to be a voter, or 0. It steps down once a
+        quorum of the voters knows that index.
+        """
         self.diverged: dict[int, Divergence] = {}
-        """The members that have told this leader of their divergence."""
+        """The divergences that followers have reported to this leader, by member ID."""
         self._ticks = 0
-        """Of this leadership."""
+        """The number of ticks since this member became the leader."""
         self.progress: dict[int, Progress] = {}
         self._peers: list[tuple[int, Progress]] = []
         self._configure(core.log.last_index + 1, recent_active=False)
@@ -71,8 +76,10 @@ class Leader:
         }
 
     def begin(self) -> None:
-        """Begins the term with an entry without requests: earlier entries can be committed only
-        together with one of this term (paper, 5.4.2, and section 8).
+        """Appends the term's first entry, which has no requests.
+
+        Entries of earlier terms can be committed only together with one of this term (paper, 5.4.2
+        and 8).
         """
         if self.core.new_epoch_id is None:
             self._append((b"",), _NORMAL)
@@ -87,7 +94,7 @@ class Leader:
         self._append((Epoch(log.last_index + 1, epoch_id, is_root).encode(),), EntryKind.EPOCH)
 
     def _configure(self, next_index: int, recent_active: bool) -> None:
-        """Begins the progress of new members, and drops that of removed ones."""
+        """Creates a `Progress` for each new member, and drops those of removed members."""
         core, config = self.core, self.core.config
         for member in core.members.difference(self.progress):
             window = Window(config.max_inflight_messages, config.max_inflight_bytes)
@@ -100,8 +107,8 @@ class Leader:
     # Time.
 
     def tick(self) -> None:
-        """A tick of the clock has passed. Heartbeats become due, and once in an election timeout
-        the leader checks that a quorum is active.
+        """Advances the clock: schedules heartbeats, and runs CheckQuorum once per election
+        timeout.
         """
         core = self.core
         self._ticks += 1
@@ -117,7 +124,7 @@ class Leader:
 
     @property
     def silence(self) -> int:
-        """Ticks since a quorum answered: so long, nobody knows whether this member still leads."""
+        """The number of ticks since a quorum last responded to this leader."""
         progress, own = self.progress, self.core.id
         heard = quorum.agreed_index(
             self.core.conf_state,
@@ -126,7 +133,7 @@ class Leader:
         return self._ticks - heard
 
     def _has_active_quorum(self) -> bool:
-        """Thesis, 6.2: a leader that does not hear from a quorum must step down."""
+        """Returns whether a quorum has responded since the last call (CheckQuorum; thesis, 6.2)."""
         active = {member: progress.recent_active for member, progress in self.progress.items()}
         active[self.core.id] = True
         for _, progress in self._peers:
@@ -136,7 +143,7 @@ class Leader:
     # Messages.
 
     def step(self, message: Message) -> None:
-        """Handles a reply of this term, or a request, from a member."""
+        """Handles a reply of the current term, or a request that a follower has forwarded."""
         handler = self._handlers.get(message.kind)
         if handler is not None:
             handler(message)
@@ -155,7 +162,7 @@ class Leader:
             self._on_acknowledgement(message, progress)
 
     def _on_rejection(self, message: Message, progress: Progress) -> None:
-        """Figure 2, leaders 3, second part, with the follower's hint."""
+        """Lowers a follower's next index, using its conflict hint (figure 2, leaders 3)."""
         hint = message.hint
         if message.log_term > 0:
             hint, _ = self.log.conflict_hint(hint, message.log_term)
@@ -163,7 +170,9 @@ class Leader:
             self._appends_due = True
 
     def _on_divergence(self, message: Message, progress: Progress) -> None:
-        """The member takes no part any more. It is sent no entries until it answers a heartbeat."""
+        """Records that a follower has diverged. It gets no entries until it responds to a
+        heartbeat.
+        """
         member = message.sender
         self.diverged[member] = Divergence(
             member, self.core.id, message.commit, is_loss=message.context == LOSS
@@ -172,7 +181,7 @@ class Leader:
         progress.probe_sent = True
 
     def _on_acknowledgement(self, message: Message, progress: Progress) -> None:
-        """Figure 2, leaders 3, first part."""
+        """Advances a follower's match index, and commits if possible (figure 2, leaders 3)."""
         is_news = progress.acknowledged(message.index)
         if progress.state is ProgressState.REPLICATE:
             progress.window.free_to(message.index)
@@ -186,7 +195,7 @@ class Leader:
         ):
             self._appends_due = True
         if is_news:
-            # Entries that are committed already need no count.
+            # An acknowledgement of committed entries cannot advance the commit index.
             if message.index > log.commit:
                 self.maybe_commit()
             if message.sender == self.transferee:
@@ -219,12 +228,15 @@ class Leader:
     # Proposals.
 
     def propose(self, data: Sequence[bytes], kind: int) -> None:
-        """Figure 2, leaders 2. Takes all of `data` or nothing. Raises ProposalDroppedError."""
+        """Appends all of `data` as entries, or none of it (figure 2, leaders 2).
+
+        Raises ProposalDroppedError, or ConfChangeError for an invalid configuration change.
+        """
         self._check_proposals_are_taken()
         size = sum(map(len, data))
         most = self.core.config.max_uncommitted_bytes
         if self._uncommitted_bytes and self._uncommitted_bytes + size > most:
-            raise ProposalDroppedError("too much is not committed")
+            raise ProposalDroppedError("the limit on uncommitted entries is reached")
         if kind == _CONF_CHANGE:
             self._check_conf_changes(data)
         self._append(data, kind)
@@ -234,16 +246,18 @@ class Leader:
         if self.transferee != NOBODY:
             raise ProposalDroppedError("leadership is being transferred")
         if self._step_down_after:
-            raise ProposalDroppedError("the leader has no vote any more, and is about to step down")
+            raise ProposalDroppedError("the leader is no longer a voter and is stepping down")
 
     def _check_conf_changes(self, data: Sequence[bytes]) -> None:
-        """One change at a time (thesis, 4.1), and only one that fits the configuration."""
+        """Raises unless `data` is one valid configuration change and no other is pending (thesis,
+        4.1).
+        """
         if len(data) != 1 or self.has_pending_conf_change():
-            raise ProposalDroppedError("another configuration change is under way")
+            raise ProposalDroppedError("another configuration change is in progress")
         changed(self.core.conf_state, ConfChange.decode(data[0]))
 
     def has_pending_conf_change(self) -> bool:
-        """Whether the log may have a configuration change that is not applied."""
+        """Returns whether the log may contain an unapplied configuration change."""
         return self.last_conf_index > self.log.applied
 
     def _append(self, data: Sequence[bytes], kind: int) -> None:
@@ -254,8 +268,10 @@ class Leader:
         self._appends_due = True
 
     def _on_propose(self, message: Message) -> None:
-        """Proposals of a follower's clients. The follower is not told of a refusal: its wait has a
-        time limit. It may have made those for an earlier term again.
+        """Appends the entries that a follower has forwarded.
+
+        A dropped proposal gets no reply; it times out on the follower. Proposals that were sent in
+        another term are dropped, because the follower may have proposed their requests again.
         """
         if message.term != self.core.term:
             return
@@ -271,8 +287,9 @@ class Leader:
     # Sending.
 
     def prepare_messages(self) -> None:
-        """Makes the messages that are due. This is done as late as possible, so that all new
-        entries go to each member in one message.
+        """Builds the heartbeats and appends that are due.
+
+        It runs as late as possible, so that all new entries reach each follower in one message.
         """
         if self._heartbeat_due:
             self._send_heartbeats()
@@ -283,8 +300,10 @@ class Leader:
                 self._send_appends(member, progress, slices)
 
     def _send_appends(self, member: int, progress: Progress, slices: Slices) -> None:
-        """Sends the member all entries that its window has room for. Without new entries, an empty
-        APPEND is sent if there is a new commit index to tell, or `must_ask` is set.
+        """Sends a follower as many entries as its in-flight limits allow.
+
+        Without new entries, it sends an empty APPEND if the commit index has advanced or
+        `needs_empty_append` is set.
         """
         log = self.log
         first, last, commit = log.first_index, log.last_index, log.commit
@@ -321,8 +340,8 @@ class Leader:
             progress.sent(end, size, commit)
 
     def _send_snapshot(self, member: int, progress: Progress) -> None:
-        """Thesis, 5: the entries that the member needs are compacted. A member that does not answer
-        is not sent a snapshot.
+        """Sends a snapshot to a follower that needs compacted entries, if it is responsive (thesis,
+        5).
         """
         if not progress.recent_active:
             return
@@ -354,34 +373,38 @@ class Leader:
             )
 
     def report_unreachable(self, member: int) -> None:
-        """Messages to the member may be lost."""
+        """Switches a follower to probing, because messages to it may have been lost."""
         progress = self.progress.get(member)
         if progress is not None and progress.state is ProgressState.REPLICATE:
             progress.become_probe()
 
     def report_snapshot(self, member: int, ok: bool) -> None:
-        """The sending of a snapshot has ended; `ok` if the member has it."""
+        """Records that a snapshot transfer has finished. `ok` is whether the follower
+        received it.
+        """
         progress = self.progress.get(member)
         if progress is None or progress.state is not ProgressState.SNAPSHOT:
             return
         if not ok:
             progress.pending_snapshot = 0
         progress.become_probe()
-        # Nothing more is sent until the member answers: with its acknowledgement of the snapshot
-        # or, if it did not get it, to a heartbeat.
+        # Pause until the follower acknowledges the snapshot or, if it did not receive it, responds
+        # to a heartbeat.
         progress.probe_sent = True
 
     # Commitment.
 
     def own_log_written(self) -> None:
-        """Of the leader's own log, only entries on disk count for a majority (thesis, 10.2.1)."""
+        """Counts the leader's own fsynced entries towards the quorum (thesis, 10.2.1)."""
         own = self.progress.get(self.core.id)
         if own is not None:
             own.acknowledged(self.log.persisted)
             self.maybe_commit()
 
     def maybe_commit(self) -> None:
-        """Figure 2, leaders 4."""
+        """Advances the commit index to the highest entry that a quorum has fsynced (figure 2,
+        leaders 4).
+        """
         progress = self.progress
         index = quorum.agreed_index(self.core.conf_state, lambda voter: progress[voter].match)
         log, before = self.log, self.log.commit
@@ -396,13 +419,17 @@ class Leader:
             self._take_early_reads()
 
     def may_commit(self, index: int) -> bool:
-        """Entries of earlier terms are not committed by counting (paper, 5.4.2)."""
+        """Returns whether the entry is of this term; only those commit by counting replicas (paper,
+        5.4.2).
+        """
         return self.log.term(index) == self.term
 
     # Reads.
 
     def read(self, member: int, context: bytes) -> None:
-        """Takes a read of this member or another (thesis, 6.4)."""
+        """Queues a ReadIndex request from `member`, which may be the leader itself
+        (thesis, 6.4).
+        """
         if self.log.term(self.log.commit) != self.term:
             # Earlier leaders may have committed more than this one knows of.
             self._early_reads.append((member, context))
@@ -444,8 +471,9 @@ class Leader:
     # Transfer of leadership.
 
     def transfer(self, to: int) -> None:
-        """Hands leadership to a voter (thesis, 3.10). Proposals are refused until that is done, or
-        an election timeout has passed. Does nothing if `to` cannot lead.
+        """Starts a leader transfer to the voter `to`, and ignores any other target (thesis, 3.10).
+
+        Proposals are dropped until the transfer completes or an election timeout passes.
         """
         progress, conf = self.progress.get(to), self.core.conf_state
         if progress is None or to in (self.core.id, self.transferee):
@@ -472,10 +500,10 @@ class Leader:
     # Membership.
 
     def reconfigured(self) -> None:
-        """A change of the configuration was applied."""
+        """Updates the leader's state after a configuration change was applied."""
         core = self.core
         # New members are probed with the last entry. They count as active at first, so that they
-        # have time to answer.
+        # have time to respond.
         self._configure(max(1, self.log.last_index), recent_active=True)
         self._appends_due = True
         if self.transferee not in core.conf_state.voters + core.conf_state.outgoing:
@@ -487,10 +515,11 @@ class Leader:
             self._maybe_step_down()
 
     def _maybe_step_down(self) -> None:
-        """A leader that has no vote any more steps down (thesis, 4.2.2) once a quorum of the others
-        has on disk that the change is committed. Until then they might need its vote, which it does
-        not give to a member with a shorter log. Then it asks the voter with the longest log to
-        succeed it at once.
+        """Steps down after ceasing to be a voter, once a quorum has fsynced that fact (thesis,
+        4.2.2).
+
+        Until then the others might need this member's vote, which it would deny to a shorter log.
+        On stepping down, it tells the voter with the longest log to campaign immediately.
         """
         core, progress = self.core, self.progress
         known = quorum.agreed_index(core.conf_state, lambda voter: progress[voter].commit)
@@ -502,7 +531,10 @@ class Leader:
         core.become_follower(core.term, NOBODY)
 
     def maybe_leave_joint(self) -> None:
-        """Leaves a joint configuration by itself, once it is applied (thesis, 4.3)."""
+        """Proposes leaving an applied joint configuration that has `auto_leave` set (thesis, 4.3).
+
+        rusd does not use joint consensus in production.
+        """
         conf = self.core.conf_state
         if not (is_joint(conf) and conf.auto_leave) or self.transferee != NOBODY:
             return

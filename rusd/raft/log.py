@@ -1,14 +1,15 @@
-"""The log of a member in memory: all its entries since the last compaction, and how far they are
-handed out, on disk, committed and applied.
+"""The in-memory Raft log: the entries since the last compaction, and the indexes that track them.
 
-    compacted <= applied <= applying <= commit <= last
-    compacted <= persisted <= handed <= last
+Invariants:
 
-`applying` is handed out to be applied, `handed` to be written. `persisted` falls back when entries
-are replaced or a snapshot takes the place of the log, until their write is done. `applying` can be
-ahead of it with `applies_unwritten`: a majority has what is committed, so this member's disk, if it
-is slow, delays nobody. After a crash the state machine is then ahead of the log, as after a
-snapshot.
+    compacted <= applied <= applying <= commit <= last_index
+    persisted <= persisting <= last_index
+    compacted <= persisted, except while a snapshot is being installed
+    applying <= persisted, except during an installation or with `applies_unwritten`
+
+With `applies_unwritten`, committed entries are applied before the local fsync. They are durable on
+a quorum, so a slow disk on this member need not delay anyone. After a crash the state machine may
+then be ahead of the WAL, as it is after a snapshot.
 """
 
 from collections import deque
@@ -23,11 +24,11 @@ _EPOCH: Final = EntryKind.EPOCH
 
 
 class LogError(Exception):
-    """The node broke a rule of the log, or the persisted entries do not fit together."""
+    """The node violated an invariant of the Raft log, or the state on disk is inconsistent."""
 
 
 class Log:
-    """See the module."""
+    """A member's Raft log in memory, like etcd's `raftLog`. The module lists its invariants."""
 
     __slots__ = (
         "_entries",
@@ -48,45 +49,75 @@ class Log:
     )
 
     def __init__(self, persisted: Persisted) -> None:
-        """Raises LogError when log, snapshot and hard state from disk do not fit together."""
+        """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         state, entries = persisted.snapshot, list(persisted.entries)
-        self.compacted, self.compacted_term = state.index, state.term
+        self.compacted = state.index
+        """The index of the last entry that was discarded. It never decreases."""
+        self.compacted_term = state.term
+        """The term of the entry at `compacted`."""
         if entries and entries[0].index <= state.index:
-            # Entries from before the snapshot are for followers that lag. The first of them only
-            # marks where they begin.
+            # Entries from before the snapshot are kept for lagging followers. The first one serves
+            # only as the compaction marker.
             first = entries.pop(0)
             self.compacted, self.compacted_term = first.index, first.term
         self._entries = entries
+        """The entries from `compacted + 1` to `last_index`, without gaps. Their terms never
+        decrease.
+        """
         expected = range(self.compacted + 1, self.compacted + 1 + len(entries))
         if any(entry.index != index for entry, index in zip(entries, expected, strict=True)):
-            raise LogError(f"the entries do not follow index {self.compacted} without a gap")
+            raise LogError(f"the log has a gap in the entries after index {self.compacted}")
         self.last_index = self.compacted + len(entries)
+        """The index of the last entry, durable or not. Truncation never lowers it below
+        `commit`.
+        """
         self.history = History(state.epochs)
         """The epochs of all entries up to `last_index`, including the compacted ones."""
         self._note_epochs([entry for entry in entries if entry.index > state.index])
         if not self.matches(state.index, state.term):
-            raise LogError(f"the log has not what is applied: index {state.index}, {state.term}")
+            raise LogError(f"the log lacks the applied entry {state.index} of term {state.term}")
         self.commit = max(persisted.hard_state.commit, state.index)
+        """The highest index known to be committed. It never decreases, and no entry up to it
+        changes.
+        """
         if self.commit > self.last_index:
-            raise LogError(f"the log ends at {self.last_index}, {self.commit} was committed")
+            raise LogError(f"the log ends at {self.last_index}, before commit index {self.commit}")
         self.durable_commit = self.commit
-        """The commit index as it is on disk."""
+        """The commit index in the last fsynced hard state. Invariant: `durable_commit <=
+        commit`.
+        """
         self.committed_conf_index = 0
-        """Index of the last configuration change that was committed since the start."""
-        self.applied = self.applying = state.index
-        self.persisted = self.handed = self.last_index
+        """The index of the last configuration change committed since startup, or 0."""
+        self.applied = state.index
+        """The highest index that the node has reported as applied. A snapshot raises it at once,
+        before the node has installed the snapshot.
+        """
+        self.applying = state.index
+        """The highest index returned to the node for applying. It never decreases."""
+        self.persisted = self.last_index
+        """The index up to which the WAL durably holds exactly these entries. It drops when entries
+        are replaced, and is 0 while a snapshot is being installed.
+        """
+        self.handed = self.last_index
+        """The highest index returned to the node for writing. It drops when entries are
+        replaced.
+        """
         self.applies_unwritten = False
+        """Whether committed entries may be applied before they are durable on this member."""
         self.snapshot: Snapshot | None = None
-        """A snapshot to be handed out: it takes the place of log and state machine."""
+        """A snapshot that replaces the log and the state machine, until it is returned in a
+        `Ready`.
+        """
         self._writes: deque[list[int]] = deque()
-        """For each write under way: its number, and the index up to which the present log is on
-        disk when the write is done."""
+        """`[number, index]` for each in-flight write, oldest first. Once that write is durable, the
+        current log is durable up to `index`.
+        """
 
     # Queries.
 
     @property
     def first_index(self) -> int:
-        """Index of the first entry in memory; one more than the last index when there is none."""
+        """The index of the first entry in memory; `last_index + 1` if there is none."""
         return self.compacted + 1
 
     @property
@@ -95,27 +126,32 @@ class Log:
 
     @property
     def is_installing(self) -> bool:
-        """Whether a snapshot is being put in the place of log and state machine."""
+        """Whether a snapshot has replaced the log and is not yet durable."""
         return self.persisted < self.compacted
 
     def term(self, index: int) -> int:
-        """The term of the entry at `index`; 0 when that is not known."""
+        """Returns the term of the entry at `index`, or 0 if it is compacted or beyond the log."""
         position = index - self.compacted
         if position > 0:
             return self._entries[position - 1].term if index <= self.last_index else 0
         return self.compacted_term if position == 0 else 0
 
     def matches(self, index: int, term: int) -> bool:
-        """Whether the log has an entry of this index and term (figure 2, AppendEntries 2)."""
+        """Returns whether the log has an entry with this index and term (figure 2, AppendEntries
+        2).
+        """
         return self.compacted <= index <= self.last_index and self.term(index) == term
 
     def has_epoch(self, index: int, epoch: bytes) -> bool:
-        """Whether the log reaches `index`, and its entry there belongs to the given epoch."""
+        """Returns whether the log reaches `index` and its entry there belongs to `epoch`."""
         return index <= self.last_index and self.history.epoch_at(index) == epoch
 
     def contradicts(self, index: int, term: int, epoch: bytes) -> bool:
-        """Whether the committed entries rule out that a leader's entry at `index` is of `term` and
-        `epoch`. Of compacted entries, the epoch is known, and that terms in a log never fall.
+        """Returns whether a leader's entry with this index, term and epoch contradicts the
+        committed log.
+
+        A compacted entry is checked by its epoch, and by the rule that terms in a log never
+        decrease.
         """
         if index > self.commit:
             return term < self.term(self.commit)
@@ -126,15 +162,17 @@ class Log:
         return term != self.term(index)
 
     def is_up_to_date(self, index: int, term: int) -> bool:
-        """Whether a log whose last entry has this index and term is at least as up-to-date as this
-        one (paper, 5.4.1).
+        """Returns whether a log ending at `index` and `term` is at least as up-to-date as this one
+        (paper, 5.4.1).
         """
         last_term = self.last_term
         return term > last_term or (term == last_term and index >= self.last_index)
 
     def conflict_hint(self, index: int, term: int) -> tuple[int, int]:
-        """Index and term of the last entry that this log may share with one whose entry at `index`
-        is of `term`. It is at or below `index`, and not of a higher term (paper, 5.3, last part).
+        """Returns the index and term of the last entry that may match a log with `term` at `index`.
+
+        That is the last entry at or below `index` whose term is at most `term` (paper, end of 5.3;
+        etcd's `findConflictByTerm`).
         """
         index = min(index, self.last_index)
         while index > self.compacted and self.term(index) > term:
@@ -142,7 +180,9 @@ class Log:
         return index, self.term(index)
 
     def slice(self, start: int, max_bytes: int) -> tuple[Entry, ...]:
-        """Entries from `start` on for one message: up to `max_bytes`, but at least one if any."""
+        """Returns the entries from `start` for one APPEND: up to `max_bytes`, but at least one if
+        any.
+        """
         end = min(self.last_index, start + MAX_MESSAGE_ENTRIES - 1)
         return self._slice(start, end, max_bytes)
 
@@ -160,19 +200,19 @@ class Log:
         return tuple(entries[position:stop])
 
     def has_unapplied_conf_change(self) -> bool:
-        """Whether a committed change of the configuration is not applied."""
+        """Returns whether a committed configuration change has not been applied yet."""
         start, stop = self.applied - self.compacted, self.commit - self.compacted
         return any(entry.kind == _CONF_CHANGE for entry in self._entries[start:stop])
 
     def bytes_between(self, after: int, last: int) -> int:
-        """Bytes of data in the entries after `after`, up to `last`."""
+        """Returns the total data size of the entries with `after < index <= last`."""
         entries = self._entries[after - self.compacted : last - self.compacted]
         return sum(len(entry.data) for entry in entries)
 
-    # Growing.
+    # Appending.
 
     def append(self, entries: Sequence[Entry]) -> None:
-        """A leader only ever appends (figure 3, Leader Append-Only)."""
+        """Appends entries that directly follow the last one (figure 3, Leader Append-Only)."""
         self._entries.extend(entries)
         self.last_index += len(entries)
         self._note_epochs(entries)
@@ -183,9 +223,11 @@ class Log:
                 self.history.append(decode_epoch(entry.index, entry.data))
 
     def merge(self, entries: Sequence[Entry]) -> bool:
-        """Takes entries that follow a matching one: deletes the log from the first conflict on, and
-        appends the new entries (figure 2, AppendEntries 3 and 4). Returns False, and alters
-        nothing, when they conflict with committed entries. None of them is compacted.
+        """Appends a leader's entries, truncating the log at the first conflict (AppendEntries 3 and
+        4).
+
+        The entries must follow a matching entry, and none of them may be compacted. Returns False
+        and changes nothing if they conflict with a committed entry.
         """
         known = 0
         while known < len(entries) and self.has(entries[known]):
@@ -201,8 +243,10 @@ class Log:
         return True
 
     def has(self, entry: Entry) -> bool:
-        """Whether the entry is in the log. Index and term identify an entry (figure 3), unless a
-        member that lost its disk has voted twice in the term: then the data differ.
+        """Returns whether the log contains `entry`, comparing its index, term and data.
+
+        Index and term identify an entry (figure 3), unless a member lost its disk and voted twice
+        in one term. Only the data reveals that case.
         """
         if entry.index > self.last_index:
             return False
@@ -210,8 +254,10 @@ class Log:
         return known.term == entry.term and known.data == entry.data
 
     def _truncate(self, last: int) -> None:
-        """Forgets the entries after `last`. The disk may still have them until their replacements
-        are written, so earlier writes no longer count for indexes after `last`.
+        """Discards the entries after `last`.
+
+        The WAL may hold them until their replacements are written, so in-flight writes no longer
+        count for indexes after `last`.
         """
         del self._entries[last - self.compacted :]
         self.last_index = last
@@ -222,7 +268,7 @@ class Log:
             write[1] = min(write[1], last)
 
     def restore(self, snapshot: Snapshot) -> None:
-        """Takes a snapshot in place of all entries."""
+        """Replaces all entries with a snapshot."""
         self._entries.clear()
         self.history = History(snapshot.epochs)
         self.compacted, self.compacted_term = snapshot.index, snapshot.term
@@ -233,10 +279,13 @@ class Log:
             write[1] = 0
         self.snapshot = snapshot
 
-    # To disk.
+    # Persisting.
 
     def hand_out(self, number: int) -> tuple[Entry, ...]:
-        """The entries that are to be written by write `number`, after a pending snapshot if any."""
+        """Returns the entries that still need writing, and assigns them to the write `number`.
+
+        That write also covers the pending snapshot, if any, which the caller must have read first.
+        """
         entries: tuple[Entry, ...] = ()
         if self.handed < self.last_index:
             entries = tuple(self._entries[self.handed - self.compacted :])
@@ -247,16 +296,20 @@ class Log:
         return entries
 
     def written(self, number: int) -> bool:
-        """Write `number` and all before it are on disk. Returns whether `persisted` has risen."""
+        """Records that the writes up to `number` are durable. Returns whether `persisted`
+        advanced.
+        """
         writes, before = self._writes, self.persisted
         while writes and writes[0][0] <= number:
             self.persisted = max(self.persisted, writes.popleft()[1])
         return self.persisted > before
 
-    # To the state machine.
+    # Committing and applying.
 
     def commit_to(self, index: int) -> bool:
-        """Raises the commit index. Returns False if it was that high already."""
+        """Advances the commit index, and returns whether it changed. Raises LogError past the log's
+        end.
+        """
         if index <= self.commit:
             return False
         if index > self.last_index:
@@ -269,15 +322,17 @@ class Log:
 
     @property
     def has_committed(self) -> bool:
-        """Whether entries can be handed out to be applied."""
+        """Whether `take_committed` would return any entries."""
         applying = self.applying
         return applying < self.commit and applying < self._last_to_apply()
 
     def _last_to_apply(self) -> int:
-        """Index of the last entry that may be applied. It is committed, and on disk unless
-        `applies_unwritten`. For a change of the configuration, the commit index must be on disk,
-        too: otherwise a member that applied it and crashed would be back in the old configuration,
-        and need votes of members that may be gone.
+        """Returns the index of the last entry that may be applied.
+
+        The entry must be committed and, unless `applies_unwritten` is set, durable on this member.
+        A configuration change also needs a durable commit index. Otherwise a member that applied it
+        and crashed would restart in the old configuration, and need votes from members that may be
+        gone.
         """
         last = self.commit
         if self.persisted < last and (not self.applies_unwritten or self.is_installing):
@@ -291,7 +346,9 @@ class Log:
         return last
 
     def hand_out_committed(self, max_bytes: int) -> tuple[Entry, ...]:
-        """The entries that can be applied and were not handed out yet."""
+        """Returns the next entries to apply, up to `max_bytes`, and advances `applying`
+        past them.
+        """
         if self.applying >= self.commit:
             return ()
         entries = self._slice(self.applying + 1, self._last_to_apply(), max_bytes)
@@ -299,15 +356,15 @@ class Log:
         return entries
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied all entries up to `index`."""
+        """Records that the entries up to `index` are applied. Raises LogError beyond `applying`."""
         if index > self.applying:
-            raise LogError(f"applied up to {index}: only {self.applying} was handed out")
+            raise LogError(f"applied index {index} exceeds the applying index {self.applying}")
         self.applied = max(self.applied, index)
 
     def compact(self, index: int) -> None:
-        """Forgets entries up to `index`."""
+        """Discards the durable entries up to `index`. Raises LogError if `index` is not applied."""
         if index > self.applied:
-            raise LogError(f"compaction up to {index}: only {self.applied} is applied")
+            raise LogError(f"compaction index {index} exceeds the applied index {self.applied}")
         index = min(index, self.persisted)
         if index <= self.compacted:
             return

@@ -1,4 +1,4 @@
-"""The vocabulary of the Raft core, in plain values with the names of the Raft paper and thesis."""
+"""The data types of the Raft core: entries, messages, `Ready` and the configuration."""
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -8,22 +8,24 @@ from typing import Final, NamedTuple
 from rusd.raft.history import Epoch
 
 NOBODY: Final = 0
-"""In place of a member's id: no vote given, or no leader known."""
+"""The member ID that means "none": no vote was cast, or no leader is known."""
 
 
 class EntryKind(IntEnum):
-    """Kinds of log entries. The numbers are on disk and on the wire: they never change."""
+    """The type of a Raft log entry. The values are stored and sent, so they must never change."""
 
     NORMAL = 0
     CONF_CHANGE = 1
-    """`data` is an encoded `ConfChange`; empty for one that leaves a joint configuration."""
+    """`data` is an encoded `ConfChange`. It is empty for a change that leaves a joint
+    configuration.
+    """
     EPOCH = 2
-    """`data` is an encoded `rusd.raft.history.Epoch`. A leader's first entry."""
+    """A leader's first entry in its term. `data` is an encoded `rusd.raft.history.Epoch`."""
 
 
 @dataclass(slots=True)
 class Entry:
-    """One entry of the log. It must not be altered; to be frozen would cost too much time."""
+    """A Raft log entry. Treat it as immutable; it is not frozen only because that is too slow."""
 
     term: int
     index: int
@@ -32,7 +34,7 @@ class Entry:
 
 
 class HardState(NamedTuple):
-    """State that must survive a restart (paper, figure 2), with the commit index."""
+    """The Raft state that must survive a restart (paper, figure 2), plus the commit index."""
 
     term: int = 0
     vote: int = NOBODY
@@ -40,8 +42,11 @@ class HardState(NamedTuple):
 
 
 class ConfState(NamedTuple):
-    """A configuration (thesis, 4.3): ids in ascending order. Only a joint configuration has
-    `outgoing` voters; `learners_next` are those that become learners when it is left.
+    """A cluster configuration: the IDs of voters and learners, in ascending order (thesis, 4.3).
+
+    `outgoing`, `learners_next` and `auto_leave` belong to joint consensus, which rusd does not use
+    in production (see `rusd.raft.confchange`). `outgoing` holds the old voters, and `learners_next`
+    those of them that become learners when the joint configuration is left.
     """
 
     voters: tuple[int, ...] = ()
@@ -53,17 +58,19 @@ class ConfState(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Snapshot:
-    """A snapshot stands for all entries up to `index`. The node keeps and sends its content."""
+    """The metadata of a snapshot that replaces all entries up to `index`. The node stores and sends
+    the snapshot's data.
+    """
 
     index: int = 0
     term: int = 0
     conf_state: ConfState = field(default_factory=ConfState)
     epochs: tuple[Epoch, ...] = ()
-    """All epochs up to `index`. They are part of the content, and not of a message on the wire."""
+    """All epochs up to `index`. They travel with the snapshot's data, not in the Raft message."""
 
 
 class MessageKind(IntEnum):
-    """Kinds of messages. The numbers are on the wire."""
+    """The type of a Raft message. The values are sent to peers, so they must never change."""
 
     APPEND = 1
     APPEND_REPLY = 2
@@ -74,35 +81,43 @@ class MessageKind(IntEnum):
     VOTE = 7
     VOTE_REPLY = 8
     SNAPSHOT = 9
-    """Install a snapshot. The core sends the message with its applied index. The node sends the
-    content, and corrects the message: the content may cover more entries."""
+    """InstallSnapshot. The core fills in its applied index. The node sends the data and updates the
+    message, because the data may cover more entries.
+    """
     PROPOSE = 10
-    """From a follower to the leader: append these entries (term and index are 0)."""
+    """A follower forwards entries for the leader to append. Their term and index are 0."""
     READ_INDEX = 11
     READ_INDEX_REPLY = 12
     TRANSFER_LEADER = 13
-    """From a follower to the leader: `context` names the transferee (8 bytes, big-endian)."""
+    """A follower requests a leader transfer. `context` is the transferee's ID (8 bytes,
+    big-endian).
+    """
     TIMEOUT_NOW = 14
 
 
 @dataclass(slots=True)
 class Message:
-    """A message between two members. It must not be altered. The meaning of a field depends on the
-    kind:
+    """A Raft message between two members. Treat it as immutable.
 
-    `log_term`, `index`: APPEND: the entry before `entries`. VOTE, PRE_VOTE: the candidate's last
-    entry. APPEND_REPLY: `index` is the last entry that matches, or, when rejected, the index that
-    was asked for; then `hint` and `log_term` are index and term of the follower's guess (the
-    conflict hint). READ_INDEX_REPLY: `index` is the read index.
-    A rejected APPEND_REPLY with a `context` tells of the sender's divergence: `context` is LOSS or
-    CONFLICT, and `commit` its index. A release that does not know it takes it for a late rejection.
-    `commit`: APPEND, HEARTBEAT: the leader's commit index; in a heartbeat, not over the last index
-    that is known to match. VOTE, PRE_VOTE and their replies: index of the last entry that the
-    sender knows to be committed; `hint` is the entry's term.
-    `context`: READ_INDEX and its reply, and heartbeats that confirm reads: opaque. VOTE, PRE_VOTE:
-    not empty when leadership is being transferred, which overrides the lease of check-quorum.
-    `epoch`: ID of the sender's epoch at `index` (APPEND, READ_INDEX_REPLY), at `commit` (HEARTBEAT,
-    votes and their replies) or at the snapshot's index.
+    The meaning of the fields depends on `kind`:
+
+    * APPEND: `index` and `log_term` identify the entry before `entries`. `commit` is the leader's
+      commit index.
+    * APPEND_REPLY: `index` is the last matching entry. In a rejection it is the rejected index, and
+      `hint` and `log_term` identify the last entry that may match (the conflict hint).
+    * A rejecting APPEND_REPLY with a `context` reports that the sender has diverged. `context` is
+      `DIVERGENCE_LOSS` or `DIVERGENCE_CONFLICT`, and `commit` is the index of the divergence. An
+      older version treats it as a stale rejection.
+    * HEARTBEAT: `commit` is the leader's commit index, capped at the receiver's match index.
+      `context` is opaque, and confirms ReadIndex requests when it is echoed.
+    * VOTE and PRE_VOTE: `index` and `log_term` identify the candidate's last entry. `context` is
+      set during a leader transfer, and overrides the leader lease of CheckQuorum. In these requests
+      and their replies, `commit` and `hint` are the index and term of the sender's last committed
+      entry.
+    * READ_INDEX and READ_INDEX_REPLY: `context` is opaque. The reply's `index` is the read index.
+
+    `epoch` is the ID of the sender's epoch at `index` (APPEND, READ_INDEX_REPLY), at `commit`
+    (HEARTBEAT, vote requests and their replies), or at the snapshot's index (SNAPSHOT).
     """
 
     kind: int
@@ -122,7 +137,9 @@ class Message:
 
 @dataclass(frozen=True, slots=True)
 class ReadState:
-    """The read that came with `context` may be answered once `index` is applied."""
+    """The result of a ReadIndex request: the read with `context` may be served once `index` is
+    applied.
+    """
 
     index: int
     context: bytes
@@ -130,25 +147,28 @@ class ReadState:
 
 LOSS: Final = b"loss"
 CONFLICT: Final = b"conflict"
-"""The kinds of a divergence, as a member tells its leader: they never change."""
+"""The kinds of divergence that a member reports to its leader. They must never change."""
 
 
 @dataclass(frozen=True, slots=True)
 class Divergence:
-    """Proof that a member's log is not a part of the cluster's history: a disk lost entries."""
+    """Evidence that a member's log is not part of the cluster's history, because a disk lost
+    entries.
+    """
 
     member: int
     leader: int
-    """The member whose message or history is the proof."""
+    """The member whose message or history revealed the divergence."""
     index: int
-    """Of an entry that the member had committed, and of which the leader has another; or the last
-    index that the member is known to have acknowledged."""
+    """The index of a committed entry that differs from the leader's, or the last index that the
+    member is known to have acknowledged.
+    """
     is_loss: bool
-    """Whether the member's log ends before `index`, instead of having another entry there."""
+    """True if the member's log ends before `index`; False if it has a different entry there."""
 
 
 class Role(IntEnum):
-    """A member's role in its term."""
+    """A member's Raft role in its current term."""
 
     FOLLOWER = 0
     PRE_CANDIDATE = 1
@@ -157,15 +177,19 @@ class Role(IntEnum):
 
 
 class Ready(NamedTuple):
-    """Work that the core has for the node, in this order:
+    """The output of the Raft core, which the node must process in this order (like etcd's `Ready`):
 
-    1. `messages` may be sent at once.
-    2. `snapshot`, if any, is installed in place of log and state machine; then `entries` are
-       appended (replacing those with the same and higher indexes), and `hard_state`, if any, is
-       written; when all that and all of earlier Readys is on disk,
-    3. `promises` (votes and acknowledgements) may be sent, and `RawNode.advance(ready)` is called.
-    4. `committed` entries are applied, in order; they are on this member's disk.
-    5. `reads` may be answered once `index` is applied.
+    1. Send `messages`. They need not wait for the disk.
+    2. Install `snapshot`, if any, in place of the log and the state machine. Then append `entries`,
+       replacing those with the same or higher indexes, and write `hard_state`, if any.
+    3. When these writes and those of all earlier `Ready` values are durable, send
+       `messages_after_sync` (votes, vote requests and acknowledgements) and call `RawNode.advance`.
+
+    Two steps need not wait for the writes of step 2:
+
+    * Apply `committed` in order. These entries are durable on a quorum. They are also durable on
+      this member, unless `RawNode.apply_unwritten` was called.
+    * Serve each of `reads` once its index is applied.
     """
 
     number: int
@@ -180,8 +204,11 @@ class Ready(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Persisted:
-    """A member's state on disk when it starts, applied up to `snapshot`. `entries` have no gap, and
-    follow it or begin before it. With a `divergence`, the member takes no part.
+    """The state that a member has recovered from disk, with which the Raft core starts.
+
+    The state machine has applied everything up to `snapshot`. `entries` are contiguous, and start
+    directly after the snapshot or before it. A member with a `divergence` does not take part in
+    Raft.
     """
 
     snapshot: Snapshot
@@ -191,12 +218,12 @@ class Persisted:
 
 
 MAX_MESSAGE_ENTRIES: Final = 2048
-"""Most entries in an APPEND: more would hold the event loops of both members."""
+"""The maximum number of entries in an APPEND. More would block both members' event loops."""
 
 
 @dataclass(frozen=True, slots=True)
 class Config:
-    """How a core behaves. Times are in ticks."""
+    """The settings of a Raft core. Durations are in ticks."""
 
     id: int
     heartbeat_ticks: int = 1
@@ -204,18 +231,24 @@ class Config:
     pre_vote: bool = True
     check_quorum: bool = True
     max_message_bytes: int = 1 << 20
-    """Entries in one APPEND have at most this many bytes together; a single entry may have more."""
+    """The maximum total size of the entries in one APPEND. A single entry may exceed it."""
     may_forget: bool = False
-    """Whether the member may lose entries that it acknowledged, and takes them again."""
+    """Whether the member may lose acknowledged entries (`--unsafe-no-fsync`). It then fetches them
+    again instead of reporting a divergence.
+    """
     max_inflight_messages: int = 8192
     max_inflight_bytes: int = 64 << 20
     max_uncommitted_bytes: int = 512 << 20
-    """Most bytes of uncommitted proposals in the leader's log; further proposals are refused."""
+    """The maximum size of the uncommitted proposals in the leader's log. Further ones are
+    dropped.
+    """
     max_committed_bytes: int = 64 << 20
-    """The most bytes of entries that one Ready hands out; a single entry may have more."""
+    """The maximum total size of the committed entries in one `Ready`. A single entry may
+    exceed it.
+    """
     random_ticks: Callable[[int], int] = field(default=lambda _: 0, repr=False)
-    """Gives a number in [0, bound): the core's only randomness, for election timeouts."""
+    """Returns a random number in [0, bound) for election timeouts: the core's only randomness."""
 
 
 class ProposalDroppedError(Exception):
-    """The core cannot take a proposal now, and it will not be committed."""
+    """The Raft core cannot accept a proposal now. The proposal will not be committed."""

@@ -1,4 +1,4 @@
-"""A member's log as the leader knows it, and how much the leader may send to that member."""
+"""The leader's view of each follower's log, and flow control for it (like etcd's `tracker`)."""
 
 from collections import deque
 from dataclasses import dataclass, field
@@ -6,89 +6,108 @@ from enum import Enum
 
 
 class ProgressState(Enum):
-    """How the leader sends the log to a member."""
+    """The mode in which the leader replicates its log to a follower."""
 
     PROBE = 0
-    """The leader does not know up to where the logs match: it sends one message at a time."""
+    """The last matching index is unknown, so the leader sends one APPEND at a time to find it."""
     REPLICATE = 1
-    """The logs match: entries are sent as they come, within the window."""
+    """The logs match, so the leader pipelines new entries up to the in-flight limits."""
     SNAPSHOT = 2
-    """The member needs compacted entries: it is sent a snapshot, and no entries."""
+    """The follower needs compacted entries, so the leader sends a snapshot and no entries."""
 
 
 @dataclass(slots=True)
 class Window:
-    """Messages that are sent and not acknowledged, bounded by number and by bytes."""
+    """The unacknowledged APPEND messages to one follower, limited in number and in bytes."""
 
     max_messages: int
     max_bytes: int
     bytes: int = 0
+    """The sum of the sizes in `_messages`."""
     _messages: deque[tuple[int, int]] = field(default_factory=deque)
-    """Last index and size of each message."""
+    """The last entry index and the size of each message, in ascending order of index."""
 
     def __len__(self) -> int:
         return len(self._messages)
 
     @property
     def is_full(self) -> bool:
-        """Whether no message may be added. The last one may have exceeded `max_bytes`."""
+        """Whether a limit is reached. The last message may have exceeded `max_bytes`."""
         return len(self._messages) >= self.max_messages or self.bytes >= self.max_bytes
 
     def add(self, last: int, size: int) -> None:
-        """Adds a message that was sent. Its last entry has index `last`."""
+        """Records a sent message of `size` bytes whose last entry has the index `last`."""
         self._messages.append((last, size))
         self.bytes += size
 
     def free_to(self, index: int) -> None:
-        """Removes the messages whose entries are all acknowledged: those up to `index`."""
+        """Removes the messages whose entries are all at or below the acknowledged `index`."""
         messages = self._messages
         while messages and messages[0][0] <= index:
             self.bytes -= messages.popleft()[1]
 
     def free_one(self) -> None:
-        """Removes the oldest message, which may be lost."""
+        """Removes the oldest message, which may have been lost, to make room for another."""
         if self._messages:
             self.bytes -= self._messages.popleft()[1]
 
     def clear(self) -> None:
+        """Removes all messages."""
         self._messages.clear()
         self.bytes = 0
 
 
 @dataclass(slots=True)
 class Progress:
-    """Up to `match`, the member has the leader's log on disk; `next` is to be sent."""
+    """A follower's replication progress as the leader sees it, like etcd's `tracker.Progress`.
+
+    Invariant: `0 <= match < next`.
+    """
 
     window: Window
+    """The unacknowledged APPEND messages. It is empty unless the state is REPLICATE."""
     next: int
+    """The index of the next entry to send. In PROBE it is a guess that rejections lower. In
+    REPLICATE the entries in `(match, next)` are in flight. SNAPSHOT sets it to `pending_snapshot +
+    1`.
+    """
     match: int = 0
+    """The index up to which the follower has fsynced the leader's log. Only this index counts
+    towards commitment. It never decreases, except in `reset_match`.
+    """
     state: ProgressState = ProgressState.PROBE
     commit: int = 0
-    """The highest commit index that the member has reported."""
+    """The highest commit index that the follower has acknowledged, and therefore knows of."""
     recent_active: bool = False
-    """Whether the member has answered since the leader last looked for a quorum."""
+    """Whether the follower has responded since the leader's last CheckQuorum."""
     heard: int = 0
-    """The leader's tick at which the member answered last."""
+    """The leader's tick count at the follower's last response."""
     told_commit: int = 0
-    """The commit index that the member was last sent."""
+    """The commit index in the last APPEND sent to the follower."""
     probe_sent: bool = False
-    """In PROBE: the one message was sent, and is not answered."""
+    """Whether the single APPEND allowed in PROBE awaits its response. It is False in other
+    states.
+    """
     must_ask: bool = False
-    """Whether to send an APPEND without entries: the answer tells whether one was lost."""
+    """Whether to send an APPEND even without entries. Its response reveals lost messages."""
     is_forgotten: bool = False
-    """In PROBE: the member rejects the entry at `match`, which it had acknowledged."""
+    """In PROBE: whether the follower has rejected the entry at `match`, which it acknowledged
+    earlier.
+    """
     pending_snapshot: int = 0
-    """In SNAPSHOT: the index of the snapshot."""
+    """The index of the snapshot being sent. It is 0 unless the state is SNAPSHOT."""
 
     @property
     def is_paused(self) -> bool:
-        """Whether only heartbeats may be sent to the member."""
+        """Whether the leader may send only heartbeats to the follower."""
         if self.state is ProgressState.REPLICATE:
             return self.window.is_full
         return self.state is ProgressState.SNAPSHOT or self.probe_sent
 
     def sent(self, last: int, size: int, commit: int) -> None:
-        """Notes that an APPEND was sent, whose last entry has index `last`; 0 without entries."""
+        """Records a sent APPEND of `size` bytes. `last` is its last index, or 0 if it has no
+        entries.
+        """
         self.told_commit = commit
         self.must_ask = False
         if self.state is ProgressState.PROBE:
@@ -98,18 +117,20 @@ class Progress:
             self.window.add(last, size)
 
     def become_probe(self) -> None:
-        """Sends from `match` on again, one message at a time: what was sent later may be lost."""
+        """Switches to PROBE, resuming after `match` or the sent snapshot: later entries may be
+        lost.
+        """
         after = max(self.match, self.pending_snapshot)
         self._become(ProgressState.PROBE)
         self.next = after + 1
 
     def become_replicate(self) -> None:
-        """Sends entries as they come: the member's log matches up to `match`."""
+        """Switches to REPLICATE, resuming after `match`."""
         self._become(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
-        """Sends no entries while the member is sent a snapshot of `index`."""
+        """Switches to SNAPSHOT, which pauses replication while the snapshot at `index` is sent."""
         self._become(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
@@ -121,7 +142,9 @@ class Progress:
         self.window.clear()
 
     def acknowledged(self, index: int) -> bool:
-        """Notes that the member's log matches up to `index`. Returns whether `match` has grown."""
+        """Records that the follower has fsynced the log up to `index`. Returns whether `match`
+        advanced.
+        """
         self.next = max(self.next, index + 1)
         if index <= self.match:
             return False
@@ -130,23 +153,29 @@ class Progress:
         return True
 
     def received(self, index: int) -> None:
-        """Notes that the member has the leader's log up to `index`, though perhaps not on disk:
-        entries follow as they come, also while its disk stands still.
+        """Records that the follower has received the log up to `index`, though perhaps not fsynced
+        it.
+
+        This ends probing, so entries keep flowing to a follower whose disk is stalled.
         """
         if self.state is ProgressState.PROBE and 0 < index >= self.next - 1:
             self._become(ProgressState.REPLICATE)
             self.next = index + 1
 
     def begin_anew(self) -> None:
-        """Finds out again up to where the logs match: the member forgot what it acknowledged."""
+        """Resets `match` to 0 and probes again, because the follower has lost acknowledged
+        entries.
+        """
         after = self.match
         self.match = 0
         self.become_probe()
         self.next = max(1, after)
 
     def rejected(self, index: int, hint: int) -> bool:
-        """Goes back to where the logs may match: they do not at `index`, and may up to `hint`.
-        Returns False, and alters nothing, when the rejection is out of date.
+        """Lowers `next` after the follower rejected the APPEND at `index` (etcd's `MaybeDecrTo`).
+
+        `hint` is the last index that may match. Returns whether to send again: False for a stale
+        rejection, and for one of the entry at `match`.
         """
         if self.state is ProgressState.REPLICATE:
             if index <= self.match:
@@ -156,8 +185,9 @@ class Progress:
         if self.state is ProgressState.SNAPSHOT or index != self.next - 1:
             return False
         if index == self.match:
-            # `match` stays until the member has answered a heartbeat, which tells it what it had
-            # acknowledged: a member that must not forget takes no part any more then.
+            # Keep `match` until the follower has responded to a heartbeat. The heartbeat shows it
+            # what it had acknowledged, so a follower that must not lose entries detects its
+            # divergence and stops.
             self.is_forgotten = True
             return False
         self.next = max(min(index, hint + 1), self.match + 1)

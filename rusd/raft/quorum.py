@@ -1,6 +1,7 @@
-"""Quorums of a configuration: the index that a majority has reached, and the outcome of a vote. In
-a joint configuration, a majority of the incoming and one of the outgoing voters must agree (thesis,
-section 4.3).
+"""Quorum calculations: the index that a quorum has reached, and the result of a vote.
+
+A joint configuration needs a majority of both the incoming and the outgoing voters (thesis, 4.3).
+rusd does not use joint consensus in production.
 """
 
 import sys
@@ -14,7 +15,7 @@ _NO_BOUND: Final = sys.maxsize
 
 
 class Outcome(Enum):
-    """The outcome of a vote, so far."""
+    """The result of a vote, given the votes received so far."""
 
     PENDING = 0
     LOST = 1
@@ -22,13 +23,18 @@ class Outcome(Enum):
 
 
 def majority_index(indexes: Iterable[int]) -> int:
-    """The highest index that a majority has reached; without voters there is no bound."""
+    """Returns the highest index that a majority of `indexes` has reached; unbounded if it
+    is empty.
+    """
     ordered = sorted(indexes)
     return ordered[(len(ordered) - 1) // 2] if ordered else _NO_BOUND
 
 
 def agreed_index(config: ConfState, reached: Callable[[int], int]) -> int:
-    """The highest index that a quorum of `config` has reached; 0 without voters."""
+    """Returns the highest index that a quorum of `config` has reached, or 0 if there are no voters.
+
+    `reached` maps a voter's ID to its index.
+    """
     if not config.voters:
         return 0
     incoming = majority_index(map(reached, config.voters))
@@ -38,7 +44,7 @@ def agreed_index(config: ConfState, reached: Callable[[int], int]) -> int:
 
 
 def vote_result(config: ConfState, votes: Mapping[int, bool]) -> Outcome:
-    """The outcome of `votes`, by member. Only those of voters count."""
+    """Tallies `votes`, which maps member IDs to whether they granted. Only voters count."""
     halves = [half for half in (config.voters, config.outgoing) if half]
     outcomes = {_majority_result(half, votes) for half in halves}
     if not outcomes or Outcome.LOST in outcomes:

@@ -1,6 +1,4 @@
-"""The Raft core's interface for the node: calls in, one `Ready` out. No I/O, no clock, no threads.
-The node does the work that `ready()` names, and reports back.
-"""
+"""The node's interface to the Raft core, modelled on etcd's `rawnode.go`."""
 
 from collections import deque
 from collections.abc import Callable, Mapping, Sequence
@@ -27,82 +25,101 @@ T = TypeVar("T")
 
 
 class _Write(NamedTuple):
-    """A Ready that is not on disk yet, and the hard state that is on disk when it is."""
+    """A `Ready` that is not yet durable, and the hard state that will be durable with it."""
 
     number: int
     hard_state: HardState
 
 
 class RawNode:
-    """See the module."""
+    """Raft without I/O, clocks or threads: method calls go in, and `Ready` values come out.
+
+    The node feeds it ticks, messages and proposals, does the work that `ready` returns, and reports
+    completion through `advance` and `applied_to`.
+    """
 
     def __init__(self, config: Config, persisted: Persisted) -> None:
-        """Raises log.LogError when log, snapshot and hard state from disk do not fit together."""
+        """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         self._core = Core(config, persisted)
         self._number = 0
         self._writes: deque[_Write] = deque()
         self._handed_hard_state = self._durable_hard_state = self._core.hard_state
 
-    # In.
+    # Input.
 
     def tick(self) -> None:
-        """A tick of the clock has passed."""
+        """Advances the logical clock by one tick."""
         self._core.tick()
 
     def step(self, message: Message) -> None:
-        """Handles a message from a peer. Never raises: a message that makes no sense is ignored."""
+        """Handles a message from a peer. It never raises: invalid messages are ignored."""
         self._core.step(message)
 
     def propose(self, data: Sequence[bytes]) -> None:
-        """Proposes all entries or none, here or at the leader. Raises ProposalDroppedError."""
+        """Proposes one entry per item, all or none. A follower forwards them to the leader.
+
+        Raises ProposalDroppedError. A proposal that is accepted may still be lost.
+        """
         self._core.propose(data, EntryKind.NORMAL)
 
     def propose_conf_change(self, change: ConfChange) -> None:
-        """Proposes a change of the configuration. Raises ProposalDroppedError, and on a leader
-        ConfChangeError; a follower does not hear of a refusal.
+        """Proposes a configuration change.
+
+        Raises ProposalDroppedError. On the leader, an invalid change raises ConfChangeError; a
+        follower is not notified when the leader rejects its change.
         """
         self._core.propose((change.encode(),), EntryKind.CONF_CHANGE)
 
     def read_index(self, context: bytes) -> bool:
-        """Asks for the index that must be applied for a read to be linearizable. A `ReadState` with
-        this context is the answer. None comes if the leader or a message is lost: then ask again.
-        Contexts must differ, also from those before a restart. Returns False when no leader is
-        known: then no answer will come.
+        """Requests the index that must be applied before a linearizable read is served (thesis,
+        6.4).
+
+        The result is a `ReadState` with the same `context`, which must be unique, even across
+        restarts. No result arrives if a message is lost or the leader changes, so the caller must
+        retry. Returns False, and drops the request, if no leader is known.
         """
         return self._core.read_index(context)
 
     def transfer_leader(self, to: int) -> None:
-        """Asks the leader, if there is one, to hand its leadership to a voter."""
+        """Requests a leader transfer to the voter `to`. Does nothing if no leader is known."""
         self._core.transfer_leader(to)
 
     def campaign(self) -> None:
-        """Stands for election at once, without a pre-vote. Does nothing when this member cannot
-        lead: as a learner, or while a committed change of the configuration is not applied.
+        """Starts an election immediately, without a pre-vote.
+
+        Does nothing if this member cannot lead, for example as a learner or while a committed
+        configuration change is unapplied.
         """
         self._core.campaign()
 
     def forget_leader(self) -> None:
-        """The leader's process has ended: its followers need not wait for an election timeout."""
+        """Reports that the leader's process has exited, so that the election need not wait for the
+        timeout.
+        """
         self._core.forget_leader()
 
     def hasten_election(self) -> None:
-        """Another member can be reached now: a member without a leader stands for election soon."""
+        """Makes a member without a leader campaign within a few ticks, for example when a peer
+        connects.
+        """
         self._core.hasten_election()
 
     def report_unreachable(self, member: int) -> None:
-        """Messages to the member were lost."""
+        """Reports that messages to `member` may have been lost."""
         if self._core.leading is not None:
             self._core.leading.report_unreachable(member)
 
     def report_snapshot(self, member: int, ok: bool) -> None:
-        """The sending of a snapshot has ended. Must follow every SNAPSHOT message."""
+        """Reports the result of a snapshot transfer. It must be called for every SNAPSHOT
+        message.
+        """
         if self._core.leading is not None:
             self._core.leading.report_snapshot(member, ok)
 
-    # Out.
+    # Output.
 
     def has_ready(self) -> bool:
-        """Whether `ready()` would hand out anything."""
+        """Returns whether `ready` has any work to return."""
         core = self._core
         if core.leading is not None:
             core.leading.prepare_messages()
@@ -118,7 +135,9 @@ class RawNode:
         )
 
     def ready(self) -> Ready:
-        """Hands out the work for the node, each item once. Several Readys may be under way."""
+        """Returns the pending work, each item exactly once. Several `Ready` values may be in
+        flight.
+        """
         core = self._core
         if core.leading is not None:
             core.leading.prepare_messages()
@@ -142,8 +161,10 @@ class RawNode:
         )
 
     def _must_write_hard_state(self) -> bool:
-        """Whether the hard state must be written even without entries. A new commit index is no
-        reason, as a member will learn it again, unless it commits a change of the configuration.
+        """Returns whether the hard state must be written even if there are no entries.
+
+        A new commit index alone does not require it, because the member can learn it again. The
+        exception is one that commits a configuration change.
         """
         core, handed = self._core, self._handed_hard_state
         return (
@@ -160,27 +181,35 @@ class RawNode:
         return hard_state
 
     def advance(self, ready: Ready) -> None:
-        """Entries, hard state and snapshot of this and of all earlier Readys are on disk."""
+        """Reports that the entries, hard state and snapshot of this and all earlier `Ready` are
+        durable.
+        """
         writes = self._writes
         while writes and writes[0].number <= ready.number:
             self._durable_hard_state = writes.popleft().hard_state
         self._core.written(ready.number, self._durable_hard_state)
 
     def applied_to(self, index: int) -> None:
-        """The state machine has applied up to `index`. Raises LogError if that is too far."""
+        """Reports that the entries up to `index` are applied. Raises LogError if no `Ready` had
+        them.
+        """
         self._core.applied_to(index)
 
     def apply_conf_change(self, change: ConfChange | None) -> ConfState:
-        """Applies the change of a CONF_CHANGE entry; None when the node refused it. To be called in
-        the order of the log, and before `applied_to`. Returns the new configuration. Raises
-        ConfChangeError, and alters nothing, when the change does not fit the present one.
+        """Applies the change of a CONF_CHANGE entry, and returns the resulting configuration.
+
+        Pass None for a change that the node has rejected. Call it in log order, before
+        `applied_to`. Raises ConfChangeError, and changes nothing, if the change is invalid for the
+        current configuration.
         """
         if change is not None:
             self._core.apply_conf_change(change)
         return self._core.conf_state
 
     def apply_unwritten(self) -> None:
-        """From now on, hands out committed entries that are not on this member's disk yet, too."""
+        """Lets `ready` return committed entries before they are durable on this member's
+        own disk.
+        """
         self._core.log.applies_unwritten = True
 
     def enable_epochs(self, new_epoch_id: Callable[[], bytes]) -> None:
@@ -204,7 +233,9 @@ class RawNode:
         return _taken(self._core.conflicts)
 
     def compact(self, index: int) -> None:
-        """Forgets entries up to `index`, if on disk. Raises LogError for more than is applied."""
+        """Discards the durable entries up to `index` from memory. Raises LogError if it is not
+        applied.
+        """
         self._core.log.compact(index)
 
     # Queries.
@@ -219,7 +250,7 @@ class RawNode:
 
     @property
     def vote(self) -> int:
-        """The member that this one voted for in its term, or NOBODY."""
+        """The member that this one voted for in the current term, or `NO_MEMBER`."""
         return self._core.vote
 
     @property
@@ -228,17 +259,17 @@ class RawNode:
 
     @property
     def leader(self) -> int:
-        """The leader of this member's term, or NOBODY while it is not known."""
+        """The leader of the current term, or `NO_MEMBER` if it is not known."""
         return self._core.leader
 
     @property
     def transferee(self) -> int:
-        """The member to which this one is handing its leadership, or NOBODY."""
+        """The target of this leader's transfer in progress, or `NO_MEMBER`."""
         return NOBODY if self._core.leading is None else self._core.leading.transferee
 
     @property
     def silence(self) -> int:
-        """On a leader, the number of ticks since a quorum answered; else 0."""
+        """On the leader, the number of ticks since a quorum last responded; otherwise 0."""
         return 0 if self._core.leading is None else self._core.leading.silence
 
     @property
@@ -248,7 +279,9 @@ class RawNode:
 
     @property
     def applied(self) -> int:
-        """Index of the last entry that the state machine has applied."""
+        """The core's applied index. While a snapshot is being installed it is ahead of the state
+        machine, so reads must use `Replica.applied_index`.
+        """
         return self._core.log.applied
 
     @property
@@ -258,12 +291,12 @@ class RawNode:
 
     @property
     def last_index(self) -> int:
-        """Index of the last entry of the log, on disk or not."""
+        """Index of the last entry in the log, whether durable or not."""
         return self._core.log.last_index
 
     @property
     def persisted_index(self) -> int:
-        """Index up to which the log is on disk."""
+        """Index up to which this member's log is durable."""
         return self._core.log.persisted
 
     @property
@@ -273,12 +306,14 @@ class RawNode:
 
     @property
     def divergence(self) -> Divergence | None:
-        """Why this member takes no part any more; None while it does."""
+        """The divergence that made this member stop taking part in Raft, or None."""
         return self._core.divergence
 
     @property
     def diverged(self) -> Mapping[int, Divergence]:
-        """This member, if it has diverged; on a leader, the members that have told it so."""
+        """The known divergences by member ID: this member's own or, on the leader, its
+        followers'.
+        """
         core = self._core
         if core.leading is not None:
             return core.leading.diverged
@@ -286,13 +321,14 @@ class RawNode:
 
     @property
     def holds_snapshot(self) -> bool:
-        """Whether a snapshot from the leader waits until the entries handed out are applied."""
+        """Whether a received snapshot is waiting for the entries that are being applied."""
         return self._core.holds_snapshot
 
     @property
     def is_leader_silent(self) -> bool:
-        """Whether the leader has sent nothing for two election timeouts. A voter has campaigned by
-        then, but a learner still names that leader.
+        """Whether this follower has not heard from its leader for two election timeouts.
+
+        A voter has campaigned by then, but a learner still reports the old leader.
         """
         core = self._core
         return core.role == Role.FOLLOWER and core.elapsed >= 2 * core.config.election_ticks
@@ -317,16 +353,19 @@ class RawNode:
         return log.history.compare(log.commit, other)
 
     def log_term(self, index: int) -> int:
-        """The term of an entry, or 0 for one that is not in the log or compacted."""
+        """Returns the term of the entry at `index`, or 0 if it is compacted or beyond the log."""
         return self._core.log.term(index)
 
     def progress(self) -> dict[int, Progress]:
-        """On a leader, the progress of each member, itself included: read only. Else empty."""
+        """Returns the leader's `Progress` for each member, itself included; empty on other members.
+
+        Callers must not modify the values.
+        """
         return dict(self._core.leading.progress) if self._core.leading is not None else {}
 
 
 def _taken(items: list[T]) -> tuple[T, ...]:
-    """Empties a list, and returns its items."""
+    """Empties a list and returns its items."""
     if not items:
         return ()
     taken = tuple(items)

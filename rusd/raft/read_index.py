@@ -1,6 +1,7 @@
-"""Reads that wait for their read index to be confirmed (thesis, section 6.4). The leader numbers
-them, heartbeats carry the last number, and followers echo it. When a quorum has echoed N, all reads
-up to N may be answered.
+"""The leader's queue of ReadIndex requests that await confirmation by a quorum (thesis, 6.4).
+
+The leader numbers the requests, heartbeats carry the latest number, and followers echo it. Once a
+quorum has echoed N, all requests up to N are confirmed.
 """
 
 from collections import deque
@@ -13,7 +14,7 @@ _NUMBER_BYTES: Final = 8
 
 
 class Read(NamedTuple):
-    """`member` asked, with `context`, when `commit` was the commit index."""
+    """A ReadIndex request from `member`, with the leader's commit index at the time it arrived."""
 
     number: int
     commit: int
@@ -22,7 +23,9 @@ class Read(NamedTuple):
 
 
 class ReadQueue:
-    """The waiting reads of one leader in one term. Their numbers mean nothing in another term."""
+    """The unconfirmed ReadIndex requests of one leader. Their numbers are valid for one
+    term only.
+    """
 
     def __init__(self) -> None:
         self._last = 0
@@ -33,16 +36,18 @@ class ReadQueue:
         return len(self._waiting)
 
     def add(self, commit: int, member: int, context: bytes) -> None:
-        """A read came; it waits until it is confirmed."""
+        """Queues a request from `member` that arrived when the commit index was `commit`."""
         self._last += 1
         self._waiting.append(Read(self._last, commit, member, context))
 
     def heartbeat_context(self) -> bytes:
-        """The context for heartbeats; empty when no read waits."""
+        """Returns the context for the next heartbeats: the latest number, or empty if no request
+        waits.
+        """
         return self._last.to_bytes(_NUMBER_BYTES, "big") if self._waiting else b""
 
     def echoed(self, member: int, context: bytes) -> None:
-        """A member answered a heartbeat with this context."""
+        """Records that `member` has responded to a heartbeat with this context."""
         number = int.from_bytes(context, "big")
         if self._echoed.get(member, 0) < number <= self._last:
             self._echoed[member] = number
