@@ -1,1 +1,1 @@
-"""One member's part in the cluster: its pipeline, its log, and its connections to the others."""
+"""Runs Raft on one member: proposals, the WAL, applying entries, reads, leases and snapshots."""

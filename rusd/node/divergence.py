@@ -1,4 +1,4 @@
-"""Stops the service of a member whose log is not part of the cluster's history, and logs why.
+"""Stops serving clients on a member whose log is not part of the cluster's history, and logs why.
 
 The process keeps running, so that health checks and metrics can report the reason and no supervisor
 restarts it in a loop. `rusd.membership.monitor` decides whether and how the member returns.
@@ -29,21 +29,21 @@ _ADVICE_ON_CONFLICT: Final = (
 def report_divergence(
     pipeline: Proposer, reads: Reads, local_id: int, data: Path, log: Logger, divergence: Divergence
 ) -> None:
-    """Logs that this member, or one that it leads, has diverged.
+    """Logs that this member, or one of its followers, has diverged.
 
-    In the first case its clients are rejected from now on. A file in the data directory `data`
-    keeps it stopped across restarts.
+    If it is this member, its clients are rejected from now on, and a file in the data directory
+    `data` keeps it stopped across restarts.
     """
     if divergence.member == local_id:
-        text = "this member's data is not the cluster's: it takes no part and serves no clients"
+        text = "this member has diverged from the cluster; it stopped voting and serving clients"
         pipeline.give_up(DivergedError)
         reads.give_up(DivergedError)
         try:
             keep_divergence(data, divergence)
         except OSError as error:
-            log.warn("a restart will not know that the member has diverged", error=error)
+            log.warn("failed to record the divergence; a restart will forget it", error=error)
     else:
-        text = "a member's data is not the cluster's: it takes no part and serves no clients"
+        text = "a member has diverged from the cluster; it stopped voting and serving clients"
     log.error(
         text,
         **{
@@ -57,7 +57,7 @@ def report_divergence(
 
 
 def reason(divergence: Divergence) -> str:
-    """What has happened, as far as the proof shows it."""
+    """Returns an explanation of a divergence for the operator."""
     if divergence.is_loss:
         return (
             f"the member acknowledged the log's entries up to {divergence.index}, and lacks some of"

@@ -1,5 +1,6 @@
-"""What a member gets from outside: clocks, chance, threads, its disk's writes, the other members.
-The simulation (`tests/sim`) runs the same members with another environment.
+"""A member's interface to the outside world: clocks, randomness, threads, disk writes and peers.
+
+The simulator (`tests/sim`) runs the production member with a different `Environment`.
 """
 
 import os
@@ -23,13 +24,13 @@ from rusd.storage.objectstore.interface import Store
 
 _RANDOM: Final = SystemRandom()
 _TO_WAKE: Final = 0.0002
-"""Seconds in which a thread wakes up, unless all cores are busy."""
+"""The time within which a thread normally wakes up, unless all CPU cores are busy."""
 
 
 def _hand_over(queue: SimpleQueue[Any], item: Any) -> None:
     queue.put(item)
-    # Compiled modules keep the interpreter for as long as they run. So the thread would begin half
-    # a millisecond later.
+    # Compiled modules hold the GIL for as long as they run, which would delay the thread by about
+    # 0.5 ms. So release the GIL until the thread has taken the item.
     until = clocks.monotonic() + _TO_WAKE
     while not queue.empty() and clocks.monotonic() < until:
         clocks.sleep(0)
@@ -49,56 +50,63 @@ def _connect_client(options: Options) -> Any:
 
 
 class Thread(Protocol):
+    """The part of `threading.Thread` that a member uses, so that the simulator can replace it."""
+
     def join(self) -> None:
-        """Waits for its end."""
+        """Blocks until the thread has exited."""
 
 
 @dataclass(frozen=True)
 class Environment:
-    """One member's. Times are in seconds."""
+    """The injectable sources of nondeterminism for one member. All times are in seconds."""
 
     now: Callable[[], float] = clocks.monotonic
-    """A clock that only goes forward."""
+    """A monotonic clock."""
     lease_clock: Callable[[], float] = clocks.monotonic
-    """The clock by which leases end: tests move it by hand."""
+    """The monotonic clock for lease expiry. It is separate so that tests can advance it
+    manually.
+    """
     time: Callable[[], float] = clocks.time
-    """Seconds since 1970."""
+    """The wall clock, as Unix time."""
     thread_time: Callable[[], float] = clocks.thread_time
     """CPU time that the calling thread has used."""
     sleep: Callable[[float], None] = clocks.sleep
-    """Pauses a thread, never the event loop."""
+    """Blocks the calling thread. Never call it on the event loop."""
     ticks: bool = True
     """Whether a timer ticks the Raft core; otherwise the caller does."""
     random: Random = _RANDOM
     write: Callable[[int, bytes, int], None] = syscalls.write
-    """Writes to a file: descriptor, data, offset."""
+    """Writes to a file, given its descriptor, the data and an offset."""
     write_synced: Callable[[int, bytes, int], None] = syscalls.write_synced
-    """The same, and returns when the data is on disk."""
+    """Writes to a file like `write`, and returns once the data is durable."""
     disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space
-    """Bytes that are free on a folder's disk, and bytes of the whole disk."""
+    """Returns the free and the total bytes of the file system that holds a directory."""
     peers: Callable[..., Peers] = Peers
-    """Makes the connections with the other members."""
+    """Creates the transport to the other members."""
     ask: Callable[..., Any] = ask
-    """Asks a member before this one belongs to the cluster."""
+    """Makes a one-off call to a peer, for use before this member belongs to the cluster."""
     connect_client: Callable[[Options], Any] = _connect_client
     """Opens a blocking gRPC connection to a member's client port, for `--join`."""
     queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
     hand_over: Callable[[SimpleQueue[Any], Any], None] = _hand_over
-    """Puts an item into a queue, and lets the thread that waits for one take it at once."""
+    """Puts an item into a queue and yields the CPU, so that the waiting thread takes it
+    immediately.
+    """
     store: Callable[[str, float, bool], Store] = open_store
     """Opens the object store at a URL, for the archive."""
     level: int = LEVEL
-    """The highest feature level that the member's program knows."""
+    """The highest feature level that this member's version supports."""
 
     def executor(self, threads: int, name: str) -> Executor:
-        """Threads for work that blocks, and that no write waits for at once."""
+        """Returns a thread pool for blocking background work that is not on the write path."""
         return ThreadPoolExecutor(threads, name)
 
     def thread(self, run: Callable[[], None], name: str) -> Thread:
-        """Starts a thread that does not keep the process from ending."""
+        """Starts `run` on a daemon thread."""
         thread = threading.Thread(target=run, name=name, daemon=True)
         thread.start()
         return thread
 
 
 REAL: Final = Environment()
+"""The production environment, with real clocks, threads, disks and sockets."""

@@ -1,5 +1,6 @@
-"""Logs faults that requests have met: damaged data on this member's disk, and defects of rusd. Such
-a request fails; the member goes on, unless an entry of the log needs the lost data.
+"""Logs, with rate limiting, the data corruption and internal errors that requests run into.
+
+Such a request fails. The member keeps running, unless applying a log entry needs the corrupt data.
 """
 
 import errno
@@ -22,32 +23,30 @@ from rusd.storage.errors import DamagedLogError
 
 ADVICE: Final = "replace this member unless it is repaired automatically: see docs/corruption.md"
 
-MAKE_ROOM: Final = (
-    "make room on the disk, and start the member again: what was acknowledged is not lost"
-)
+MAKE_ROOM: Final = "free up disk space and restart the member; no acknowledged write is lost"
 
 _AGAIN: Final = 60.0
-"""Seconds after which the same fault is logged again."""
+"""The minimum interval between log lines about the same error."""
 _LINES: Final = 100
-"""Most different faults that are logged in that time."""
+"""The maximum number of distinct errors that are logged within that interval."""
 
 _SHOWN: Final = ("key", "range_end")
-"""The only fields whose bytes are logged: keys tell which program sent the request."""
+"""The only request fields whose contents are logged. Keys help identify the client application."""
 _KEY_BYTES: Final = 80
 _OUTLINE: Final = 2000
-"""Most characters of a request in a log line."""
+"""The maximum length of a request's summary in a log line."""
 
 
 def is_damage(error: Exception) -> bool:
-    """Whether a member stopped because its data is damaged: no restart mends that."""
+    """Returns whether an error indicates corrupt data, which a restart does not fix."""
     kinds = DamagedTableError, DamagedLogError, DamagedDataError
-    # RocksDB's errors have no classes. A BootstrapError only quotes an earlier error.
+    # rocksdict has no exception classes. A BootstrapError only quotes an earlier error.
     is_rocksdbs = "Corruption" in str(error) and not isinstance(error, BootstrapError)
     return isinstance(error, kinds) or is_rocksdbs
 
 
 def advice(error: Exception) -> dict[str, str]:
-    """Advice about an error that stopped a member, as a field of a log line; empty without any."""
+    """Returns an `advice` log field for an error that stopped the member, or an empty dict."""
     if is_damage(error):
         return {"advice": ADVICE}
     if os.strerror(errno.ENOSPC) in str(error):
@@ -56,15 +55,15 @@ def advice(error: Exception) -> dict[str, str]:
 
 
 class _Logged:
-    """The faults that were logged within the last `_AGAIN` seconds."""
+    """Suppresses repeated log lines about the same error for `_REPEAT_INTERVAL_S` seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
         self._times: dict[str, float] = {}
-        """By fault, the oldest first."""
+        """When each error was last logged, oldest first."""
 
     def take(self, fault: str) -> bool:
-        """Whether to log a fault now."""
+        """Returns whether to log this error now, and records it if so."""
         times, now = self._times, self._now()
         while times and next(iter(times.values())) + _AGAIN <= now:
             del times[next(iter(times))]
@@ -75,7 +74,9 @@ class _Logged:
 
 
 class Damage:
-    """The damage on this member's disk that reads and scrubs have found since the start."""
+    """Logs and counts the corruption that reads and scrubs have found on this member since
+    startup.
+    """
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL.now) -> None:
         self._log, self._logged = log, _Logged(now)
@@ -83,29 +84,31 @@ class Damage:
         self.error = ""
         """The text of the latest error."""
         self.count = 0
-        """Number of errors that were reported."""
+        """The number of reported errors."""
 
     def report(self, error: DamagedTableError) -> None:
-        """Logs the damage, with the file and what to do."""
+        """Records a corruption error, and logs it with advice for the operator."""
         self.found, self.error = True, str(error)
         self.count += 1
         if self._logged.take(str(error)):
-            self._log.error("a read failed: damaged data", error=error, advice=ADVICE)
+            self._log.error("failed to read corrupt data", error=error, advice=ADVICE)
 
 
 class Defects:
-    """The defects of rusd that requests have met since the start."""
+    """Logs the internal errors (bugs in rusd) that occur while requests are applied."""
 
     def __init__(self, log: Logger, now: Callable[[], float] = REAL.now) -> None:
         self._log, self._logged = log, _Logged(now)
 
     def report(self, error: Exception, kind: int, message: bytes) -> None:
-        """Logs an error and its request, with enough detail to report the defect."""
+        """Logs an internal error with its stack trace and a summary of the request, without its
+        values.
+        """
         frames = traceback.extract_tb(error.__traceback__)
         place = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
         if self._logged.take(f"{type(error).__name__} {place}"):
             self._log.error(
-                "a request met a defect of rusd and changed nothing; please report it",
+                "internal error: a request failed and changed nothing; please report this bug",
                 error=f"{type(error).__name__}: {error}",
                 request=f"{Kind(kind).name} {_outline(kind, message)}"[:_OUTLINE],
                 size=len(message),
@@ -114,6 +117,7 @@ class Defects:
 
 
 def _outline(kind: int, message: bytes) -> str:
+    """Returns a summary of a request that shows keys, but only the sizes of other strings."""
     if kind == Kind.TXN:
         return _fields(TxnRequest.FromString(message))
     parsed = PARSE[kind](message) if kind in PARSE else None

@@ -1,32 +1,32 @@
-"""The errors of requests to a member, and of its start."""
+"""The errors that a member raises for requests and during startup."""
 
 
 class OverloadedError(Exception):
-    """Too many requests wait already."""
+    """The request was rejected because the proposal queue is full."""
 
 
 class TimedOutError(Exception):
-    """A request was not applied in time; it may be later."""
+    """The request was not applied in time. It may still be applied later."""
 
 
 class LeaderLostError(TimedOutError):
-    """As `TimedOutError`; the leader changed meanwhile, and may have lost the request."""
+    """The request timed out after a leader change, in which it may have been lost."""
 
 
 class ConnectionLostError(TimedOutError):
-    """As `TimedOutError`; meanwhile the connection to the leader, or to a quorum, was lost."""
+    """The request timed out after the connection to the leader, or to a quorum, was lost."""
 
 
 class LaterLevelError(Exception):
-    """The cluster's feature level does not have such a request yet: an upgrade is not finalized."""
+    """The request needs a higher feature level, which is enabled when the upgrade is finalized."""
 
 
 class StoppedError(Exception):
-    """The member is stopping."""
+    """The request was rejected or abandoned because the member is shutting down."""
 
 
 class DivergedError(Exception):
-    """The member's log is not a part of the cluster's history: it serves no clients."""
+    """The member serves no clients, because its log is not part of the cluster's history."""
 
 
 class NoLeaderError(TimedOutError):
@@ -34,56 +34,58 @@ class NoLeaderError(TimedOutError):
 
 
 class TimedOutReadError(Exception):
-    """No quorum confirmed the read in time."""
+    """A linearizable read was not confirmed by a quorum, or its index not applied, in time."""
 
 
 class LeaderChangedError(Exception):
-    """This member does not lead any more, so another one has to answer."""
+    """This member is no longer the leader, so the request must go to the new one."""
 
 
 class FailedReadError(Exception):
-    """A defect kept a read from being answered."""
+    """A read failed because of a bug in rusd."""
 
 
 class ReconfigurationError(Exception):
-    """A change of the members that cannot be made at this moment, or at all."""
+    """A membership change is invalid, or is unsafe at the moment."""
 
 
 class BadPeerUrlsError(ReconfigurationError):
-    """There are no peer URLs, or one is invalid."""
+    """The member has no peer URLs, or one of them is invalid."""
 
 
 class NotEnoughStartedError(ReconfigurationError):
-    """Too few voters have ever been started to make a quorum after the change."""
+    """The change would leave too few started voters for a quorum."""
 
 
 class UnhealthyError(ReconfigurationError):
-    """Too few voters have been connected for `HEALTH_INTERVAL`."""
+    """Too few voters have been connected for `HEALTH_INTERVAL` to make the change safely."""
 
 
 class LearnerNotReadyError(ReconfigurationError):
-    """The learner lags behind."""
+    """The learner cannot be promoted because it has not caught up with the leader."""
 
 
 class TransferError(Exception):
-    """The leadership was not transferred."""
+    """A leader transfer failed."""
 
 
 class NotLeaderError(TransferError):
-    """This member does not lead, and only the leader can transfer the leadership."""
+    """A leader transfer was requested from a member that is not the leader."""
 
 
 class BadTransfereeError(TransferError):
-    """The target is no voter."""
+    """The target of a leader transfer is not a voter."""
 
 
 class TransferTimedOutError(TransferError):
-    """The target did not take over in time."""
+    """The target of a leader transfer did not become the leader in time."""
 
 
 class BootstrapError(Exception):
-    """The member cannot become part of the cluster; the text is etcd's."""
+    """The member cannot bootstrap or join the cluster. The message is etcd's, where etcd
+    has one.
+    """
 
 
 class DamagedDataError(Exception):
-    """The files in the data directory contradict each other."""
+    """The files in the data directory are inconsistent with each other."""

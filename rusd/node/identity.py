@@ -16,7 +16,9 @@ class Identity(NamedTuple):
     member: Member
     others: tuple[Member, ...] = ()
     joins: bool = False
-    """Whether the cluster runs already: then the member is empty until it gets a snapshot."""
+    """Whether the member joins a running cluster. It then has no data until it receives a
+    snapshot.
+    """
 
 
 def founder(config: Config) -> Identity:
@@ -32,7 +34,7 @@ def founder(config: Config) -> Identity:
 
 
 def founded_by(identity: Identity) -> Membership:
-    """The membership that a new member knows at its first start."""
+    """Returns the membership that a new member knows at its first start."""
     members = {member.ID: member for member in (identity.member, *identity.others)}
     membership = Membership(identity.cluster_id, identity.member.ID, members)
     if not identity.joins:

@@ -1,4 +1,4 @@
-"""Lets any member take requests that only the leader can carry out."""
+"""Runs a leader-only operation from any member, by forwarding it to the current leader."""
 
 import asyncio
 from collections.abc import Awaitable, Callable
@@ -10,7 +10,7 @@ from rusd.node.replica import Replica
 T = TypeVar("T")
 
 _AGAIN: Final = 0.05
-"""Seconds between two attempts to find a leader."""
+"""The delay between attempts to reach a leader."""
 
 
 async def by_leader(
@@ -20,9 +20,11 @@ async def by_leader(
     there: Callable[[int, float], Awaitable[T]],
     lost: tuple[type[Exception], ...],
 ) -> T:
-    """Runs `here()` if this member leads, else `there(leader, seconds left)`, within `timeout`
-    seconds, and again with the next leader after the errors in `lost`. Raises TimedOutError,
-    NoLeaderError, and the other errors of both.
+    """Runs an operation on the leader, retrying across leader changes for up to `timeout` seconds.
+
+    Calls `run_locally()` if this member is the leader, and `forward(leader_id, seconds_left)`
+    otherwise. Retries after the errors in `retry_on`, and propagates all others. At the deadline it
+    raises TimedOutError, or NoLeaderError if there is no leader.
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout

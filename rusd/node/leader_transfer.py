@@ -1,4 +1,4 @@
-"""Transfers the leadership to another member, and waits until that member leads."""
+"""Transfers leadership to another member and waits for the transfer to complete."""
 
 import asyncio
 from collections.abc import Callable
@@ -10,11 +10,11 @@ from rusd.node.replica import Replica
 from rusd.statemachine.membership import Membership
 
 _FAREWELL: Final = 1.0
-"""Seconds for which `Transfer.away` waits for the successor."""
+"""How long `LeaderTransfer.transfer_to_best_voter` waits for the new leader."""
 
 
 class Transfer:
-    """Leadership transfers (thesis, 3.10)."""
+    """Performs leader transfers on behalf of this member (Raft thesis, 3.10)."""
 
     def __init__(
         self,
@@ -23,12 +23,15 @@ class Transfer:
         timeout: float,
         is_reachable: Callable[[int], bool],
     ) -> None:
-        """`timeout` is in seconds."""
+        """`timeout` is how long `transfer_to` waits, in seconds."""
         self._replica, self._membership, self._timeout = replica, membership, timeout
         self._is_reachable = is_reachable
 
     async def to(self, target: int) -> None:
-        """Returns when the member `target` leads. Raises a TransferError."""
+        """Transfers leadership to `target` and waits until it is the leader.
+
+        Raises NotLeaderError, BadTransfereeError or TransferTimedOutError.
+        """
         replica = self._replica
         if not replica.is_leader:
             raise errors.NotLeaderError
@@ -39,11 +42,11 @@ class Transfer:
             return
         arrived = asyncio.Event()
 
-        def look() -> None:
+        def check_leader() -> None:
             if replica.leader == target:
                 arrived.set()
 
-        replica.on_leader_change.append(look)
+        replica.on_leader_change.append(check_leader)
         try:
             replica.raw.transfer_leader(target)
             replica.run()
@@ -52,11 +55,12 @@ class Transfer:
         except TimeoutError:
             raise errors.TransferTimedOutError from None
         finally:
-            replica.on_leader_change.remove(look)
+            replica.on_leader_change.remove(check_leader)
 
     async def away(self) -> None:
-        """Transfers the leadership to the reachable voter with most of the log, if there is one, so
-        that the cluster need not wait for an election.
+        """Transfers leadership to the most up-to-date reachable voter, if any, ignoring failures.
+
+        This spares the cluster an election timeout when this member is about to become unavailable.
         """
         replica = self._replica
         best = max(

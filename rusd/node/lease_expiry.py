@@ -1,11 +1,12 @@
-"""The leader's work for leases: proposes to revoke leases that have run out, and checkpoints.
+"""The leader's lease duties: proposing the revocation of expired leases, and TTL checkpoints.
 
-A renewal is not a log entry. The log promises a lease its full TTL until a checkpoint reduces the
-time left. A client is never told more than the log promises: when a checkpoint has reduced a lease,
-or is about to, its renewal is answered only after an entry that restores the full TTL.
+A renewal is not a log entry. The log guarantees a lease its full TTL until a checkpoint reduces it.
+A client is never told a longer TTL than the log guarantees. So if a checkpoint has reduced a lease,
+or is about to, a renewal gets its response only after an entry has restored the full TTL.
 
-An outage is a time in which the leader cannot serve renewals: its process is stalled, or its log or
-quorum is blocked. Leases that run out during one get a bounded grace period (decision 0052).
+An outage is a period in which the leader cannot serve renewals, because its process is stalled or
+its log or quorum is blocked. Leases that expire during one get a bounded grace period (decision
+0052).
 """
 
 import asyncio
@@ -23,26 +24,27 @@ from rusd.statemachine.lessor import Lease, Lessor
 from rusd.statemachine.membership import Membership
 
 TICK: Final = 0.2
-"""Seconds between two looks at the leases; a lease is revoked late by up to as much."""
+"""The interval between expiry checks. A lease may be revoked up to this much late."""
 
 _BUSY_TICK: Final = 0.02
+"""The interval between expiry checks while there is a backlog of due leases."""
 _SILENCE: Final = 2
-"""Ticks without an answer of a quorum that are usual."""
+"""The number of Raft ticks without a quorum's response that is still normal."""
 _LOOKED_AT: Final = 500
-"""Leases that may have run out, looked at in one tick: revocations of an entry or two."""
+"""The maximum number of due leases checked per tick. Their revocations fill one or two entries."""
 
 _ROUND: Final = 1.0
-"""Seconds between the beginnings of two rounds through all leases for checkpoints."""
+"""The minimum interval between the starts of two checkpoint scans over all leases."""
 
 _SLICE: Final = 2000
-"""Leases of a round that are looked at in one tick: about a millisecond."""
+"""The number of leases that a checkpoint scan visits per tick, which takes about 1 ms."""
 
 _BATCH: Final = 1000
-"""Checkpoints in a request."""
+"""The maximum number of checkpoints in one request."""
 
 
 class LeaseExpiry:
-    """Looks at the leases at intervals, from `start` to `stop`, while this member leads."""
+    """Expires and checkpoints leases periodically while this member is the leader."""
 
     def __init__(
         self,
@@ -53,10 +55,11 @@ class LeaseExpiry:
         grace: float,
         now: Callable[[], float],
     ) -> None:
-        """`grace` is in seconds. Each lease lives longer by it when this member takes the lead from
-        another: the previous leader may have renewed leases until its election timeout was over.
+        """`grace` is the number of seconds added to every lease after a failover, because the
+        previous leader may have renewed leases until its election timeout passed.
 
-        `now` is a monotonic clock. The loop's own is cached, and misses a stall of this iteration.
+        `now` is a monotonic clock. The event loop's own clock is cached, and so misses a stall in
+        the current iteration.
         """
         self._pipeline, self._replica, self._grace = pipeline, replica, grace
         self._membership, self._lessor = membership, lessor
@@ -75,19 +78,23 @@ class LeaseExpiry:
             self._take_over()
 
     def start(self) -> None:
+        """Starts the periodic checks."""
         self._schedule(TICK)
 
     def notice_stall(self) -> None:
-        """Runs an overdue tick now. After a stall, the event loop may get to the queued renewals
-        before the timer, and they must find the grace period in place.
+        """Runs an overdue tick now.
+
+        After a stall, the event loop may reach the queued renewals before the timer, and they must
+        find the grace period in place.
         """
         if self._timer is not None and self._now() - self._due > TICK:
             self._timer.cancel()
             self._tick()
 
     def stop(self) -> None:
-        """Stops the looks, and checkpoints the time that every lease has left. To be called when
-        clients are gone and the pipeline still works.
+        """Stops the checks and, on the leader, checkpoints the remaining TTL of every lease.
+
+        Call it after the clients are disconnected and before the proposer stops.
         """
         if self._timer is not None:
             self._timer.cancel()
@@ -96,14 +103,14 @@ class LeaseExpiry:
             self._checkpoint(self._lessor)
 
     def restore(self, lease: Lease, caller: Any) -> None:
-        """Makes the log promise a lease its full TTL. The answer goes to `caller`, with the lease
-        as tag.
+        """Proposes a checkpoint that restores a lease's full TTL. `caller` gets the lease ID as its
+        tag.
         """
         self._propose_checkpoints([LeaseCheckpoint(ID=lease.id)], caller, lease.id)
 
     def _take_over(self) -> None:
-        """Gives all leases their time anew, since this member cannot know which leases the previous
-        leader has renewed.
+        """Restarts all leases, because a new leader cannot know which ones its predecessor
+        renewed.
         """
         self._lessor.extend(0 if self._membership.is_alone else self._grace)
 
@@ -117,7 +124,7 @@ class LeaseExpiry:
             outage_s = self._now() - min(self._due, self._blocked_since)
             if outage_s > TICK:
                 self._lessor.defer_expiry(outage_s)
-            # Also during an outage: on a starved machine every tick is late.
+            # Expire leases even during an outage: on a starved machine every tick is late.
             for expiry in self._lessor.expired(_LOOKED_AT):
                 self._pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
             if not is_blocked:
@@ -135,7 +142,7 @@ class LeaseExpiry:
         return raw.commit == previous and (raw.last_index > previous or raw.silence > _SILENCE)
 
     def _go_round(self) -> None:
-        """Checkpoints leases of the next slice that have lost much time."""
+        """Advances the checkpoint scan by one slice, and checkpoints the leases that need it."""
         lessor = self._lessor
         slice_ = [lessor.get(lease) for lease in islice(self._round, _SLICE) if lease in lessor]
         if slice_:

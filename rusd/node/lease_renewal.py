@@ -1,8 +1,7 @@
-"""Renews leases, and reads the time that they have left. The leader does both; the other members
-pass their clients' requests on to it.
+"""Serves LeaseKeepAlive and LeaseTimeToLive on the leader; followers forward these requests.
 
-The leader answers after a quorum has confirmed that it still leads: otherwise a newer leader may
-have let the lease run out.
+The leader responds only after a quorum has confirmed its leadership. Otherwise a newer leader may
+already have expired the lease.
 """
 
 import asyncio
@@ -26,18 +25,22 @@ from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 
 _LEASE: Final = struct.Struct(">q")
 _MOST_AT_ONCE: Final = 10_000
-"""Leases that one call between members renews."""
+"""The maximum number of leases renewed in one call to the leader."""
 
 _UNKNOWN: Final = -1
-"""TTL in the answer of LeaseTimeToLive about a lease that does not exist. LeaseKeepAlive says 0."""
+"""The TTL that LeaseTimeToLive returns for a lease that does not exist. LeaseKeepAlive
+returns 0.
+"""
 
 
 _UNCONFIRMED: Final = (*UNCONFIRMED, LeaderChangedError, DivergedError)
-"""Errors of a member that cannot know whether it leads."""
+"""The errors that mean that this member could not confirm its leadership."""
 
 
 class Renewals:
-    """Has the leader serve this member's clients, and serves other members' when this one leads."""
+    """Sends this member's lease renewals and TTL queries to the leader, and serves them as the
+    leader.
+    """
 
     def __init__(
         self,
@@ -48,7 +51,7 @@ class Renewals:
         leases: LeaseExpiry,
         timeout: float,
     ) -> None:
-        """`timeout` is in seconds."""
+        """`timeout` is how long to keep trying to reach a leader, in seconds."""
         self._replica, self._reads, self._peers = replica, reads, peers
         self._lessor, self._leases, self._timeout = lessor, leases, timeout
         self._waiting: list[tuple[int, Callable[[int | Exception], None]]] = []
@@ -57,7 +60,7 @@ class Renewals:
         peers.serve(Method.TIME_TO_LIVE, partial(_for_another, self._serve_time_to_live))
 
     def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
-        """Renews a lease; `done` gets its TTL in seconds, 0 when no lease has that id, or a
+        """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or a
         TimedOutError.
         """
         self._waiting.append((lease, done))
@@ -69,7 +72,9 @@ class Renewals:
         request: LeaseTimeToLiveRequest,
         done: Callable[[LeaseTimeToLiveResponse | Exception], None],
     ) -> None:
-        """Reads a lease's time left. `done` gets the answer, without header, or a TimedOutError."""
+        """Queries a lease's remaining TTL. `done` gets the response, without a header, or a
+        TimedOutError.
+        """
         self._tasks.start(self._time_to_live(request, done))
 
     async def _renew_waiting(self) -> None:
@@ -95,8 +100,8 @@ class Renewals:
         request: LeaseTimeToLiveRequest,
         done: Callable[[LeaseTimeToLiveResponse | Exception], None],
     ) -> None:
-        # The leader is not asked for the keys: this member knows them too, and they may be too many
-        # for a call between members.
+        # Do not request the keys from the leader. This member has them too, and they may be too
+        # many for a peer call.
         asked = LeaseTimeToLiveRequest(ID=request.ID)
         try:
             response = LeaseTimeToLiveResponse.FromString(
@@ -120,8 +125,10 @@ class Renewals:
     async def _led(
         self, method: Method, body: bytes, here: Callable[[int, bytes], Awaitable[bytes]]
     ) -> bytes:
-        """Gets the answer of the leader. When this member leads, `here` makes it. Asks the next
-        leader when the lead changes. Raises TimedOutError, NoLeaderError.
+        """Returns the leader's response to a call, using `serve_locally` if this member is the
+        leader.
+
+        Retries after a leader change. Raises TimedOutError or NoLeaderError.
         """
         replica, peers = self._replica, self._peers
         try:
@@ -155,7 +162,7 @@ class Renewals:
                 else:
                     restored.append(Proposal())
                     self._leases.restore(found, restored[-1])
-            # A lease counts as renewed once the log promises it its full TTL.
+            # A lease counts as renewed only once the log guarantees its full TTL.
             for each in restored:
                 if await each.failure is not None:
                     raise LeaderChangedError
@@ -167,7 +174,9 @@ class Renewals:
         return time_to_live(self._lessor, request).SerializeToString()
 
     async def _confirm(self) -> None:
-        """Returns when it is certain that this member leads; raises an error otherwise."""
+        """Confirms with a quorum that this member is the leader. Raises one of
+        `_LEADERSHIP_ERRORS`.
+        """
         if not self._replica.is_only_voter:
             await self._reads.confirm()
         if not self._replica.is_leader:
@@ -177,7 +186,9 @@ class Renewals:
 async def _for_another(
     serve: Callable[[int, bytes], Awaitable[bytes]], member: int, body: bytes
 ) -> bytes:
-    """Serves another member, which asks the next leader where this one cannot answer."""
+    """Serves a forwarded call. If leadership is unconfirmed, raises PeerCallError so that the peer
+    retries.
+    """
     try:
         return await serve(member, body)
     except _UNCONFIRMED as error:
@@ -185,7 +196,9 @@ async def _for_another(
 
 
 def time_to_live(lessor: Lessor, request: LeaseTimeToLiveRequest) -> LeaseTimeToLiveResponse:
-    """The leader's answer about a lease."""
+    """Returns the LeaseTimeToLive response from the local lessor. It is accurate only on the
+    leader.
+    """
     try:
         lease = lessor.get(request.ID)
     except NoSuchLeaseError:

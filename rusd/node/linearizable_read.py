@@ -1,5 +1,7 @@
-"""Linearizable reads (Ongaro's thesis on Raft, 6.4): reads that arrive together share one round of
-the leader with its quorum; those that arrive meanwhile share the next.
+"""Linearizable reads with ReadIndex (Raft thesis, 6.4).
+
+Reads that arrive together share one round, in which the leader confirms its commit index with a
+quorum. A read that arrives during a round must wait for the next one.
 """
 
 import asyncio
@@ -19,41 +21,46 @@ from rusd.raft.message import ReadState
 from rusd.runtime.histogram import REQUEST_SECONDS, SIZES, Histogram
 
 Done = Callable[[Exception | None], None]
-"""Called with None when the read may be answered, or with the error that prevents it."""
+"""Called with None when the read may be served, or with the error that prevents it."""
 
 _RETRY: Final = 0.5
-"""Seconds after which a round counts as lost."""
+"""The time after which an unconfirmed ReadIndex request is sent again."""
 
 
 UNCONFIRMED: Final = (TimedOutReadError, FailedReadError, StoppedError)
-"""The errors that `Reads` gives to a read."""
+"""The errors with which a read fails when it could not be confirmed."""
 
 
 class Reads:
-    """The reads of one member that wait until they may be answered."""
+    """Batches a member's linearizable reads into ReadIndex rounds, and releases them when it is
+    safe.
+
+    A read is released once its round is confirmed and the confirmed index is applied locally.
+    """
 
     def __init__(self, replica: Replica, timeout: float, environment: Environment = REAL) -> None:
-        """`timeout` is the longest wait of a read, in seconds."""
+        """`timeout` is the maximum time that a read waits, in seconds."""
         self._replica, self._timeout = replica, timeout
         self._loop = replica.loop
         self._waiting: list[tuple[float, Done]] = []
         self._round: list[tuple[float, Done]] = []
         self._asked = 0.0
         self._asked_of = (0, 0)
-        # Random, so that no other round of any member has the same, also after a restart.
+        # Random, so that it is unique across members and restarts.
         self._context = environment.random.getrandbits(96)
         self._unapplied: list[tuple[int, list[tuple[float, Done]]]] = []
+        """The confirmed rounds whose index is not applied yet, in ascending order of index."""
         self._scheduled = False
         self.rounds = Histogram(SIZES)
         """Number of reads in each round."""
         self.read_latency = Histogram(REQUEST_SECONDS)
         """Seconds that the oldest read of each round waited until it could be served."""
         self.repeated = 0
-        """How often a round was repeated, because it took long or was lost."""
+        """The number of ReadIndex requests that were sent again because they were slow or lost."""
         self.failures = 0
-        """Reads that timed out, or were given up."""
+        """The number of reads that timed out or were aborted."""
         self.on_answered: list[Callable[[], None]] = []
-        """Called after reads were released, once for all of them."""
+        """Called once after each group of reads has been released."""
         replica.on_read_index.append(self._confirmed)
         replica.on_applied_index.append(self._let_go)
         replica.on_leader_change.append(self._leader_changed)
@@ -61,19 +68,21 @@ class Reads:
 
     @property
     def waiting(self) -> int:
-        """Reads that wait for a round, or for its index to be applied."""
+        """The number of reads that wait for confirmation, or for their index to be applied."""
         unapplied = sum(len(reads) for _, reads in self._unapplied)
         return len(self._waiting) + len(self._round) + unapplied
 
     def wait(self, done: Done) -> None:
-        """Calls `done` when the read may be answered or has failed, in a later turn of the loop."""
+        """Calls `done` in a later event loop iteration, when a read may be served or has failed."""
         self._waiting.append((self._loop.time(), done))
         if not self._round and not self._scheduled:
             self._scheduled = True
             self._loop.call_soon(self._ask)
 
     async def confirm(self) -> None:
-        """Returns when a read may be answered. Raises one of `UNCONFIRMED`."""
+        """Waits until a linearizable read may be served. Raises one of
+        `UNCONFIRMED_READ_ERRORS`.
+        """
         confirmed: asyncio.Future[None] = self._loop.create_future()
 
         def done(error: Exception | None) -> None:
@@ -88,13 +97,16 @@ class Reads:
         await confirmed
 
     async def barrier(self) -> None:
-        """Returns when this member has applied all that was acknowledged before the call."""
+        """Waits until this member has applied every write acknowledged before the call. Retries
+        forever.
+        """
         while True:
             with suppress(*UNCONFIRMED):
                 await self.confirm()
                 return
 
     def give_up(self, reason: type[Exception] = StoppedError) -> None:
+        """Fails all pending reads with `reason`."""
         waiting = [*self._round, *self._waiting]
         for _, unapplied in self._unapplied:
             waiting += unapplied
@@ -102,7 +114,7 @@ class Reads:
         self._finish(waiting, reason())
 
     def _ask(self) -> None:
-        """Begins a round for all waiting reads."""
+        """Starts a round for all waiting reads, unless one is in flight or no leader is known."""
         self._scheduled = False
         if self._round or not self._waiting:
             return
@@ -119,8 +131,8 @@ class Reads:
         self._repeat()
 
     def _repeat(self) -> None:
-        # With the same context: an answer to any attempt confirms the round, for each attempt was
-        # made after the round began.
+        # A retry reuses the context. A response to any attempt confirms the round, because every
+        # attempt was made after the round began.
         self._replica.raw.read_index(self._context.to_bytes(16, "big"))
         self._replica.run()
 
@@ -128,7 +140,7 @@ class Reads:
         if int.from_bytes(state.context, "big") != self._context or not self._round:
             return
         confirmed, self._round = self._round, []
-        # In order of the index: the commit index only grows.
+        # The list stays sorted, because the commit index never decreases.
         self._unapplied.append((state.index, confirmed))
         self._loop.call_soon(self._go_on)
 
@@ -150,8 +162,9 @@ class Reads:
             follow_up()
 
     def _leader_changed(self) -> None:
-        """Asks the new leader about the reads of a round that began with another one: it also has
-        all that was acknowledged when they arrived. etcd fails them, and clients have to try again.
+        """Restarts the current round with a new leader, which also has every acknowledged write.
+
+        etcd fails these reads instead, and its clients have to retry.
         """
         replica = self._replica
         if self._round and replica.leader and self._asked_of != (replica.raw.term, replica.leader):
@@ -160,7 +173,7 @@ class Reads:
             self._ask()
 
     def _look(self) -> None:
-        """Repeats a round that was lost, and fails reads that wait for too long."""
+        """Fails the reads that have timed out, and retries a round that may have been lost."""
         self._loop.call_later(_RETRY / 2, self._look)
         now = self._loop.time()
         overdue = now - self._timeout
@@ -184,7 +197,7 @@ class Reads:
             try:
                 done(error)
             except Exception as defect:
-                # The defect must not reach the other reads, nor stop the replication.
+                # A bug in one callback must neither fail the other reads nor stop replication.
                 self._loop.call_exception_handler({"message": "a read failed", "exception": defect})
                 with suppress(Exception):
                     done(FailedReadError())

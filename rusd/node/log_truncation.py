@@ -1,6 +1,7 @@
-"""Keeps the log short. Memory keeps the entries that a follower may still ask for; the disk keeps
-these, and entries whose changes are not flushed. A follower that needs older entries is sent a
-snapshot.
+"""Truncates the Raft log, both in memory and in the WAL.
+
+Memory keeps the entries that a follower may still need. The WAL keeps those too, plus every entry
+whose changes the backend has not flushed. A follower that needs older entries gets a snapshot.
 """
 
 import asyncio
@@ -16,17 +17,19 @@ from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 
 _MARK_BYTES, _MARK_ENTRIES = 1 << 20, 1000
-"""The steps in which the log in memory is shortened."""
+"""The granularity of in-memory truncation: a mark is set after this many bytes or entries."""
 
 _KEPT_MARKS: Final = 100
 _KEPT_BYTES_AT_MOST, _KEPT_MARKS_AT_MOST = 512 << 20, 1000
-"""Limits while a snapshot is on its way: without the entries after it, the receiver would need
-another snapshot."""
+"""The higher retention limits while a snapshot is being sent. Without the entries that follow it,
+the receiver would need another snapshot.
+"""
 
 
 class Truncation:
-    """Shortens the log in memory in steps. After `entries` entries or `size` bytes, flushes the
-    keyspace, so that older segments of the log on disk can be dropped.
+    """Truncates the in-memory log in steps, and the WAL after each flush of the backend.
+
+    It flushes after every `entries` applied entries or `size` applied bytes.
     """
 
     def __init__(
@@ -41,8 +44,10 @@ class Truncation:
         needed: Callable[[], int | None] = lambda: None,
         size: int = 64 << 20,
     ) -> None:
-        """`flush` blocks, and is run on `executor`. `needed` returns the index after which a
-        follower will soon need entries, or None.
+        """`flush` flushes the backend; it blocks, and runs on `executor`.
+
+        `needed` returns the index after which a snapshot's receiver will soon need entries, or
+        None.
         """
         self._replica = replica
         self._keyspace, self._membership = keyspace, membership
@@ -52,10 +57,14 @@ class Truncation:
         self._flushed_bytes = 0
         self._running = False
         self._marks: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
-        """Applied indexes, and the bytes that were appended by then."""
+        """The possible truncation points: pairs of an applied index and the total bytes applied by
+        then.
+        """
 
     def check(self) -> None:
-        """To be called after each entry."""
+        """Truncates the in-memory log and starts a flush, if they are due. Call it after each
+        entry.
+        """
         applied, size = self._keyspace.log_extent.position, self._replica.applied_bytes
         self._shorten(applied, size)
         due = (
@@ -69,7 +78,7 @@ class Truncation:
             flushed.add_done_callback(lambda future: self._drop(self._flushed_index, future))
 
     def _shorten(self, applied: int, appended: int) -> None:
-        """Forgets entries that are applied here and that no follower should need."""
+        """Discards from memory the applied entries that no follower is expected to need."""
         marks = self._marks
         index, size = marks[-1]
         if appended - size < _MARK_BYTES and applied - index < _MARK_ENTRIES:
@@ -86,13 +95,17 @@ class Truncation:
         raw.compact(min(forgotten, raw.applied))
 
     def _drop(self, flushed: int, future: "asyncio.Future[None]") -> None:
+        """Deletes the WAL segments that are no longer needed after a successful flush up to
+        `flushed`.
+        """
         self._running = False
         if (error := future.exception()) is not None:
             self._log.error("failed to flush the keyspace", error=error)
             return
         kept = flushed + 1
         if not self._membership.is_alone:
-            # Followers should find the entries that they lack after a restart of this member, too.
+            # Keep what is in memory, so that followers can catch up even after this member
+            # restarts.
             kept = min(kept, self._replica.raw.first_index)
         self._replica.submit(
             lambda wal: wal.drop_before(kept),

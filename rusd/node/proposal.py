@@ -1,4 +1,4 @@
-"""Lets a member wait for the end of a request that it proposes by itself."""
+"""Callers for the requests that a member proposes on its own behalf."""
 
 import asyncio
 from typing import Final
@@ -23,17 +23,19 @@ MEMBER_CALLER: Final = _IgnoringCaller()
 
 
 class Proposal:
-    """The caller of such a request."""
+    """The caller of one of the member's own requests, whose outcome can be awaited."""
 
     identity: Final = MEMBER
 
     def __init__(self) -> None:
         self.failure: asyncio.Future[object] = asyncio.get_running_loop().create_future()
-        """Gets None when the request is applied, or the status that says why it failed."""
+        """Resolves to None once the request is applied, or to the gRPC status of its failure."""
 
     def reply(self, _tag: int, _message: bytes, /) -> None:
+        """Records that the request was applied."""
         self.fail(0, None)
 
     def fail(self, _tag: int, status: object, /) -> None:
+        """Records the request's failure. Only the first outcome counts."""
         if not self.failure.done():
             self.failure.set_result(status)

@@ -41,23 +41,30 @@ from rusd.wire.grpc import Status
 
 
 class ProposalLimits(NamedTuple):
+    """The limits on queued and in-flight write requests, and the thresholds for slow ones."""
+
     waiting_requests: int = 200_000
+    """The maximum number of requests that wait for a batch. Further ones are rejected."""
     waiting_bytes: int = 256 << 20
+    """The size of the queued requests above which further ones are rejected."""
     entry_requests: int = 1500
-    """Most requests in a batch; applying so many holds the loop for about 8 ms."""
+    """The maximum number of requests in a batch. Applying that many blocks the loop for
+    about 8 ms.
+    """
     entry_bytes: int = 16 << 20
-    """A batch that has this many bytes takes no further request."""
+    """A batch that has reached this size takes no further request."""
     request_timeout: float = 7.0
-    """Seconds until a caller is told that its request timed out."""
+    """The time after which a request fails with a timeout."""
     slow_apply: float = 0.1
-    """Seconds of applying an entry after which a warning is logged."""
+    """The time to apply an entry above which a warning is logged."""
     slow_request: float = 0.3
-    """Seconds from arrival to answer after which a request is logged."""
+    """The time from arrival to response above which a request is logged."""
     next_batch: float = 0.003
-    """Seconds between two batches while the first is still on its way: about as long as a fast
-    cluster needs for one. A shorter time makes smaller batches, which cost more per request."""
+    """The minimum interval between batches while one is in flight: about one commit on a fast
+    cluster. A shorter one makes smaller batches, which cost more per request.
+    """
     batches: int = 64
-    """Most batches on their way at a time."""
+    """The maximum number of batches in flight."""
 
 
 class Proposer:
@@ -89,25 +96,26 @@ class Proposer:
         self._status_of, self._log, self.limits = status_of, log, limits
         self._loop = asyncio.get_running_loop()
         self.batches = Histogram(SIZES)
-        """Requests in the entries that this member proposed."""
+        """The number of requests in each batch that this member proposed."""
         self.failures = 0
-        """Requests that timed out or were refused."""
+        """The number of requests that timed out or were rejected before being applied."""
         self._waiting: list[EntryRequest] = []
         self._waiting_bytes = 0
         self._oldest = 0.0
         self._looks: list[tuple[float, int]] = []
-        """Checkpoints: a time, and how many requests waited then. The first N requests in
-        `_waiting` are at least as old as the checkpoint with N."""
+        """Pairs of a time and a count N: the first N queued requests had arrived by that time. They
+        detect timeouts without a timestamp per request.
+        """
         self._flush_scheduled = False
-        # Random: batches from before a restart may still be in the log, and need other numbers.
+        # Start at random, because batches from before a restart may still be in the log.
         self._sequence = random.getrandbits(62)
         self._sent = 0.0
         self._applied_term = applied_term
         self._refusal: type[Exception] = OverloadedError
-        """The error for a request that finds no room in `_waiting`."""
+        """The error for a request that does not fit into the queue."""
         self._most_waiting = limits.waiting_requests
         self._ended: type[Exception] | None = None
-        """The error for all requests, when no more are taken."""
+        """The error for every new request once the proposer is closed; None while it is open."""
         self._idle = asyncio.Event()
         self._idle.set()
         replica.on_applied_index.append(self._check_idle)
@@ -117,20 +125,23 @@ class Proposer:
 
     @property
     def waiting(self) -> tuple[int, int]:
-        """How many requests wait for a batch, and their bytes."""
+        """The number of requests that wait for a batch, and their size in bytes."""
         return len(self._waiting), self._waiting_bytes
 
     @property
     def under_way(self) -> tuple[int, int]:
-        """How many batches are on their way, and their requests."""
+        """The number of batches in flight, and the number of requests in them."""
         batches = self._pending.batches.values()
         return len(batches), sum(len(batch.requests) for batch in batches)
 
-    # Taking requests.
+    # Accepting requests.
 
     def propose(self, kind: int, message: bytes, request: Any, caller: Any, tag: int) -> bool:
-        """Takes a request. `caller` gets the answer in a later iteration of the loop; None wants no
-        answer. Returns False when the request is refused: then `caller` has got the error already.
+        """Queues a write request for the next batch. See `EntryRequest` for the arguments.
+
+        `caller` gets the outcome later. The member's own requests pass `MEMBER_CALLER` or a
+        `ProposalWaiter`. Returns False if the request was rejected, in which case `caller` has
+        already received the error.
         """
         waiting = self._waiting
         if not waiting:
@@ -148,12 +159,14 @@ class Proposer:
         return True
 
     def raise_alarm(self, alarm: AlarmType, member: int) -> None:
-        """Proposes an alarm about a member. All members act on it once it is applied."""
+        """Proposes activating an alarm for `member`. All members enforce it once it is applied."""
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member, alarm=alarm)
         self.propose(Kind.ALARM, request.SerializeToString(), request, MEMBER_CALLER, 0)
 
     def end_alarm(self, alarm: AlarmType, member: int) -> "asyncio.Future[object]":
-        """Proposes the end of an alarm about a member. Returns the `failure` of a `Proposal`."""
+        """Proposes deactivating an alarm. The future resolves to None, or to the status of the
+        failure.
+        """
         request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=alarm)
         proposal = Proposal()
         self.propose(Kind.ALARM, request.SerializeToString(), request, proposal, 0)
@@ -165,19 +178,23 @@ class Proposer:
         return False
 
     def refuse(self, refusal: type[Exception]) -> None:
-        """Refuses new and waiting requests until `accept` is called. Batches already sent go on."""
+        """Rejects queued and new requests with the given error, until `resume_requests` is called.
+
+        In-flight batches and queued lease checkpoints are not affected.
+        """
         self._refusal, self._most_waiting = refusal, 0
         for request in self._keep([_is_checkpoint(each) for each in self._waiting]):
             self._refuse(request.caller, request.tag, refusal())
         self._check_idle()
 
     def accept(self) -> None:
-        """Takes requests again."""
+        """Accepts requests again after `reject_requests`."""
         self._refusal, self._most_waiting = OverloadedError, self.limits.waiting_requests
 
     async def change(self, change: MemberChange) -> None:
-        """Changes the members, and returns when this member has applied the change. Raises
-        MembershipError, ConfChangeError, TimedOutError and StoppedError.
+        """Proposes a membership change, and returns once this member has applied it.
+
+        Raises MembershipError, ConfChangeError, TimedOutError or StoppedError.
         """
         if self._ended is not None:
             raise self._ended
@@ -202,8 +219,8 @@ class Proposer:
                 if each is not waiting
             }
             self._check_idle()
-            # An error refers to this frame. If the frame referred back to the error, only the
-            # garbage collector would free them.
+            # The error's traceback references this frame. Break the cycle, which only the garbage
+            # collector could free.
             del done, waiting
 
     def _propose_conf_change(self, waiter: PendingConfChange) -> None:
@@ -222,13 +239,17 @@ class Proposer:
         replica.run()
 
     async def idle(self) -> None:
-        """Waits until the pipeline is empty. Raises the replica's failure, if it has failed."""
+        """Waits until no request is queued, in flight or being applied. Raises the replica's
+        failure, if any.
+        """
         await self._idle.wait()
         if self._replica.failure is not None:
             raise self._replica.failure
 
     async def stop(self, timeout: float | None = None) -> None:
-        """Refuses new requests, waits for the others, and ends the log's thread."""
+        """Rejects new requests, waits up to `timeout` seconds for the others, and stops the
+        replica.
+        """
         self._ended = self._ended or StoppedError
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
@@ -237,7 +258,9 @@ class Proposer:
         await self._loop.run_in_executor(None, self._replica.close)
 
     def give_up(self, reason: type[Exception] = StoppedError) -> None:
-        """Fails all requests, also later ones. Batches already sent may still be applied."""
+        """Fails all pending and future requests with `reason`. In-flight batches may still be
+        applied.
+        """
         self._ended = self._ended or reason
         waiting, self._waiting, self._waiting_bytes, self._looks = self._waiting, [], 0, []
         pending, self._pending.batches = self._pending.batches, {}
@@ -285,8 +308,9 @@ class Proposer:
         return False
 
     def _is_crowded(self) -> bool:
-        """Whether the batches on their way have reached a limit. Old ones may be lost with their
-        leader: they do not count towards the number of batches, but their memory does count.
+        """Returns whether the in-flight batches have reached their limit in number or in bytes.
+
+        Old batches may have been lost with their leader, so they count only towards the bytes.
         """
         limits, since = self.limits, self._loop.time() - _LOST
         batches = self._pending.batches.values()
@@ -296,7 +320,9 @@ class Proposer:
         )
 
     def _send(self, replica: Replica) -> bool:
-        """Makes a batch of the waiting requests, and proposes it."""
+        """Builds a batch from the queue and passes it to the Raft core. Returns whether it was
+        accepted.
+        """
         limits = self.limits
         waiting, size, looks, oldest = self._waiting, self._waiting_bytes, self._looks, self._oldest
         batch = waiting
@@ -315,7 +341,7 @@ class Proposer:
         try:
             replica.raw.propose((data,))
         except ProposalDroppedError:
-            # The leader is handing over, or has too much uncommitted data: try again later.
+            # The leader is transferring leadership or has too much uncommitted data. Retry later.
             del self._pending.batches[self._sequence]
             self._waiting, self._waiting_bytes, self._looks = waiting, size, looks
             self._oldest = oldest
@@ -325,13 +351,13 @@ class Proposer:
         return True
 
     def _refuse_later(self) -> None:
-        """Refuses the waiting requests that the cluster's feature level does not have yet."""
+        """Rejects the queued requests that the cluster's feature level does not allow yet."""
         later = self._level.later_kinds
         for request in self._keep([each.kind not in later for each in self._waiting]):
             self._refuse(request.caller, request.tag, LaterLevelError())
 
     def _split(self) -> list[EntryRequest]:
-        """Takes as many of the waiting requests as fit into one entry."""
+        """Removes and returns as many queued requests as fit into one entry."""
         size = taken = 0
         most = min(len(self._waiting), self.limits.entry_requests)
         while taken < most and size < self.limits.entry_bytes:
@@ -339,7 +365,7 @@ class Proposer:
             taken += 1
         batch, self._waiting = self._waiting[:taken], self._waiting[taken:]
         self._waiting_bytes -= size
-        # When the oldest of the remaining requests arrived is not known: count from now.
+        # The arrival time of the oldest remaining request is unknown, so count from now.
         self._oldest = self._loop.time()
         self._looks = [(seen, count - taken) for seen, count in self._looks if count > taken]
         return batch
@@ -366,8 +392,9 @@ class Proposer:
         return self._propose_next_batch()
 
     def _take_back(self) -> None:
-        """Lets the requests wait again that were lost with the leader of an earlier term. At the
-        first entry of a term, no entry of earlier terms is yet to be committed.
+        """Requeues the batches that were proposed in earlier terms.
+
+        This is safe because they can no longer commit once an entry of a newer term is committed.
         """
         again: list[EntryRequest] = []
         looks: list[tuple[float, int]] = []
@@ -377,7 +404,9 @@ class Proposer:
                 again += [each for each in batch.requests if _may_be_repeated(each)]
                 looks.append((batch.arrived_at, len(again)))
         if again:
-            self._log.info("proposing again what was lost with a leader", requests=len(again))
+            self._log.info(
+                "requeued requests that were lost in a leader change", requests=len(again)
+            )
             self._looks = looks + [(at, count + len(again)) for at, count in self._looks]
             self._waiting = again + self._waiting
             self._waiting_bytes += sum(len(request.message) for request in again)
@@ -399,18 +428,18 @@ class Proposer:
         if self._replica.failure is not None or (not self._waiting and self._pending.is_empty):
             self._idle.set()
 
-    # Time-outs, and changes of the leader.
+    # Timeouts and leader changes.
 
     def _leader_changed(self) -> None:
-        # Expiries and checkpoints of leases follow the clock of one leader in one term. They must
-        # not be proposed in a later term.
+        # Lease expiries and checkpoints depend on one leader's clock in one term. They must not be
+        # proposed in a later term.
         kept = [not _leaders_alone(request) for request in self._waiting]
         if not all(kept):
             self._keep(kept)
         self._loop.call_soon(self.flush)
 
     def _keep(self, kept: list[bool]) -> list[EntryRequest]:
-        """Removes the waiting requests that are not to be kept, and returns them."""
+        """Keeps the queued requests whose flag in `kept` is true, and returns the others."""
         waiting, counts = self._waiting, list(accumulate(kept, initial=0))
         self._looks = [(at, counts[count]) for at, count in self._looks if counts[count]]
         self._waiting = list(compress(waiting, kept))
@@ -418,7 +447,9 @@ class Proposer:
         return [request for request, keep in zip(waiting, kept, strict=True) if not keep]
 
     def _look(self) -> None:
-        """Fails requests that wait for too long. Batches already sent may still be applied."""
+        """Fails the requests that have timed out, and retries proposals. A timed-out batch may
+        still commit.
+        """
         self._loop.call_later(_LOOK, self._look)
         now = self._loop.time()
         overdue = now - self.limits.request_timeout
@@ -430,8 +461,8 @@ class Proposer:
             self._time_out(batch.requests, batch.arrived_at)
         seen = max((count for at, count in self._looks if at < overdue), default=0)
         if seen:
-            # Waiting checkpoints of leases never time out: the lessor counts them as pending until
-            # they are applied, or another member leads.
+            # Queued lease checkpoints never time out, because the lessor counts them as pending
+            # until they are applied or the leader changes.
             kept = [_is_checkpoint(request) for request in self._waiting[:seen]]
             self._time_out(self._keep(kept + [True] * (len(self._waiting) - seen)), overdue)
         if self._waiting:
@@ -442,6 +473,9 @@ class Proposer:
         self._check_idle()
 
     def _time_out(self, requests: list[EntryRequest], started: float) -> None:
+        """Fails requests with a timeout error that names the likely cause since the time
+        `started`.
+        """
         error: TimedOutError = TimedOutError()
         if started < self._replica.leader_since:
             error = LeaderLostError()
@@ -453,14 +487,16 @@ class Proposer:
 
 
 _LOOK: Final = 0.25
-"""Seconds between two looks for requests that are overdue or have to be tried again."""
+"""The interval between checks for timed-out requests and for proposals to retry."""
 
 _LOST: Final = 0.5
-"""Seconds after which a batch that is not applied may be lost."""
+"""The age at which an unapplied batch is presumed lost, and stops counting towards the limit."""
 
 
 def _identified(batch: list[EntryRequest]) -> list[EntryRequest]:
-    """The batch with an IDENTITY before each request whose caller differs from the one before."""
+    """Returns the batch with an IDENTITY record before each request whose identity differs from the
+    last.
+    """
     identified: list[EntryRequest] = []
     last: Identity | None = MEMBER
     noted = b""
@@ -477,15 +513,21 @@ def _identified(batch: list[EntryRequest]) -> list[EntryRequest]:
 
 
 def _leaders_alone(request: EntryRequest) -> bool:
-    """Whether a request follows from the leader's clock: then only that leader may propose it."""
+    """Returns whether a request depends on the leader's clock, so that only that leader may propose
+    it.
+    """
     return request.kind == Kind.LEASE_EXPIRE or _is_checkpoint(request)
 
 
 def _may_be_repeated(request: EntryRequest) -> bool:
-    """Whether a request may go to another leader. An IDENTITY is made anew for each batch."""
+    """Returns whether a request may be proposed to a new leader. IDENTITY records are rebuilt per
+    batch.
+    """
     return request.kind != Kind.IDENTITY and not _leaders_alone(request)
 
 
 def _is_checkpoint(request: EntryRequest) -> bool:
-    """Whether a request is a leader's own checkpoint of leases; that of a renewal has a caller."""
+    """Returns whether a request is a periodic lease checkpoint, rather than one that a renewal
+    awaits.
+    """
     return request.kind == Kind.LEASE_CHECKPOINT and request.caller is MEMBER_CALLER

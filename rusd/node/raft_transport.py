@@ -1,4 +1,4 @@
-"""A member's way to the others. It tells whether this member is, and was, connected to them."""
+"""Sends a replica's Raft messages and snapshots, and tracks which peers are connected."""
 
 from typing import Final
 
@@ -7,51 +7,60 @@ from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.transport import Peers
 
 _BACKOFF: Final = 1.0, 1.6, 1.2
-"""How clients with gRPC reconnect: they wait for a second, then each time 1.6 times as long, and up
-to 1.2 times of all that by chance."""
+"""gRPC's default reconnect backoff: an initial delay of 1 s, a multiplier of 1.6, and a jitter
+factor of up to 1.2.
+"""
 
 
 class Connections:
-    """The `Network` of a replica."""
+    """The network of a `Replica`, with the connection history of each peer."""
 
     def __init__(self, replica: Replica, peers: Peers, snapshots: SnapshotSender) -> None:
         self._replica, self._peers = replica, peers
         self.send = peers.send
         self.send_snapshot = snapshots.send
         self._lost: dict[int, float] = {}
-        """Since when each lost member is gone."""
+        """When each currently disconnected member was lost."""
         self._found: dict[int, float] = {}
-        """When the clients of each member that was lost and came back have found it again."""
+        """For each member that came back, the time by which its clients should have reconnected to
+        it.
+        """
 
     def disconnect(self, member: int) -> None:
-        """Closes the connections with a member whose history has forked since the handshake."""
+        """Closes the connections to a member whose history has diverged since the handshake."""
         self._peers.disconnect(member, "the members have conflicting histories")
 
     def is_reachable(self, member: int) -> bool:
-        """Whether messages pass both ways."""
+        """Returns whether the member is connected in both directions."""
         return self._peers.active_since(member) is not None
 
     def lose(self, member: int) -> None:
-        """Called when a member, or a message to it, was lost."""
+        """Records that a member has become unreachable. Call it when a connection or a message is
+        lost.
+        """
         if not self.is_reachable(member):
             self._lost.setdefault(member, self._replica.loop.time())
 
     def find(self, member: int) -> None:
-        """Called when a member is connected, for the first time or again."""
+        """Records that a member has connected, and estimates when its clients will have
+        reconnected.
+        """
         if member in self._lost:
             now, (first, growth, chance) = self._replica.loop.time(), _BACKOFF
             gone = now - self._lost.pop(member)
             self._found[member] = now + chance * (first + (growth - 1) * gone)
 
     def has_lost(self, member: int, seconds: float) -> bool:
-        """Whether a member has been gone for so long."""
+        """Returns whether a member has been unreachable for more than `seconds`."""
         now = self._replica.loop.time()
         return not self.is_reachable(member) and now - self._lost.get(member, now) > seconds
 
     @property
     def alone_with_clients(self) -> float:
-        """Seconds for which clients may have no connection but that with this member: all other
-        voters came back lately, and clients try a lost member ever more rarely.
+        """The seconds for which clients may still be connected to this member only.
+
+        It is positive if all other reachable voters came back recently, because clients retry a
+        lost member with exponential backoff.
         """
         voters = self._replica.raw.conf_state.voters
         others = [each for each in voters if each != self._replica.id and self.is_reachable(each)]
@@ -59,8 +68,11 @@ class Connections:
         return max(0.0, found - self._replica.loop.time())
 
     def since(self, moment: float) -> bool:
-        """Whether a follower was connected to its leader, or a leader to a quorum, at all times
-        since a moment of the loop's clock. True without a leader: connections are not the cause.
+        """Returns whether this member has been connected without interruption since a time on the
+        loop's clock.
+
+        A follower must be connected to its leader, and a leader to a quorum. Without a leader it
+        returns True, because the connections are then not the cause of a timeout.
         """
         replica = self._replica
         if not replica.leader:

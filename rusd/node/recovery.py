@@ -1,4 +1,4 @@
-"""Recovers a member's state from its tables and its log, at each start."""
+"""Recovers a member's state from its backend and its WAL at startup."""
 
 from collections import deque
 from collections.abc import Callable, Iterable
@@ -27,19 +27,23 @@ from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
 FIRST: Final = Snapshot(1, 1)
-"""All members begin as if they had this snapshot: later ones always get a real one."""
+"""The log position at which a new cluster starts. No log contains entry 1, so every member that
+joins later must receive a real snapshot.
+"""
 
 
 KEPT_BYTES: Final = 32 << 20
-"""Bytes of applied entries that are loaded for lagging followers: seconds of heavy load."""
+"""The size of the applied entries kept in memory for lagging followers: seconds of heavy load."""
 
 
 class Recovered(NamedTuple):
-    """The state with which a member starts."""
+    """The state machine and Raft state with which a member starts."""
 
     applier: Applier
     persisted: Persisted
-    """Its committed entries after the snapshot's index are yet to be applied."""
+    """The initial Raft state. Its committed entries after the snapshot index are not
+    applied yet.
+    """
 
 
 def recover(
@@ -54,12 +58,14 @@ def recover(
     level: int = LEVEL,
     random: Random = REAL.random,
 ) -> Recovered:
-    """Reads a member's state from its tables and its log. `identity` and `level` are for the first
-    start. Raises DamagedDataError, and BootstrapError when `force_new_cluster` is not possible.
+    """Loads a member's state from its backend and WAL, initializing both on the first start.
+
+    `identity` and `level` are used only on the first start. Raises CorruptDataDirError if the
+    backend and WAL are inconsistent, and BootstrapError if `force_new_cluster` is impossible.
     """
     if wal.torn is not None:
         log.warn(
-            "dropped an unfinished last record of the log; it was never acknowledged",
+            "dropped a torn record at the end of the WAL; it was never acknowledged",
             path=str(wal.torn.path),
             offset=wal.torn.offset,
             size=wal.torn.size,
@@ -77,11 +83,11 @@ def recover(
         _check(wal, keyspace.log_extent.position)
     except DamagedDataError as damage:
         if not force_new_cluster:
-            if not wal.last_index:  # this start has made the log; the lost one may be copied back
+            if not wal.last_index:  # created just now; the operator may restore the lost WAL
                 for path in wal.directory.glob("*.log"):
                     path.unlink()
             raise
-        log.warn("going on without the log: the latest writes may be lost", error=damage)
+        log.warn("continuing without the WAL; the latest writes may be lost", error=damage)
         _do_without(wal, keyspace, engine)
     applier = Applier(keyspace, lessor, membership, Defects(log, now).report)
     if force_new_cluster:
@@ -95,9 +101,9 @@ def recover(
 def _found(
     engine: Engine, wal: Wal, keyspace: Keyspace, identity: Identity | None, level: int
 ) -> Membership:
-    """Writes a new member's identity into its tables and log. A restart does it again."""
+    """Writes a new member's identity to its backend and WAL. It is safe to repeat after a crash."""
     if identity is None:
-        raise DamagedDataError("the data directory does not say whose it is")
+        raise DamagedDataError("the data directory does not contain a member identity")
     membership = founded_by(identity)
     if not identity.joins:
         keyspace.content.log_extent = LogExtent(FIRST.term, FIRST.index)
@@ -114,8 +120,10 @@ def _found(
 
 
 def _catch_up(wal: Wal, keyspace: Keyspace) -> bool:
-    """Lets the log begin after the tables, if the disk had not all entries that were applied: a
-    majority has them, so they are worth as much as a snapshot. Returns whether that was so.
+    """Resets the WAL to the backend's position if entries were applied before their local fsync.
+
+    Those entries are durable on a quorum, so the backend is as good as a snapshot. Returns whether
+    the WAL was reset.
     """
     extent, logged = keyspace.log_extent, keyspace.content.logged
     if logged is None or logged.up_to > wal.last_index:
@@ -125,13 +133,14 @@ def _catch_up(wal: Wal, keyspace: Keyspace) -> bool:
     if entry is not None and entry.term == logged.term:
         return False
     wal.reset(extent.position, extent.term)
-    # The next start must not take entries that come now for those that were missing.
+    # Clear the record, or the next start would mistake new entries for the missing ones.
     keyspace.note_logged(None)
     keyspace.write()
     return True
 
 
 def _check(wal: Wal, applied: int) -> None:
+    """Raises CorruptDataDirError unless the WAL connects to the backend's applied index."""
     if wal.last_index and wal.first_index > applied + 1:
         raise DamagedDataError(
             f"the keyspace has entries up to {applied}, the log begins at {wal.first_index}: "
@@ -145,9 +154,9 @@ def _check(wal: Wal, applied: int) -> None:
 
 
 def _do_without(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
-    """--force-new-cluster: lets a new log begin after the tables."""
+    """Starts an empty WAL at the backend's position, for --force-new-cluster with a broken WAL."""
     term, position, requests = keyspace.log_extent
-    if requests:  # the others of that entry are lost
+    if requests:  # the rest of the partly applied entry is lost
         position += 1
         keyspace.content.log_extent = LogExtent(term, position)
         keyspace.write()
@@ -157,10 +166,12 @@ def _do_without(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
 
 
 def _persisted(wal: Wal, applier: Applier) -> Persisted:
+    """Builds the Raft core's initial state from the WAL and the backend."""
     term, position, requests = applier.keyspace.log_extent
     state = wal.hard_state
-    # An entry that is applied, even in part, was committed: the commit index on disk may be older.
-    # That index may also be past the end of the log, after a crash while a snapshot was installed.
+    # An entry that is even partly applied was committed, although the stored commit index may be
+    # older. After a crash during a snapshot installation, that index may also be past the end of
+    # the log.
     began = requests and position < wal.last_index
     commit = max(min(state.commit, wal.last_index), position + (1 if began else 0))
     return Persisted(
@@ -176,7 +187,9 @@ def _persisted(wal: Wal, applier: Applier) -> Persisted:
 
 
 def _entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
-    """The entries after `applied`, and unless `alone`, earlier ones that other members may lack."""
+    """Returns the entries after `applied` and, unless `alone`, earlier ones that followers may
+    need.
+    """
     entries: deque[Entry] = deque()
     earlier_bytes = 0
     for entry in wal.entries(applied if alone else wal.first_index - 1):
@@ -189,8 +202,10 @@ def _entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
 
 
 def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> None:
-    """--force-new-cluster: appends committed entries that start a new incarnation and remove all
-    other members. All of the log counts as committed: its last entries may have been acknowledged.
+    """Appends committed entries that start a new incarnation and remove all other members.
+
+    This implements --force-new-cluster. The whole log counts as committed, because its last entries
+    may have been acknowledged.
     """
     if not wal.last_index:
         raise BootstrapError(
@@ -225,13 +240,13 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
     entries = [Entry(term, index + number, *each) for number, each in enumerate(added, 1)]
     wal.append(entries, HardState(term, wal.hard_state.vote, index + len(entries)))
     log.warn(
-        "forced a new cluster of this member alone",
+        "forced a new cluster with this member as its only member",
         **{"removed-members": [f"{id_:x}" for id_ in sorted(then.members) if id_ != local]},
     )
 
 
 def _follow(membership: Membership, change: ConfChange) -> None:
-    """Applies a configuration change to `membership` in memory alone."""
+    """Applies a configuration change to `membership` in memory only, skipping an invalid one."""
     of_members = MemberChange.of(change)
     if of_members is not None:
         try:

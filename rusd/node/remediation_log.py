@@ -1,4 +1,4 @@
-"""What a member has done by itself against trouble: for its log, the console and a metric."""
+"""Records a member's automatic repair actions for its log, the console and a metric."""
 
 from collections import Counter, deque
 from collections.abc import Callable
@@ -10,24 +10,26 @@ _KEPT: Final = 20
 
 
 class Act(NamedTuple):
-    """One of them."""
+    """One automatic repair action."""
 
     time: int
-    """Seconds since 1970."""
+    """Unix time in seconds."""
     text: str
 
 
 class Acts:
-    """Those of one member since its start."""
+    """The last 20 automatic repair actions since startup, and a counter for each kind."""
 
     def __init__(self, log: Logger, time: Callable[[], float]) -> None:
         self._log, self._time = log, time
         self.recent: deque[Act] = deque(maxlen=_KEPT)
         self.counts: Counter[str] = Counter()
-        """How often each kind of act was done."""
+        """The number of actions of each kind."""
 
     def note(self, kind: str, text: str, **fields: object) -> None:
-        """`kind` is a short name for the metric, `text` a sentence for people."""
+        """Records an action and logs it as a warning. `kind` is its metric label; `text` is for
+        people.
+        """
         self.counts[kind] += 1
         self.recent.append(Act(int(self._time()), text))
         self._log.warn(text, **fields)

@@ -58,15 +58,18 @@ from rusd.statemachine.entry import batch_of
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
 
-_INLINE_SYNC_BYTES: Final = 8 << 10  # some thirty requests
+_INLINE_SYNC_BYTES: Final = 8 << 10  # about 30 requests
 
 LAG_SECONDS: Final = exponential(0.0005, 2, 13)
+"""The histogram buckets for event loop lag."""
 
 _COMMIT_DELAY: Final = 0.001
-"""Longest delay before a follower learns the new commit index when no client waits on it."""
+"""The maximum delay in sending a new commit index to a follower that has no client waiting
+for it.
+"""
 
 _SLICE: Final = 0.005
-"""Seconds of applying entries after which the event loop's other work gets a turn."""
+"""How long to apply entries before yielding to the event loop."""
 
 
 class ProposalSource(Protocol):
@@ -87,20 +90,23 @@ class StateMachine(Protocol):
 
 
 class Network(Protocol):
-    """The way to the other members; `Connections` is."""
+    """The replica's view of `RaftTransport`."""
 
     def send(self, messages: Sequence[Message], /) -> None:
-        """Sends messages, which may be lost."""
+        """Sends Raft messages without blocking. They may be lost."""
 
     def send_snapshot(self, message: Message, /) -> None:
-        """Sends a snapshot's content, then its message."""
+        """Starts sending a SNAPSHOT message together with the snapshot's data."""
 
     def disconnect(self, member: int, /) -> None:
-        """Closes the connections with a member whose history conflicts with this one's."""
+        """Closes the connections to a member whose history conflicts with this one's."""
 
 
 class Replica:
-    """One member's Raft core with its log, its clock and its connection to the other members."""
+    """Runs one member's Raft core against its WAL, its clock, its peers and its state machine.
+
+    It corresponds to etcd's `raftNode` and apply loop. The module states its invariants.
+    """
 
     def __init__(
         self,
@@ -112,68 +118,77 @@ class Replica:
         connect: "Callable[[Replica], tuple[ProposalSource, StateMachine, Network]]",
         environment: Environment = REAL,
     ) -> None:
-        """`tick` is in seconds; with 0 the caller ticks the core. `on_failure` is called once, when
-        the member must stop. `connect` makes the proposer, the state machine and the network.
+        """`tick` is the tick interval in seconds; with 0, the caller ticks the core.
+
+        `on_failure` is called once if the member must stop. `connect` is called last, and creates
+        the proposer, the state machine and the transport, which need the replica.
         """
         self.raw, self.log = raw, log
         self.loop = asyncio.get_running_loop()
         self._now = environment.now
         self.on_applied_index: list[Callable[[], None]] = []
-        """Called when `applied_index` has risen."""
+        """Called when `applied_index` has advanced."""
         self.on_read_index: list[Callable[[ReadState], None]] = []
-        """Called when a quorum has confirmed the commit index for a round of reads."""
+        """Called when a quorum has confirmed the index of a ReadIndex request."""
         self.on_leader_change: list[Callable[[], None]] = []
         """Called when this member's leader, term or role has changed."""
         self.on_lead: list[Callable[[], None]] = []
-        """Called when this member leads and has applied all that was acknowledged before."""
+        """Called when this member becomes a ready leader; see `is_ready_leader`."""
         self.on_conf_change: list[Callable[[], None]] = []
-        """Called when a configuration was applied, or came with a snapshot."""
+        """Called when a configuration change is applied or a snapshot is installed."""
         self.on_divergence: list[Callable[[Divergence], None]] = []
-        """Called when the log of this member, or of one that it leads, has proved not to be a part
-        of the cluster's history."""
+        """Called when this member's log, or that of one of its followers, is found to have
+        diverged.
+        """
         self._diverged: dict[int, Divergence] = {}
-        """The divergences that were reported, by member."""
+        """The divergences already reported, by member ID."""
         self.leader_changes = 0
-        """How often another leader became known; the first one counts."""
+        """The number of leader changes that this member has seen, including the first election."""
         self.late_heartbeats = 0
-        """How often this member, as leader, sent heartbeats late by more than a tick."""
+        """How often this member, as leader, sent heartbeats more than one tick late."""
         self.lag = Histogram(LAG_SECONDS)
-        """Seconds by which the loop was late with a tick."""
+        """Seconds by which the event loop ran each tick late."""
         self.leader_since = -float("inf")
-        """When the present leader became known, on the loop's clock."""
+        """When the current leader became known, on the event loop's clock."""
         self._led_term = 0
         self.is_only_voter = False
-        """Whether this member leads and is the only voter. Then it has applied every acknowledged
-        entry, and a linearizable read needs no round with a quorum."""
+        """Whether this member is a ready leader and the only voter. It has then applied every
+        acknowledged write, so a linearizable read needs no ReadIndex round.
+        """
         self.inline_sync_bytes = _INLINE_SYNC_BYTES
-        """Largest entry, in bytes, whose sync may block the event loop; negative: none may. Only
-        that of the only voter: nobody waits for the disk of another one, so its loop may not."""
+        """The size of the largest entry that the only voter may fsync on the event loop; negative
+        disables that. With several voters a commit need not wait for this disk, so the loop never
+        does.
+        """
         self.no_room: NoRoomError | None = None
-        """Why the log waits for room on its disk; None while it does not wait."""
+        """The error while the WAL waits for disk space; otherwise None."""
         self.on_room: list[Callable[[], None]] = []
-        """Called when the log begins to wait for room on its disk, and when that wait ends."""
+        """Called when the WAL starts or stops waiting for disk space."""
         self.failure: Exception | None = None
+        """The error that stopped the replica permanently, or None."""
         self.on_failure = [on_failure]
         self.applied_index = raw.applied
-        """Index of the last entry in the state machine. The core's own index is ahead of it while a
-        snapshot is being installed."""
+        """The index of the last entry in the state machine. The core's applied index is ahead of it
+        while a snapshot is being installed.
+        """
         self.applied_bytes = 0
-        """Bytes of data in all entries that were applied since the start, or are being applied."""
+        """The total data size of the entries applied since startup, including the current one."""
         self._writer = LogWriter(
             wal, self.loop, self.fail, self.run, self._room_changed, environment
         )
         self._writing = 0
         self._committed: deque[Entry] = deque()
         self._long: asyncio.Task[None] | None = None
-        """Applies a long entry; the entries behind it wait."""
+        """The task that applies a large entry in steps. Later entries wait for it."""
         self._delayed: dict[int, Message] = {}
-        """By member: the delayed message with the new commit index; see `_delay_commits`."""
+        """The delayed commit notification for each member; see `_delay_commits`."""
         self._delayed_since = 0.0
         self._delay_timer = False
         self._staged: Staged | None = None
         self._running = self._run_requested = self._installing = False
         self._next_slice_scheduled = False
         self._seen: tuple[int, int, int] = (0, NOBODY, Role.FOLLOWER)
+        """The term, leader and role at the last call of `on_leader_change`."""
         self._stopped = False
         self._tick_seconds = tick
         self._next_tick = self.loop.time() + tick
@@ -185,60 +200,66 @@ class Replica:
 
     @property
     def id(self) -> int:
+        """The ID of the local member."""
         return self.raw.id
 
     @property
     def leader(self) -> int:
-        """The leader that this member knows; NOBODY when it knows none."""
+        """The ID of the current leader, or `NO_MEMBER` if none is known."""
         return self.raw.leader
 
     @property
     def is_leader(self) -> bool:
+        """Whether this member believes that it is the leader. It may have been deposed without
+        knowing.
+        """
         return self.raw.role == Role.LEADER
 
     @property
     def in_charge(self) -> bool:
-        """Whether this member leads, as far as it knows, and has applied every entry that was
-        acknowledged before its term.
+        """Whether this member is the leader and has applied an entry of its own term.
+
+        Its state machine then contains every write that was acknowledged in earlier terms.
         """
         return self._led_term == self.raw.term and self.is_leader
 
     @property
     def divergence(self) -> Divergence | None:
-        """Why this member takes no part in the cluster any more; None while it does."""
+        """The divergence that made this member stop taking part in Raft, or None."""
         return self.raw.divergence
 
     @property
     def alarms(self) -> list[Raised]:
-        """Alarms that only this member's clients see: to raise them for the cluster would stop
-        writes at the other members.
+        """The local alarms, which only this member's clients see.
+
+        They are not replicated, because that would stop writes on the healthy members too.
         """
         raised = ((self.no_room, NOSPACE), (self.divergence, CORRUPT))
         return [(self.id, alarm) for reason, alarm in raised if reason is not None]
 
     @property
     def busy(self) -> bool:
-        """Whether the log is being written."""
+        """Whether a WAL write is in flight."""
         return self._writing > 0
 
     def writes_since(self, seconds: float) -> bool:
-        """Whether the present write of the log has taken so long already."""
+        """Returns whether the current WAL write has been running for more than `seconds`."""
         since = self._writer.since
         return since > 0 and self._now() - since > seconds
 
     @property
     def installing(self) -> bool:
-        """Whether a snapshot is being put in place."""
+        """Whether a snapshot is being installed."""
         return self._installing
 
     # Input for the core.
 
     def receive(self, messages: Sequence[Message]) -> None:
-        """Takes messages from other members."""
+        """Passes messages from peers to the Raft core and processes the result."""
         step = self.raw.step
         try:
             for message in messages:
-                # A snapshot comes with its content, through `receive_snapshot`.
+                # A SNAPSHOT message is valid only with its data, through `receive_snapshot`.
                 if message.kind != MessageKind.SNAPSHOT:
                     step(message)
         except Exception as error:
@@ -246,13 +267,14 @@ class Replica:
         self.run()
 
     def campaign(self) -> None:
-        """Stands for election at once, where that is possible."""
+        """Starts an election immediately, if this member is eligible."""
         self.raw.campaign()
         self.run()
 
     async def lead(self) -> None:
-        """Makes the only voter lead, and returns when it has applied its committed entries. They
-        may have made another member a voter: then there is nothing to wait for.
+        """Elects this member if it is the only voter, and waits until it is a ready leader.
+
+        Returns early if the applied entries add another voter.
         """
         while not self.is_only_voter and self.raw.conf_state.voters == (self.id,):
             if self.raw.role == Role.FOLLOWER:
@@ -260,28 +282,32 @@ class Replica:
             await asyncio.sleep(_SLICE)
 
     def hasten(self, ticks: int) -> None:
-        """Shortens the wait for the first election by so many ticks, right after the start."""
+        """Advances the core's clock by `ticks` at startup, to shorten the wait for the first
+        election.
+        """
         for _ in range(ticks):
             self.raw.tick()
 
     def unreachable(self, member: int) -> None:
-        """Tells the core that messages to a member were lost."""
+        """Reports to the core that messages to `member` were lost."""
         self.raw.report_unreachable(member)
 
     def member_connected(self, _member: int) -> None:
-        """Elects a leader soon, if there is none: the member's vote can be had now."""
+        """Campaigns soon if there is no leader, because the newly connected member can now vote."""
         self.raw.hasten_election()
 
     def member_ended(self, member: int) -> None:
-        """Elects another leader soon if the member, whose process has ended, was the leader."""
+        """Reports that a member's process has exited. If it was the leader, an election starts
+        soon.
+        """
         if member == self.raw.leader:
             self.raw.forget_leader()
             self.run()
 
     def receive_snapshot(self, message: Message, staged: Staged) -> None:
-        """Takes a snapshot whose content has arrived."""
+        """Passes a fully received snapshot to the core. The replica installs or discards it."""
         if self._staged is not None or self._stopped:
-            # The snapshot before this one waits in the core, or is being installed.
+            # The previous snapshot is still deferred in the core, or is being installed.
             staged.discard()
             return
         self._staged = staged
@@ -289,13 +315,15 @@ class Replica:
         self.run()
 
     def snapshot_ended(self, member: int, ok: bool) -> None:
-        """Tells the core whether a snapshot was sent to a member, or failed."""
+        """Reports to the core whether sending a snapshot to `member` succeeded."""
         self.raw.report_snapshot(member, ok)
         self.run()
 
     def wants_snapshot(self, message: Message) -> bool:
-        """Whether a SNAPSHOT message, from this member or to it, is still of use. If this member
-        has committed its entry, the core answers without the content.
+        """Returns whether an outgoing or incoming SNAPSHOT message is still worth transferring.
+
+        If this member has already committed the snapshot's index, the core acknowledges the message
+        without the data.
         """
         raw, snapshot = self.raw, message.snapshot
         if message.sender == self.id:
@@ -309,7 +337,9 @@ class Replica:
         return True
 
     def submit(self, job: Job, done: Callable[[], None]) -> None:
-        """Runs a job on the log's thread, between appends, then `done` on the loop."""
+        """Runs `job` on the WAL writer thread, in order with appends, and then `done` on
+        the loop.
+        """
         self._writer.submit(job, done)
 
     def _tick(self) -> None:
@@ -317,8 +347,8 @@ class Replica:
         lag = now - self._next_tick
         self.lag.observe(max(0.0, lag))
         self.late_heartbeats += lag > self._tick_seconds and self.is_leader
-        # After a pause of the process, or in a busy loop, lost ticks are not made up for: messages
-        # of the other members may be waiting to be read.
+        # Skip the ticks missed during a process pause or a busy loop. Messages from peers may be
+        # waiting to be read, so catching up could start a needless election.
         self._next_tick = max(self._next_tick + self._tick_seconds, now + self._tick_seconds / 2)
         self._timer = self.loop.call_at(self._next_tick, self._tick)
         try:
@@ -328,19 +358,21 @@ class Replica:
         self.run()
 
     def stop(self) -> None:
-        """Stops the clock, and does nothing more for the core. The log's thread goes on."""
+        """Stops ticking, processing and applying. The WAL writer thread runs until `close`."""
         self._stopped = True
         self._interrupt()
         if self._tick_seconds:
             self._timer.cancel()
 
     def close(self) -> None:
-        """Waits for the log's thread to end. Blocks."""
+        """Blocks until the WAL writer thread has finished its jobs and exited."""
         self._writer.close()
 
     def fail(self, error: Exception) -> None:
-        """Stops this member's replication for good: the state of the log on disk is unknown, or the
-        state machine would differ from the log.
+        """Stops replication permanently and calls `on_failure`.
+
+        Use it when the state of the WAL on disk is unknown, or the state machine would diverge from
+        the log.
         """
         if self.failure is None:
             self.failure = error
@@ -353,7 +385,7 @@ class Replica:
         for follow_up in self.on_room:
             follow_up()
 
-    # Work that the core asks for.
+    # Processing the core's output.
 
     def run(self) -> None:
         """Processes the Raft core's output and applies committed entries until both are exhausted.
@@ -396,11 +428,14 @@ class Replica:
             self._note_leader()
             self._note_only_voter()
         if self._staged is not None and not (self._installing or raw.holds_snapshot):
-            # The core did not take the snapshot.
+            # The core ignored the snapshot.
             self._staged.discard()
             self._staged = None
 
     def _do(self, ready: Ready) -> None:
+        """Sends the messages of one `Ready`, starts its writes, and queues its committed
+        entries.
+        """
         messages = self._delay_commits(ready) if ready.committed else ready.messages
         if messages:
             self._send(messages)
@@ -416,6 +451,7 @@ class Replica:
             )
             self._write(lambda wal: wal.write(entries, hard_state), ready, is_inline)
         elif ready.promises and self._writing:
+            # These messages may report state that an earlier write has yet to make durable.
             self._write(lambda _: None, ready)
         elif ready.promises:
             self._network.send(ready.promises)
@@ -437,13 +473,16 @@ class Replica:
             self.fail(error)
 
     def _persisted(self, ready: Ready) -> None:
+        """Reports a `Ready` as durable, and sends the messages that had to wait for that."""
         self.raw.advance(ready)
         if ready.promises:
             self._network.send(ready.promises)
 
     def _delay_commits(self, ready: Ready) -> Sequence[Message]:
-        """Returns the messages to send now, and delays those that only carry a commit index, unless
-        their receiver has clients to answer: the next append is likely to carry it too.
+        """Returns the messages to send now, and delays those that carry only a commit index.
+
+        The next append is likely to carry that index anyway. A follower with waiting clients gets
+        it immediately.
         """
         messages = ready.messages
         if not messages or not all(map(_has_only_commit, messages)):
@@ -462,7 +501,7 @@ class Replica:
     def _send_overdue(self) -> None:
         self._delay_timer = False
         if self._delayed and self._now() - self._delayed_since < _COMMIT_DELAY:
-            # An append has carried the commit index that this timer was for; a newer one waits.
+            # An append carried the commit index that this timer was set for; a newer one waits.
             self._delay_timer = True
             self.loop.call_later(_COMMIT_DELAY, self._send_overdue)
         else:
@@ -488,7 +527,7 @@ class Replica:
         self._network.send([each for each in messages if each.kind != MessageKind.SNAPSHOT])
 
     def _install(self, ready: Ready) -> None:
-        """Installs a snapshot. The core's other work waits: later entries build on the snapshot."""
+        """Starts installing a snapshot. All other work waits, because later entries build on it."""
         staged = self._staged
         assert staged is not None, "the core accepted a snapshot that did not arrive"
         self._installing = True
@@ -506,6 +545,7 @@ class Replica:
         self._writer.submit(install, partial(self._installed, ready, staged))
 
     def _installed(self, ready: Ready, staged: Staged) -> None:
+        """Switches the state machine to a snapshot that is now durable, and resumes processing."""
         try:
             self._interrupt()
             self._proposer.on_snapshot_installed()
@@ -548,8 +588,8 @@ class Replica:
             if applied is not None:
                 self._note_applied(applied)
         except Exception as error:
-            # The error of a single request does not come here: it is that request's answer. After
-            # this one the state machine would differ from the log, or watchers would miss events.
+            # A request's own error becomes its response and never gets here. After this error the
+            # state machine could differ from the log, or watchers could miss events.
             self.fail(error)
 
     def _note_applied(self, entry: Entry) -> None:
@@ -564,7 +604,7 @@ class Replica:
             follow_up()
 
     async def _take_steps(self, entry: Entry, steps: Steps[None]) -> None:
-        """Applies the rest of a long entry, one step in each iteration of the loop."""
+        """Applies the rest of a large entry, one step per event loop iteration."""
         try:
             for _ in steps:
                 await asyncio.sleep(0)
@@ -584,14 +624,17 @@ class Replica:
         self.run()
 
     def conf_changed(self) -> None:
-        """Called when the core has another configuration."""
+        """Updates `is_only_voter` and calls `on_conf_change`, after the core's configuration has
+        changed.
+        """
         self._note_only_voter()
         for follow_up in self.on_conf_change:
             follow_up()
 
     def _note_lead(self, applied: Entry) -> None:
-        """Calls `on_lead` at the first entry of the leader's own term. Before it, acknowledged
-        entries may still be missing from the state machine.
+        """Calls `on_ready_leader` when the leader has applied the first entry of its own term.
+
+        Until then, acknowledged writes may be missing from the state machine.
         """
         if self.is_leader and applied.term == self.raw.term:
             self._led_term = self.raw.term

@@ -1,4 +1,8 @@
-"""Writes and syncs the log: little at once, and on a thread what could hold the event loop up."""
+"""Appends to the WAL and fsyncs it.
+
+Small writes run inline while fsync is fast. All others run on a writer thread, so that they cannot
+block the event loop.
+"""
 
 from asyncio import AbstractEventLoop
 from collections.abc import Callable
@@ -9,11 +13,14 @@ from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
 
 Job = Callable[[Wal], None]
-"""Writes to the log, or changes it otherwise. `LogWriter` does the sync."""
+"""Writes to the WAL or otherwise modifies it. `WalWriter` fsyncs afterwards."""
 
 
 class LogWriter:
-    """Runs jobs on the log, in order, on its own thread. Jobs that wait share one sync."""
+    """Runs jobs on the WAL in submission order. Jobs that queue up share one fsync (group commit).
+
+    Invariant: a job's `done` callback runs only after that job and all earlier ones are fsynced.
+    """
 
     def __init__(
         self,
@@ -24,9 +31,11 @@ class LogWriter:
         on_room: Callable[[NoRoomError | None], None] = lambda _: None,
         environment: Environment = REAL,
     ) -> None:
-        """`on_failure` is called on the loop, once; no job runs after a failed one. `after` is
-        called after the `done` of all jobs that shared a sync, `on_room` with the error when syncs
-        wait for room on the disk, and with None when there is room again.
+        """All callbacks run on the event loop.
+
+        `on_failure` is called once, and no job runs after a failed one. `after_sync` is called
+        after the `done` callbacks of the jobs that shared an fsync on the thread. `on_disk_full` is
+        called with the error when the disk is full, and with None once there is space again.
         """
         self._wal, self._loop, self._on_failure = wal, loop, on_failure
         self._after, self._on_room = after, on_room
@@ -35,13 +44,15 @@ class LogWriter:
         self._thread_until = 0.0
         self._failed = False
         self.since = 0.0
-        """When the thread began the write that is under way; 0 without one."""
+        """When the thread started its current write; 0 while it is idle."""
         self._jobs: SimpleQueue[tuple[Job, Callable[[], None]] | None] = environment.queue()
         self._worker = environment.thread(self._run, "log-writer")
 
     def submit(self, job: Job, done: Callable[[], None], is_inline: bool = False) -> None:
-        """Syncs the log after `job`, then runs `done` on the loop. A little job runs on the loop,
-        if syncs have been quick: the way to the thread would double its time.
+        """Runs `job`, fsyncs the WAL, and then runs `done` on the event loop.
+
+        With `is_inline`, all of this happens within the call if the thread is idle and recent
+        fsyncs were fast. Passing a small job to the thread would double its latency.
         """
         if is_inline and not self._under_way and self._now() >= self._thread_until:
             self._work_here(job, done)
@@ -64,7 +75,7 @@ class LogWriter:
             self._loop.call_soon(self._on_failure, error)
             return
         if missing is not None:
-            # The thread waits for room.
+            # Let the thread retry the fsync until there is disk space.
             self._under_way += 1
             self._jobs.put((_nothing, done))
             return
@@ -72,14 +83,16 @@ class LogWriter:
         done()
 
     def _judge(self, began: float) -> None:
-        """After a slow sync, unless it is a rare one, leaves the log to the thread for a while."""
+        """Disables inline writes for a while after a slow fsync, unless slow ones have
+        been rare.
+        """
         now = self._now()
         if now - began > _QUICK:
             since = min(now, max(self._thread_until, now - _CREDIT))
             self._thread_until = since + _PATIENCE * (now - began)
 
     def close(self) -> None:
-        """Waits for the jobs that were submitted, and ends the thread."""
+        """Blocks until the submitted jobs are done and the thread has exited."""
         self._jobs.put(None)
         self._worker.join()
 
@@ -118,7 +131,9 @@ class LogWriter:
                 done = []
 
     def _sync(self) -> NoRoomError | None:
-        """Syncs the log. Returns the error when there is no room on the disk: try again later."""
+        """Fsyncs the WAL. If the disk is full, returns the error so that the caller can retry
+        later.
+        """
         try:
             self._wal.sync()
         except NoRoomError as error:
@@ -126,7 +141,9 @@ class LogWriter:
         return None
 
     def _take(self, no_room: bool) -> list[tuple[Job, Callable[[], None]] | None]:
-        """Waits for jobs; with `no_room` only for `_RETRY` seconds, for there may be room again."""
+        """Waits for jobs and returns them. While the disk is full, gives up after
+        `_DISK_FULL_RETRY_S`.
+        """
         try:
             work = [self._jobs.get(timeout=_RETRY if no_room else None)]
         except Empty:
@@ -148,18 +165,19 @@ def _nothing(_: Wal) -> None:
 
 
 _MOST_AT_ONCE = 64
+"""The maximum number of further queued jobs that share an fsync with the first one."""
 _RETRY = 0.5
-"""Seconds between two looks for room on the disk."""
+"""The interval between fsync attempts while the disk is full."""
 
 _QUICK = 0.001
-"""Seconds: a sync that takes less is quick."""
+"""An fsync that takes longer than this counts as slow."""
 
 _PATIENCE = 50
-"""After a slow sync the thread has the log for so many times the sync's duration: slow syncs take
-at most a fiftieth of the loop's time.
+"""A slow fsync disables inline writes for this multiple of its duration. So slow fsyncs take at
+most 2% of the event loop's time.
 """
 
 _CREDIT = 1.0
-"""Most credit, in seconds without a slow sync, which costs its time `_PATIENCE` times. Without
-credit, the syncs move to the thread.
+"""The maximum credit earned by time without a slow fsync. The penalty for a slow one is paid from
+this credit first, so a rare slow fsync does not disable inline writes.
 """

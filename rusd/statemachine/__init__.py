@@ -1,1 +1,4 @@
-"""The state that the log decides, the same on every member: no asyncio, no decision by a clock."""
+"""The replicated state machine, which is identical on every member that has applied the same log.
+
+It does not use asyncio, and no clock influences the replicated state.
+"""

@@ -1,4 +1,4 @@
-"""Alarms: conditions of a member that the whole cluster knows about and acts on."""
+"""The cluster's replicated NOSPACE and CORRUPT alarms, as in etcd's `v3alarm`."""
 
 from collections.abc import Collection
 from typing import Final
@@ -17,37 +17,39 @@ _KINDS: Final = (NOSPACE, CORRUPT)
 
 
 class AlarmError(Exception):
-    """A request that an alarm forbids."""
+    """A request was rejected because an alarm is active."""
 
 
 class NoSpaceError(AlarmError):
-    """A member's quota is used up: requests that add data are refused, those that free it pass."""
+    """The NOSPACE alarm is active: requests that add data are rejected, and deletions
+    still work.
+    """
 
 
 class DiskFullError(NoSpaceError):
-    """This member's disk has no room for the log: it refuses requests that need a log entry."""
+    """This member's WAL disk is full, so it rejects every request that needs a log entry."""
 
 
 class CorruptError(AlarmError):
-    """Members' data differ: requests that change keys or leases are refused."""
+    """The CORRUPT alarm is active: requests that change keys or leases are rejected."""
 
 
 Raised = tuple[int, AlarmType]
-"""A raised alarm: the member that it concerns, and its kind."""
+"""An active alarm: the ID of the affected member, and the alarm type."""
 
 
 class Alarms:
-    """The raised alarms, oldest first."""
+    """The cluster's active alarms, oldest first."""
 
     ROW: Final = b"alarms"
 
     def __init__(self, row: bytes | None) -> None:
         self.refusal: type[AlarmError] | None = None
-        """The error for requests that an alarm forbids; None while no alarm forbids any."""
+        """The error for requests that an active alarm forbids; None if no alarm is active."""
         self.reload(row)
 
     def reload(self, row: bytes | None) -> None:
-        """Replaces the alarms, in place, with those of a state table's row: after a snapshot."""
+        """Replaces the alarms with those in a state table row, for example after a snapshot."""
         stored = AlarmResponse.FromString(row or b"")
         self._raised = [(alarm.memberID, alarm.alarm) for alarm in stored.alarms]
         self._decide()
@@ -59,17 +61,22 @@ class Alarms:
         return len(self._raised)
 
     def listing(self, alarm: int = NONE, local: Collection[Raised] = ()) -> bytes:
-        """Body of an AlarmResponse with the alarms of a kind, or all, and the `local` ones."""
+        """Returns a serialized AlarmResponse with the alarms of one type, or of all types for NONE.
+
+        `local` adds alarms that only this member knows of.
+        """
         return self._response(
             [raised for raised in self.raised(local) if alarm in (NONE, raised[1])]
         ).SerializeToString()
 
     def row(self) -> bytes:
-        """The alarms as the state table stores them."""
+        """Returns the value of the state table row that stores the alarms."""
         return self._response(self._raised).SerializeToString()
 
     def apply(self, request: AlarmRequest) -> bytes:
-        """Raises or clears an alarm. Returns the body of an AlarmResponse."""
+        """Activates or deactivates an alarm. Returns a serialized AlarmResponse without its
+        header.
+        """
         alarm = (request.memberID, request.alarm)
         raised = alarm in self._raised
         if request.action == AlarmRequest.ACTIVATE and request.alarm in _KINDS:
@@ -83,14 +90,16 @@ class Alarms:
         return self._response([alarm]).SerializeToString()
 
     def texts(self, local: Collection[Raised] = ()) -> list[str]:
-        """The alarms as etcd shows them among a member's errors; `local` as in `listing`."""
+        """Returns the replicated and `local` alarms as etcd formats them in
+        `StatusResponse.errors`.
+        """
         return [
             (f"memberID:{member} " if member else "") + f"alarm:{AlarmType.Name(kind)} "
             for member, kind in self.raised(local)
         ]
 
     def raised(self, local: Collection[Raised] = ()) -> list[Raised]:
-        """The raised alarms; `local` as in `listing`."""
+        """Returns the replicated alarms, followed by those in `local` that are not among them."""
         return [*self._raised, *(each for each in local if each not in self._raised)]
 
     def _decide(self) -> None:

@@ -1,13 +1,12 @@
-"""Applies log entries to the keyspace, the leases and the membership.
+"""Applies log entries to the keyspace, the leases, the auth store and the membership.
 
-Deterministic: the state depends on the log alone, so every member that applies the same entries has
-the same state. No clock and no randomness decides anything here.
+Applying is deterministic: the state depends on the log alone, never on a clock or on randomness. So
+all members that apply the same entries have the same state.
 
-A request that fails because of a defect in rusd must not stop the member: all members would stop,
-and again at each start. Instead every member undoes the request's changes and applies the entry's
-other requests as if the failed one had not been there; the caller gets an error. An error that only
-this member can meet (no memory, a failing disk, damaged tables) does stop the member: it applies
-the entry again after its restart.
+A request that hits a bug in rusd must not stop the member, because it would stop every member, and
+again at each restart. Instead, every member undoes that request and applies the rest of the entry
+without it, and the caller gets an error. An error that may be local to this member (out of memory,
+a failing disk, a corrupt backend) does stop it. It applies the entry again after a restart.
 """
 
 from collections.abc import Callable, Iterable
@@ -59,49 +58,55 @@ from rusd.statemachine.membership import MemberChange, Membership, MembershipErr
 from rusd.statemachine.revision_authors import Writers
 
 REFUSALS: Final = (KeyspaceError, LeaseError, AlarmError, AuthError)
-"""Errors that a request may raise when it is applied: only that request fails."""
+"""The expected errors of applying a request. Only that request fails."""
 
 
 class DefectError(Exception):
-    """A request failed because of a defect in rusd, and changed nothing."""
+    """A request failed because of a bug in rusd, and changed nothing."""
 
 
 ErrorT = TypeVar("ErrorT", bound=Exception)
 
 
 def without_frames(error: ErrorT) -> ErrorT:
-    """Removes traceback and context from an error that will be kept. The traceback's frames hold
-    the whole entry and the list with the error in it: only the garbage collector would free such a
-    cycle.
+    """Strips the traceback and context from an error that will be stored, and returns it.
+
+    The traceback's frames reference the whole entry and the list that holds the error. Only the
+    garbage collector could free that cycle.
     """
     error.__context__ = error.__cause__ = None
     return error.with_traceback(None)
 
 
 class Work:
-    """An entry that is being applied, and the results of its requests so far."""
+    """An entry that is being applied, with the results of its requests so far."""
 
     __slots__ = ("data", "done", "failures", "position", "requests", "results", "term")
 
     def __init__(
         self, term: int, position: int, requests: list[EntryRequest], data: bytes, done: int = 0
     ) -> None:
-        """`done` requests are in the tables already: the member stopped within the entry."""
+        """`position` is the entry's log index. The first `done` requests are already in the
+        backend, because the member stopped in the middle of the entry.
+        """
         self.term, self.position, self.requests, self.done = term, position, requests, done
         self.data = data
         """The entry's data, for the journal's checksum."""
         self.results: list[tuple[Any, int, int, bytes]] = []
-        """Caller, tag, revision for the answer's header, and the answer's body."""
+        """For each successful request: the caller, the tag, the header's revision and the response
+        body.
+        """
         self.failures: list[tuple[Any, int, Exception]] = []
+        """For each failed request: the caller, the tag and the error."""
 
 
 def parse_put(message: bytes) -> PutRequest | PlainPut:
-    """Parses a put, on all members with the same code. Raises DecodeError."""
+    """Parses a PutRequest, by the same code on every member. Raises DecodeError."""
     return plain_put(message) or PutRequest.FromString(message)
 
 
 def parse_txn(message: bytes) -> Txn:
-    """The same for a transaction."""
+    """Parses a TxnRequest, by the same code on every member. Raises DecodeError."""
     return known_txn(message) or Plan(TxnRequest.FromString(message))
 
 
@@ -122,16 +127,18 @@ PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
     Kind.ARCHIVE: Update.decode,
     **apply_auth.PARSE,
 }
+"""The parser for the message of each request kind."""
 
 
 Handler = Callable[[Any], Result]
+"""Applies a parsed request. Returns the revision for the response header, and the response body."""
 
 OnDefect = Callable[[Exception, int, bytes], None]
-"""Called with an error, and the kind and message of the request that met it."""
+"""Called with an internal error, and the kind and message of the request that caused it."""
 
 
 class Applier:
-    """One member's state machine: applies entries to keys, leases, members, alarms and users."""
+    """A member's state machine: applies entries to keys, leases, membership, alarms and users."""
 
     def __init__(
         self, keyspace: Keyspace, lessor: Lessor, membership: Membership, on_defect: OnDefect
@@ -149,13 +156,15 @@ class Applier:
         self.writers = Writers(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
         self.commits = Histogram(DISK_SECONDS)
-        """Seconds that handing an entry's changes to the tables took."""
+        """Seconds taken to write each entry's changes to the backend."""
         self.caller: Identity | None = None
-        """Identity behind the requests that follow, as the entry says; None is anonymous."""
+        """The identity of the requests being applied, as recorded in the entry. None is
+        anonymous.
+        """
         self.defects = 0
-        """Requests that failed with a DefectError."""
+        """The number of requests that failed with an InternalError."""
         self.on_compact: list[Callable[[], None]] = []
-        """Called after each compaction: the tables have something to sweep."""
+        """Called after each compaction request, to start the physical compaction."""
         self.handlers: dict[int, Handler] = {
             Kind.PUT: partial(txn.put, keyspace),
             Kind.DELETE_RANGE: partial(incremental_txn.delete_range, keyspace),
@@ -180,8 +189,9 @@ class Applier:
         self._guard()
 
     def take(self, keyspace: Keyspace, lessor: Lessor) -> None:
-        """Takes over the content of a snapshot, a keyspace and its leases, in place. Afterwards
-        `keyspace` has the content that this member had before.
+        """Replaces the state in place with a snapshot's keyspace and leases.
+
+        Afterwards, `keyspace` holds this member's previous state.
         """
         self.keyspace.exchange(keyspace)
         self.lessor.take(lessor)
@@ -191,7 +201,7 @@ class Applier:
         self._announce()
 
     def _reload(self) -> None:
-        """Reads everything but keys and leases from the state table again."""
+        """Reloads everything except keys and leases from the state table."""
         state = self.keyspace.tables.state
         self.membership.reload(state)
         self.authority.store.reload(state)
@@ -202,27 +212,31 @@ class Applier:
         self._guard()
 
     def replay(self, term: int, position: int, data: bytes) -> None:
-        """Applies an entry whose callers are gone, after a restart for example."""
+        """Applies the entry at log index `position` and discards its results, for example in
+        recovery.
+        """
         work = self.work(term, position, data)
         for _ in self.apply(work):
             pass
 
     def work(self, term: int, position: int, data: bytes) -> Work:
-        """The work of an entry that another member proposed, or this one before a restart."""
+        """Decodes an entry that another member proposed, or that this one proposed before a
+        restart.
+        """
         requests = [
             EntryRequest(kind, message, PARSE[kind](message)) for kind, message in decode(data)
         ]
         return Work(term, position, requests, data, self.keyspace.log_extent.requests)
 
     def apply(self, work: Work) -> Steps[None]:
-        """Applies an entry. Yields only during a request that takes long, which is rare."""
+        """Applies an entry. This generator yields only during a large request, which is rare."""
         requests = work.requests
         if work.done:
             self._identify(requests[: work.done])
         while (long := self._carry_out(work)) is not None:
             number = work.done
-            # With the earlier requests written, the long one can read the tables, and be undone
-            # alone.
+            # Write the earlier requests first, so that the large one can read the backend and can
+            # be undone on its own.
             self._write(work.position, number)
             caller, tag = requests[number].caller, requests[number].tag
             try:
@@ -242,7 +256,9 @@ class Applier:
         self.finish(work.term, work.position, work.data)
 
     def _carry_out(self, work: Work) -> Steps[Result] | None:
-        """Returns the steps of a request that takes long, or None at the end of the entry."""
+        """Applies requests until the entry ends or one is large. Returns that one's steps,
+        or None.
+        """
         handlers, results, failures = self.handlers, work.results, work.failures
         number = work.done - 1
         for request in islice(work.requests, work.done, None):
@@ -263,7 +279,11 @@ class Applier:
         return None
 
     def _undo(self, work: Work, number: int, error: Exception) -> Exception:
-        """Undoes a failed request, and returns its error; raises what only this member has met."""
+        """Undoes a failed request and returns the error for its caller. Re-raises a local error.
+
+        Undoing discards all unwritten changes, so the earlier requests of the entry are applied
+        again.
+        """
         if _is_local(error):
             raise error
         requests = work.requests
@@ -276,9 +296,9 @@ class Applier:
         for request in requests[done:number]:
             with suppress(*REFUSALS):
                 self.handlers[request.kind](request.parsed)
-        # The requests after a failed IDENTITY are its user's, not those of the user before.
+        # The requests after a failed IDENTITY still belong to its user, not to the previous one.
         self._identify(requests[number : number + 1])
-        # Written now, so that the entry's next failure does not carry out these requests again.
+        # Write now, so that another failure in this entry does not apply these requests again.
         self._write(work.position, number + 1)
         if isinstance(error, AnswerTooLargeError):
             return without_frames(error)
@@ -290,7 +310,9 @@ class Applier:
         self.on_defect(error, kind, message)
 
     def _identify(self, requests: Iterable[EntryRequest]) -> None:
-        """Sets `caller` from the IDENTITY requests among those that are not carried out again."""
+        """Sets `current_identity` from the IDENTITY records among requests that are being
+        skipped.
+        """
         for request in requests:
             if request.kind == Kind.IDENTITY:
                 self.caller = request.parsed
@@ -300,13 +322,15 @@ class Applier:
         self.keyspace.write()
 
     def at(self, position: int, requests: int) -> None:
-        """Notes that all before `position` is applied, and `requests` requests of that entry."""
+        """Records that all entries before `position` are applied, and `requests` requests of that
+        entry.
+        """
         self.keyspace.content.log_extent = LogExtent(
             self.keyspace.log_extent.term, position - 1, requests
         )
 
     def finish(self, term: int, position: int, data: bytes = b"") -> None:
-        """Notes that the entry is applied, and hands everything to the tables."""
+        """Records the entry at `position` as applied, and writes all its changes to the backend."""
         journal = self.keyspace.journal
         if journal is not None:
             batch = self.keyspace.content.unwritten.batch
@@ -320,7 +344,7 @@ class Applier:
             self._announce()
 
     def _announce(self) -> None:
-        """Tells this member's services that users or rights have changed."""
+        """Notifies this member's services that users or permissions have changed."""
         try:
             self.rights.store.announce()
         except Exception as error:
@@ -399,7 +423,9 @@ class Applier:
         return self.keyspace.revision, raised
 
     def _downgrade(self, info: DowngradeInfo) -> Result:
-        """Only members of 0.1.0 propose it. It has no meaning here, but all tables stay equal."""
+        """Stores a downgrade request from rusd 0.1.0. It has no effect, but keeps all backends
+        identical.
+        """
         self.keyspace.set_state(b"downgrade", info.SerializeToString(deterministic=True))
         return self.keyspace.revision, b""
 
@@ -421,9 +447,11 @@ class Applier:
         return result
 
     def _with_checks(self) -> dict[int, Handler]:
-        """Handlers that check the caller's rights first, and one that notes who writes. A member's
-        own compactions and alarms pass. The other kinds need no right: logins, and requests that
-        only members propose.
+        """Returns the handlers used while auth is enabled, which check permissions and record
+        authors.
+
+        A member's own compactions and alarms are allowed. Logins, and requests that only members
+        propose, need no permission.
         """
         rights = self.rights
 
@@ -454,6 +482,8 @@ class Applier:
         return {Kind.IDENTITY: self._noted_identity, **checked}
 
     def _after(self, check: Callable[[Identity | None, Any], None], handle: Handler) -> Handler:
+        """Wraps `handle` so that `check` runs first, with the current identity."""
+
         def checked(request: Any) -> Result:
             check(self.caller, request)
             return handle(request)
@@ -461,12 +491,14 @@ class Applier:
         return checked
 
     def _guard(self) -> None:
-        """Chooses the handlers: with a check of rights while auth is on, and a refusal for each
-        request that an alarm forbids. Without auth and alarms, no request pays for a check. Every
-        member refuses the same requests.
+        """Selects the request handlers for the current auth and alarm state.
 
-        As in etcd since 3.6, a forbidden request gets the alarm's error even when its caller lacks
-        the right; all other requests keep their check.
+        While auth is enabled they check permissions, and while an alarm is active they reject the
+        requests that it forbids. Otherwise no request pays for a check. All members reject the same
+        requests.
+
+        As in etcd since 3.6, a forbidden request gets the alarm's error even if its caller lacks
+        permission. All other requests keep their permission check.
         """
         self.handlers.update(self._unguarded)
         if self.rights.store.enabled:
@@ -487,7 +519,9 @@ class Applier:
             self.handlers[Kind.TXN] = lambda plan: refuse(plan) if plan.puts else allowed(plan)
 
     def change_members(self, change: MemberChange) -> MembershipError | DefectError | None:
-        """Returns the error when the members do not allow the change, or for a defect."""
+        """Applies a membership change. Returns the error if it is invalid or hits a bug; otherwise
+        None.
+        """
         try:
             self._store(self.membership.apply(change))
         except MembershipError as refusal:
@@ -502,7 +536,7 @@ class Applier:
         return None
 
     def set_conf_state(self, conf_state: ConfState) -> None:
-        """Notes the configuration that Raft has now."""
+        """Stores the current Raft configuration."""
         self._store(self.membership.set_conf_state(conf_state))
 
     def _store(self, rows: Rows) -> None:
@@ -515,7 +549,7 @@ class Applier:
 
 
 def _is_local(error: Exception) -> bool:
-    """Whether an error may be this member's alone. RocksDB's are plain Exceptions."""
+    """Returns whether an error may be specific to this member. RocksDB raises plain Exceptions."""
     return isinstance(error, (MemoryError, OSError, DamagedTableError)) or type(error) is Exception
 
 
@@ -528,7 +562,7 @@ _CHANGES: Final = (
     Kind.LEASE_REVOKE,
     Kind.LEASE_EXPIRE,
 )
-"""Requests that change keys or leases."""
+"""The requests that change keys or leases, which the CORRUPT alarm forbids."""
 
 _KEYS_ALONE: Final = frozenset((*_CHANGES, Kind.LEASE_CHECKPOINT, Kind.IDENTITY))
-"""Requests that change nothing but keys and leases."""
+"""The requests that change nothing other than keys and leases."""

@@ -1,4 +1,6 @@
-"""Applies the log's requests about users, roles and logins, whose rights `Applier` has checked."""
+"""Applies the log's user, role and login requests, after `Applier` has checked their
+permissions.
+"""
 
 from collections.abc import Callable
 from hashlib import sha256
@@ -27,18 +29,19 @@ PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
     Kind.ROLE_GRANT_PERMISSION: rpc_pb2.AuthRoleGrantPermissionRequest.FromString,
     Kind.ROLE_REVOKE_PERMISSION: rpc_pb2.AuthRoleRevokePermissionRequest.FromString,
 }
+"""The parser for the message of each kind of auth request."""
 
 ADMIN_KINDS: Final = frozenset(PARSE) - {Kind.AUTHENTICATE}
-"""Requests that only root may make while auth is on."""
+"""The requests that require the root role while auth is enabled."""
 
 
 class Authority:
-    """The auth store of a member, and the tokens that it knows."""
+    """Applies auth requests to this member's auth store and token provider."""
 
     def __init__(self, store: AuthStore, keyspace: Keyspace) -> None:
         self.store = store
         self.tokens: Tokens = NoTokens()
-        """Knows no token until `activate_tokens`."""
+        """The token provider. It accepts no token until `activate_tokens` is called."""
         self._keyspace = keyspace
         self.handlers: dict[int, Callable[[Any], Result]] = {
             Kind.AUTH_ENABLE: self._enable,
@@ -71,7 +74,9 @@ class Authority:
         return self._store(self.store.disable())
 
     def _authenticate(self, login: Login) -> Result:
-        """Answers without the token's secret letters, which the member that was called adds."""
+        """Registers a login. The response lacks the token's secret part, which the serving member
+        adds.
+        """
         if not self.store.enabled:
             raise AuthNotEnabledError
         user = self.store.find(login.user)
@@ -120,6 +125,7 @@ class Authority:
         return self._store(rows)
 
     def _store(self, rows: Rows) -> Result:
+        """Writes changed auth rows to the state table, and returns an empty response."""
         for name, row in rows:
             self._keyspace.set_state(name, row)
         return self._keyspace.revision, b""

@@ -1,4 +1,4 @@
-"""The archive's replicated state: the cluster's settings, and the timeline that it writes.
+"""The replicated state of the backup archive: its settings and its current timeline.
 
 The values are opaque here; `protos/archive.proto` defines them.
 """
@@ -17,7 +17,7 @@ _ROWS: Final = (SETTINGS_ROW, TIMELINE_ROW)
 
 
 class Update(NamedTuple):
-    """A compare-and-swap on one of the rows. An empty value stands for an absent row."""
+    """A compare-and-swap on an archive state row. An empty value stands for an absent row."""
 
     name: bytes
     expected: bytes
@@ -30,20 +30,24 @@ class Update(NamedTuple):
 
     @classmethod
     def decode(cls, message: bytes) -> "Update":
-        """Reverses `encode`."""
+        """Parses the message of an ARCHIVE request."""
         end = 5 + int.from_bytes(message[1:5], "big")
         return cls(_ROWS[message[0]], message[5:end], message[end:])
 
 
 class ArchiveRows:
-    """Holds both rows, and keeps the keyspace's journal on while there are settings."""
+    """Holds the archive's state rows, and keeps the keyspace's journal enabled while settings
+    exist.
+    """
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self.values: dict[bytes, bytes] = {}
-        """By row name; empty for an absent row."""
+        """The value of each row by name; empty for an absent row."""
         self.on_change: list[Callable[[], None]] = []
-        """Called while an entry is applied, so they must not fail or change the state."""
+        """Called while an entry is being applied, so a callback must not raise or change
+        the state.
+        """
         self.reload()
 
     def reload(self) -> None:

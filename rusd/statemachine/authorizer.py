@@ -1,6 +1,4 @@
-"""Checks the rights that a request needs, while auth is on: to keys, to all keys attached to a
-lease, or root's.
-"""
+"""Checks a request's permissions while auth is enabled: on keys, on a lease's keys, or as root."""
 
 from collections.abc import Generator, Iterable
 from typing import Final, Protocol
@@ -13,16 +11,18 @@ from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.statemachine.lessor import Lease, Lessor
 
 _SLICE: Final = 2000
-"""Keys checked in a slice: about two milliseconds."""
+"""The number of keys checked in one step, which takes about 2 ms."""
 
 _MOST_WRITABLE: Final = 10_000
-"""Most pairs of a lease and a user for which the right to write all keys is remembered."""
+"""The maximum number of (lease, user) pairs whose successful write check is cached."""
 
 READ, WRITE = Access.READ, Access.WRITE
 
 
 class Span(Protocol):
-    """A message with a range: RangeRequest, DeleteRangeRequest, Compare, WatchCreateRequest."""
+    """A message with a key range: RangeRequest, DeleteRangeRequest, Compare or
+    WatchCreateRequest.
+    """
 
     @property
     def key(self) -> bytes: ...
@@ -31,16 +31,20 @@ class Span(Protocol):
 
 
 class Rights:
-    """Checks requests against the users and roles that are applied here. Raises AuthError."""
+    """Checks requests against the applied users and roles. Each check raises AuthError on failure.
+
+    An identity of None is an anonymous caller.
+    """
 
     def __init__(self, store: AuthStore, lessor: Lessor) -> None:
         self.store, self._lessor = store, lessor
         self._writable: dict[tuple[int, int, str], _Writable] = {}
-        """By lease, position of its grant, and user."""
+        """Cached checks, keyed by lease ID, the log index of its grant, and user name."""
 
     def user(self, identity: Identity | None) -> None:
-        """Any user may ask, but no anonymous caller. As in etcd, a token from an older auth
-        revision is accepted, but the user must still exist.
+        """Requires an authenticated user.
+
+        As in etcd, a token from an older auth revision is accepted, but its user must still exist.
         """
         if identity is None:
             raise UserEmptyError
@@ -48,31 +52,41 @@ class Rights:
             raise PermissionDeniedError
 
     def admin(self, identity: Identity | None) -> None:
-        """Only a user with the role root may ask."""
+        """Requires a user with the root role."""
         self.store.check_admin(identity)
 
     def range(self, identity: Identity | None, request: Span) -> None:
-        """Reading a range needs the right to the whole of it."""
+        """Requires read permission on the whole key range."""
         self.store.check(identity, READ, request.key, request.range_end)
 
     def put(self, identity: Identity | None, request: PutRequest | PlainPut) -> None:
+        """Requires write permission on the key and on its lease's keys, and read permission for
+        `prev_kv`.
+        """
         if isinstance(request, PlainPut):
             self.store.check(identity, WRITE, request.key, b"")
         else:
             self._have(identity, needs_of(PUT, request))
 
     def delete_range(self, identity: Identity | None, request: DeleteRangeRequest) -> None:
+        """Requires write permission on the range, and read permission if `prev_kv` is set."""
         self._have(identity, needs_of(DELETE_RANGE, request))
 
     def txn(self, identity: Identity | None, request: Txn) -> None:
-        """An empty transaction needs no permission, but, as in etcd, a token of this revision."""
+        """Requires the permissions for every comparison and operation of a transaction.
+
+        As in etcd, an empty transaction needs no permission, but its token must have the current
+        auth revision.
+        """
         needs = request.needs()
         if not needs and identity is not None and identity.revision < self.store.revision:
             raise AuthOldRevisionError
         self._have(identity, needs)
 
     def _have(self, identity: Identity | None, needs: list[Need]) -> None:
-        """Who attaches a key to a lease must have the right to write all keys of that lease."""
+        """Checks each required permission. Attaching a key to a lease requires write permission on
+        all of that lease's keys.
+        """
         check = self.store.check
         for writes, key, end, lease in needs:
             check(identity, WRITE if writes else READ, key, end)
@@ -80,14 +94,17 @@ class Rights:
                 self._attach(identity, lease, key)
 
     def forget(self) -> None:
-        """Drops all remembered checks: the leases may be others now, as after a snapshot."""
+        """Drops all cached checks, because the leases may have been replaced, for example by a
+        snapshot.
+        """
         self._writable.clear()
 
     # Leases.
 
     def lease(self, identity: Identity | None, lease: int) -> None:
-        """To revoke a lease or keep it alive needs the right to write all of its keys. As in etcd,
-        root may do everything with leases, also with an older token.
+        """Requires write permission on all of a lease's keys, in order to revoke or renew it.
+
+        As in etcd, root may do anything with leases, even with a token from an older auth revision.
         """
         self.user(identity)
         if lease in self._lessor and not self.store.is_root(identity):
@@ -96,7 +113,12 @@ class Rights:
     def shown(
         self, identity: Identity | None, keys: Iterable[Iterable[bytes]]
     ) -> Generator[None, None, None]:
-        """To see leases needs the right to read all of their `keys`. Works in slices."""
+        """Requires read permission on the keys of the leases to be listed, given as one iterable
+        per lease.
+
+        It is a generator that yields after every `_KEYS_PER_STEP` keys, and checks nothing unless
+        iterated.
+        """
         self.user(identity)
         if self.store.is_root(identity):
             return
@@ -111,7 +133,7 @@ class Rights:
                     yield
 
     def _attach(self, identity: Identity | None, lease: int, key: bytes) -> None:
-        """Checks that a key, which the user may write, may also be attached to the lease."""
+        """Checks that the user may attach `key`, which it may write, to the lease."""
         if lease in self._lessor:
             found = self._lessor.get(lease)
             known = self._write_all(identity, found)
@@ -119,13 +141,14 @@ class Rights:
                 known.coming.add(key)
 
     def _write_all(self, identity: Identity | None, lease: Lease) -> "_Writable":
-        """Checks all keys of a lease, and remembers the success: otherwise each key that is added
-        to a lease of very many would cost a check of them all.
+        """Requires write permission on all of a lease's keys, and caches a success.
+
+        Without the cache, every key added to a large lease would cost a check of all its keys.
         """
         name = (lease.id, lease.granted, identity.user if identity is not None else "")
         known = self._writable.get(name)
         revision = self.store.revision
-        # The remembered check was made for the present revision, and does not cover older tokens.
+        # The cached check is valid for the current auth revision only, not for older tokens.
         is_old = identity is None or identity.revision < revision
         if known is None or is_old or not known.holds(lease, revision):
             check = self.store.check
@@ -138,18 +161,21 @@ class Rights:
 
 
 class _Writable:
-    """The remembered fact that one user may write all keys of a lease."""
+    """A cached result: one user may write all keys of one lease."""
 
     __slots__ = ("attached", "coming", "revision")
 
     def __init__(self, revision: int, attached: int) -> None:
         self.revision, self.attached = revision, attached
         self.coming: set[bytes] = set()
-        """Keys that the user may write, and that the user's later requests attach. Some of these
-        requests may have failed, and other users may have attached other keys meanwhile."""
+        """Keys that the user may write and has since requested to attach. Some of those requests
+        may have failed, and other users may have attached other keys in the meantime.
+        """
 
     def holds(self, lease: Lease, revision: int) -> bool:
-        """Whether the fact still holds: no key was attached since, or exactly those in `coming`."""
+        """Returns whether the result is still valid: no key was attached since, or only
+        `pending_keys`.
+        """
         if self.revision != revision:
             return False
         if self.attached + len(self.coming) != lease.attached or not self.coming <= lease.keys:

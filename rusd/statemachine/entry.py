@@ -1,4 +1,4 @@
-"""The format of a log entry: the requests of one batch, as the clients sent them."""
+"""The format of a log entry's data: one batch of requests, each as the client sent it."""
 
 import struct
 from collections.abc import Iterator
@@ -14,14 +14,14 @@ _REVISION: Final = struct.Struct("<Q")
 _OF_NOBODY, _OF_MEMBER, _OF_USER = b"\x00", b"\x01", b"\x02"
 
 MEMBER: Final = Identity("", -1)
-"""The identity of a member's own requests, such as automatic compactions. No user has this name."""
+"""The identity of a member's own requests, such as automatic compactions. No user has its name."""
 
 
 class Kind(IntEnum):
-    """Kinds of requests in the log. The numbers are on disk: they never change."""
+    """The type of a request in a log entry. The values are stored, so they must never change."""
 
     BATCH = 0
-    """Not a request: begins an entry, with the member that made the batch and its number for it."""
+    """Not a request: the entry's header, with the proposing member's ID and its sequence number."""
     PUT = 1
     DELETE_RANGE = 2
     TXN = 3
@@ -31,15 +31,15 @@ class Kind(IntEnum):
     LEASE_CHECKPOINT = 7
     ALARM = 8
     MEMBER = 9
-    """A member's name and client URLs from now on (etcdserverpb.Member)."""
+    """Publishes a member's name and client URLs (etcdserverpb.Member)."""
     LEASE_EXPIRE = 10
-    """Revokes a lease that has run out (rusd.statemachine.lessor.Expiry)."""
+    """Revokes an expired lease (`rusd.statemachine.lessor.LeaseExpireRequest`)."""
     AUTH_ENABLE = 11
     AUTH_DISABLE = 12
     AUTHENTICATE = 13
-    """Makes a token known (rusd.auth.simple_tokens.Login)."""
+    """Registers a token on every member (`rusd.auth.simple_tokens.Login`)."""
     USER_ADD = 14
-    """Carries the password's hash only, as does USER_CHANGE_PASSWORD."""
+    """Carries only the password's hash, as does USER_CHANGE_PASSWORD."""
     USER_DELETE = 15
     USER_CHANGE_PASSWORD = 16
     USER_GRANT_ROLE = 17
@@ -49,14 +49,15 @@ class Kind(IntEnum):
     ROLE_GRANT_PERMISSION = 21
     ROLE_REVOKE_PERMISSION = 22
     IDENTITY = 23
-    """Not a request: the identity behind the requests that follow in the entry, up to the next
-    IDENTITY. An entry begins with one if auth was on at the member that made it."""
+    """Not a request: the identity of the requests that follow, up to the next IDENTITY. An entry
+    starts with one if auth was enabled on the proposing member.
+    """
     DOWNGRADE = 24
-    """A downgrade of etcd's kind (etcdserverpb.DowngradeInfo), which only 0.1.0 proposes."""
+    """An etcd-style downgrade (etcdserverpb.DowngradeInfo). Only rusd 0.1.0 proposes it."""
     LEVEL = 25
-    """Raises the cluster's feature level to the number in the one byte of its message."""
+    """Raises the cluster's feature level to the number in its one-byte message."""
     ARCHIVE = 26
-    """Changes the archive's settings or its timeline (`rusd.statemachine.archive.Update`)."""
+    """Changes the archive's settings or timeline (`rusd.statemachine.archive.ArchiveUpdate`)."""
 
 
 class EntryRequest:
@@ -98,7 +99,9 @@ def encode(requests: list[EntryRequest], origin: int, sequence: int) -> bytes:
 
 
 def batch_of(data: bytes) -> tuple[int, int]:
-    """The member that made an entry's batch, and its number for it; (0, 0) without a batch."""
+    """Returns the proposing member's ID and sequence number from entry data; (0, 0) without a
+    header.
+    """
     if len(data) < _BATCH.size or data[0] != Kind.BATCH:
         return 0, 0
     _, _, origin, sequence = _BATCH.unpack_from(data)
@@ -106,7 +109,9 @@ def batch_of(data: bytes) -> tuple[int, int]:
 
 
 def decode(data: bytes) -> Iterator[tuple[int, bytes]]:
-    """The requests in entry data. Raises ValueError when the data is cut short."""
+    """Yields the kind and message of each request in entry data. Raises ValueError if it is
+    truncated.
+    """
     position = 0
     while position < len(data):
         start = position + _REQUEST.size
@@ -119,7 +124,7 @@ def decode(data: bytes) -> Iterator[tuple[int, bytes]]:
 
 
 def encode_identity(identity: Identity | None) -> bytes:
-    """Message of an IDENTITY request. None is the anonymous caller."""
+    """Returns the message of an IDENTITY request. None is the anonymous caller."""
     if identity is None:
         return _OF_NOBODY
     if identity is MEMBER:
@@ -128,7 +133,9 @@ def encode_identity(identity: Identity | None) -> bytes:
 
 
 def decode_identity(message: bytes) -> Identity | None:
-    """Reverses `encode_identity`. Returns the object `MEMBER` itself, for comparisons by `is`."""
+    """Parses an IDENTITY message. It returns `MEMBER_IDENTITY` itself, so callers may compare with
+    `is`.
+    """
     if message == _OF_NOBODY:
         return None
     if message == _OF_MEMBER:

@@ -11,6 +11,7 @@ from rusd.mvcc.encoding import U64
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch, decode_epoch
 
 EPOCH_PREFIX: Final = b"epoch/"
+"""The prefix of an epoch's row name. The epoch's first log index follows it."""
 
 
 def epoch_row(epoch: Epoch) -> tuple[bytes, bytes]:

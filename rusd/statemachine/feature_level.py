@@ -1,4 +1,4 @@
-"""The cluster's feature level (`rusd.runtime.feature_levels`), as its replicated state has it."""
+"""The cluster's feature level (see `rusd.runtime.feature_levels`) in the replicated state."""
 
 from collections.abc import Callable
 from typing import Final
@@ -8,33 +8,38 @@ from rusd.statemachine.entry import Kind
 
 
 class Level:
-    """The level, and what it forbids."""
+    """The cluster's current feature level, and the request kinds that it does not allow yet."""
 
     ROW: Final = b"level"
-    """A cluster that rusd 0.1.0 has made has no such row until its level is raised."""
+    """The state row of the level. A cluster created by rusd 0.1.0 lacks it until its level is
+    raised.
+    """
 
     def __init__(self, row: bytes | None) -> None:
         self.on_change: list[Callable[[], None]] = []
         self.reload(row)
 
     def reload(self, row: bytes | None) -> None:
-        """Takes the level of a state table's row, in place: after a snapshot, for example."""
+        """Sets the level from the value of its state row, for example after a snapshot."""
         self.set(int.from_bytes(row or b"\x01", "big"))
 
     def set(self, number: int) -> None:
+        """Sets the level in memory and calls `on_change`. The caller stores the row."""
         self.number = number
         self.later_kinds = frozenset(
             Kind[name] for name in feature_levels.later_than(number, "entry")
         )
-        """Entries that must not be proposed yet."""
+        """The request kinds that need a higher level, and so must not be proposed yet."""
         for follow_up in self.on_change:
             follow_up()
 
     def has(self, name: str) -> bool:
-        """Whether a part of `rusd.runtime.feature_levels.SINCE` may be written."""
+        """Returns whether the feature `name`, a key of `feature_levels.SINCE`, is enabled at this
+        level.
+        """
         return feature_levels.SINCE[name] <= self.number
 
 
 def level_row(number: int) -> tuple[bytes, bytes]:
-    """Name and value of a level's row."""
+    """Returns the name and value of the state row for the level `number`."""
     return Level.ROW, bytes((number,))

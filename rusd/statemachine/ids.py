@@ -1,4 +1,4 @@
-"""Ids of members and clusters, computed as etcd computes them."""
+"""Computes member IDs and cluster IDs, compatibly with etcd."""
 
 import hashlib
 from collections.abc import Iterable
@@ -6,19 +6,22 @@ from enum import StrEnum
 
 
 class Origin(StrEnum):
-    """How a learner has come that nobody has to promote. Its id tells, so that all members know it,
-    also those of older releases: see `generated_id`.
+    """How a learner that is promoted automatically was added.
+
+    The origin is encoded in the learner's ID (see `generated_id`), so it reaches all members, even
+    through those of older versions.
     """
 
     REPLACES = "replaces"
-    """It takes the place of a voter that has lost its data."""
+    """The learner replaces a voter that has lost its data."""
     JOINS = "joins"
-    """It was started with --join."""
+    """The learner was started with --join."""
 
 
 def member_id(peer_urls: Iterable[str], cluster_token: str, added_at: int | None = None) -> int:
-    """Id of a member: a hash of its peer URLs and the cluster's token. For a member added to a
-    running cluster, the hash includes the time of adding, in seconds since the epoch.
+    """Returns a member ID: a hash of the peer URLs and the cluster token.
+
+    For a member added to a running cluster, the hash includes `added_at`, a Unix time in seconds.
     """
     text = "".join(sorted(peer_urls)) + cluster_token
     if added_at is not None:
@@ -45,6 +48,6 @@ def origin_of(id_: int, peer_urls: Iterable[str]) -> Origin | None:
 
 
 def cluster_id(member_ids: Iterable[int]) -> int:
-    """Id of a cluster: a hash of the ids of its first members."""
+    """Returns a cluster ID: a hash of the IDs of the initial members."""
     packed = b"".join(member.to_bytes(8, "big") for member in sorted(member_ids))
     return int.from_bytes(hashlib.sha1(packed).digest()[:8], "big")

@@ -1,11 +1,11 @@
-"""The leases of a cluster, as the log made them, and this member's clock for their expiry.
+"""The cluster's replicated leases, and this member's local expiry times for them.
 
 Grants, revocations, checkpoints and attached keys come from the log, and are the same on every
-member. The expiry of a lease is measured on this member's monotonic clock, and only leads to the
-proposal to revoke it. After a restart, a lease has at least the time left that its last
-checkpoint in the log says, which is never less than clients were told.
+member. Expiry is measured on this member's monotonic clock, and only causes a proposal to revoke
+the lease. After a restart, a lease has at least the remaining TTL of its last checkpoint in the
+log, which is never less than what clients were told.
 
-A lease that has run out cannot be renewed any more, since its revocation may be on its way.
+An expired lease cannot be renewed, because its revocation may already be in flight.
 """
 
 from collections.abc import Callable, Iterable, Iterator
@@ -21,73 +21,87 @@ _TTLS: Final = exponential(1, 2, 24)
 _ROW: Final = Struct(">qqQ")
 _EXPIRY: Final = Struct(">qQ")
 MAX_TTL: Final = 9_000_000_000
-"""Seconds; etcd's bound."""
+"""The maximum TTL of a lease in seconds, as in etcd."""
 MAX_OUTAGE_GRACE_S: Final = 2.0
-"""Longest time after an outage in which holders may still renew leases that ran out during it."""
+"""The maximum time after an outage in which leases that expired during it may still be renewed."""
 MAX_DEFERRAL_S: Final = 10.0
-"""Longest time by which outages, however many and however long, defer the expiry of a lease."""
+"""The maximum total time by which outages defer the expiry of a lease."""
 
 
 class LeaseError(Exception):
-    """A lease request that is refused; nothing has changed."""
+    """A lease request was rejected and changed nothing."""
 
 
 class LeaseExistsError(LeaseError):
-    """A grant of an id that a live lease has."""
+    """A lease with the requested ID already exists."""
 
 
 class NoSuchLeaseError(LeaseError):
-    """No live lease has the id."""
+    """No lease with this ID exists, or it has expired."""
 
 
 class Expiry(NamedTuple):
-    """A request to revoke a lease that has run out. A later lease with the same id stays."""
+    """A request to revoke an expired lease. It does not affect a later lease with the same ID."""
 
     lease: int
     granted: int
-    """Position of the log entry that granted it."""
+    """The log index of the entry that granted the lease."""
 
     def encode(self) -> bytes:
+        """Returns the message of a LEASE_EXPIRE request."""
         return _EXPIRY.pack(*self)
 
     @classmethod
     def decode(cls, message: bytes) -> "Expiry":
+        """Parses the message of a LEASE_EXPIRE request."""
         return cls._make(_EXPIRY.unpack(message))
 
 
 @dataclass(slots=True)
 class Lease:
+    """One lease: its replicated state, and this member's expiry time for it."""
+
     id: int
     ttl: int
-    """Seconds, as granted."""
+    """The granted TTL in seconds."""
     granted: int
-    """Position of the log entry that granted it."""
+    """The log index of the entry that granted the lease."""
     remaining: int
-    """Seconds left at the last checkpoint; `ttl` when it was never checkpointed or was renewed."""
+    """The remaining TTL in seconds at the last checkpoint; `ttl` without one, or after a
+    renewal.
+    """
     expires: float
-    """The time at which the lease runs out, on the lessor's clock."""
+    """When the lease expires, on the lessor's clock."""
     queued: float = 0.0
-    """When the lessor will look at the lease: the time in its row of `Lessor._queue`."""
+    """When the lessor next checks the lease: the time of its valid item in
+    `Lessor._expiry_heap`.
+    """
     reductions: int = 0
-    """Checkpoints below the full TTL that this member proposed and that are not applied yet."""
+    """The number of checkpoints below the full TTL that this member has proposed and not yet
+    applied.
+    """
     keys: set[bytes] = field(default_factory=set)
     attached: int = 0
-    """How often a key was added to `keys`."""
+    """The number of times that a key was added to `keys`."""
     inherited: int = 0
-    """`remaining` when this member became the leader; 0 if the lease was granted or renewed since.
+    """The value of `remaining_ttl` when this member became the leader; 0 if the lease was granted
+    or renewed since.
     """
     is_expired: bool = False
-    """Whether `Lessor.expired` has returned it in this term. Its revocation may be in the log, so
-    no outage that is noticed later may make it renewable again."""
+    """Whether `Lessor.collect_expired` has returned the lease in this term. Its revocation may be
+    in the log, so an outage that is noticed later must not make it renewable again.
+    """
 
     @property
     def logged_in_full(self) -> bool:
-        """Whether the log promises the full TTL, so that a renewal needs no entry."""
+        """Whether the log guarantees the full TTL, in which case a renewal needs no log entry."""
         return self.remaining == self.ttl and not self.reductions
 
 
 class Lessor:
-    """All leases. `now` is a monotonic clock in seconds."""
+    """Holds all leases and tracks their expiry, like etcd's lessor. `now` is a monotonic clock in
+    seconds.
+    """
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
@@ -95,16 +109,18 @@ class Lessor:
         """(start, end of the grace period) of each recent outage; see `defer_expiry`."""
         self._leases: dict[int, Lease] = {}
         self._undo: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
-        """For each change since `settle`, a function that takes it back, and its arguments."""
+        """For each change since `settle`, a function that reverts it and its arguments."""
         self._queue: list[tuple[float, int]] = []
-        """Heap of (time to look at the lease, lease). A renewal leaves it alone: the look finds the
-        new expiry, and queues the lease again. Only the row with the time `Lease.queued` counts.
+        """A heap of (check time, lease ID). A renewal does not update it: the check finds the new
+        expiry time and requeues the lease. An item is valid only if its time equals
+        `Lease.next_check_at`.
         """
         self.ttls = Histogram(_TTLS)
-        """TTLs, in seconds, of the leases that were granted."""
+        """The TTLs of the granted leases, in seconds."""
         self.renewed = self.revoked = self.expiries = 0
-        """Numbers of leases that were renewed, were revoked, and ran out. Leases that ran out are
-        revoked too."""
+        """Counters of renewed, revoked and expired leases. An expired lease also counts as
+        revoked.
+        """
 
     def __contains__(self, lease: int) -> bool:
         return lease in self._leases
@@ -116,10 +132,11 @@ class Lessor:
         return iter(self._leases.values())
 
     def ids(self) -> list[int]:
+        """Returns the IDs of all leases."""
         return list(self._leases)
 
     def get(self, lease: int) -> Lease:
-        """A live lease. Raises NoSuchLeaseError."""
+        """Returns the lease with this ID. Raises NoSuchLeaseError."""
         try:
             return self._leases[lease]
         except KeyError:
@@ -128,7 +145,10 @@ class Lessor:
     # Changes from the log.
 
     def grant(self, lease: int, ttl: int, position: int) -> None:
-        """Adds a lease of `ttl` seconds, at a position of the log. Raises LeaseExistsError."""
+        """Adds a lease of `ttl` seconds, granted by the entry at log index `position`.
+
+        Raises LeaseExistsError.
+        """
         if lease in self._leases:
             raise LeaseExistsError
         self.ttls.observe(ttl)
@@ -136,20 +156,25 @@ class Lessor:
         self._add(lease, ttl, ttl, position)
 
     def revoke(self, lease: int) -> None:
-        """Removes a lease; its keys are the caller's to delete. Raises NoSuchLeaseError."""
+        """Removes a lease; the caller must delete its keys. Raises NoSuchLeaseError."""
         self._undo.append((self._restore, (self.get(lease),)))
         del self._leases[lease]
         self.revoked += 1
 
     def due(self, expiry: Expiry) -> Lease:
-        """The lease that has run out. Raises NoSuchLeaseError, also when its id has a new lease."""
+        """Returns the lease that an expiry request refers to.
+
+        Raises NoSuchLeaseError if it is gone, even if its ID was granted again.
+        """
         lease = self.get(expiry.lease)
         if lease.granted != expiry.granted:
             raise NoSuchLeaseError
         return lease
 
     def checkpoint(self, lease: int, remaining: int) -> None:
-        """Notes the seconds that a lease has left, if it is there; 0 stands for its full TTL."""
+        """Records a lease's remaining TTL in seconds, where 0 means the full TTL. Ignores unknown
+        leases.
+        """
         found = self._leases.get(lease)
         if found is not None:
             self._undo.append((self._set, (found, found.remaining, found.reductions)))
@@ -158,6 +183,7 @@ class Lessor:
                 found.reductions -= 1
 
     def attach(self, lease: int, key: bytes) -> None:
+        """Attaches a key to a lease, which must exist."""
         found = self._leases[lease]
         if key not in found.keys:
             self._undo.append((found.keys.discard, (key,)))
@@ -165,24 +191,25 @@ class Lessor:
             found.attached += 1
 
     def detach(self, lease: int, key: bytes) -> None:
+        """Detaches a key from a lease, if it is attached."""
         found = self._leases.get(lease)
         if found is not None and key in found.keys:
             self._undo.append((found.keys.add, (key,)))
             found.keys.discard(key)
 
     def detach_all(self, lease: int, keys: list[bytes]) -> None:
-        """Detaches very many keys of one lease."""
+        """Detaches many keys from one lease with a single undo record."""
         found = self._leases.get(lease)
         if found is not None:
             self._undo.append((found.keys.update, (keys,)))
             found.keys.difference_update(keys)
 
     def settle(self) -> None:
-        """The changes so far are written: `undo` goes back to here."""
+        """Marks the changes so far as written to the backend, so that `undo` keeps them."""
         self._undo.clear()
 
     def undo(self) -> None:
-        """Takes back the changes from the log since `settle`."""
+        """Reverts the replicated changes made since `settle`."""
         steps, self._undo = self._undo[::-1], []
         for function, arguments in steps:
             function(*arguments)
@@ -195,25 +222,30 @@ class Lessor:
     def _set(lease: Lease, remaining: int, reductions: int) -> None:
         lease.remaining, lease.reductions = remaining, reductions
 
-    # Rows that keep leases over a restart.
+    # Persistence in the state table.
 
     @staticmethod
     def row_name(lease: int) -> bytes:
+        """Returns the name of a lease's state row."""
         return ROW_PREFIX + lease.to_bytes(8, "big", signed=True)
 
     def row(self, lease: int) -> bytes | None:
-        """The row that is stored for a lease; None when there is no such lease."""
+        """Returns the value of a lease's state row, or None if the lease does not exist."""
         found = self._leases.get(lease)
         return None if found is None else _ROW.pack(found.ttl, found.remaining, found.granted)
 
     def load(self, rows: Iterable[tuple[bytes, bytes]]) -> None:
-        """Takes the leases from their rows. Each has the time left that the log last promised."""
+        """Loads leases from their state rows. Each starts with its last checkpointed
+        remaining TTL.
+        """
         for name, row in rows:
             lease = int.from_bytes(name[len(ROW_PREFIX) :], "big", signed=True)
             self._add(lease, *_ROW.unpack(row))
 
     def take(self, other: "Lessor") -> None:
-        """Replaces all leases. One that both lessors have keeps at least its time here."""
+        """Replaces all leases with those of `other`. A lease that both have does not expire any
+        earlier.
+        """
         known, self._leases = self._leases, other._leases
         now = self._now()
         for lease in self._leases.values():
@@ -223,11 +255,12 @@ class Lessor:
                 lease.expires = max(lease.expires, before.expires)
         self._rebuild()
 
-    # This member's clock.
+    # Expiry, on this member's clock.
 
     def renew(self, lease: int) -> Lease:
-        """Starts a lease's time anew. Raises NoSuchLeaseError, also when the lease has run out. The
-        client may be told when the log promises the full TTL: `Lease.logged_in_full`.
+        """Restarts a lease's TTL. Raises NoSuchLeaseError if the lease is unknown or has expired.
+
+        The client may get its response only once `Lease.is_full_ttl_logged` is true.
         """
         found = self.get(lease)
         now = self._now()
@@ -240,11 +273,12 @@ class Lessor:
         return found
 
     def defer_expiry(self, outage_s: float) -> None:
-        """Gives a grace period to leases whose TTL ran out in the last `outage_s` seconds, in which
-        renewals could not be served. It is as long as the outage, up to `MAX_OUTAGE_GRACE_S`.
+        """Gives a grace period to leases that expired in the last `outage_s` seconds, in which
+        renewals could not be served.
 
-        Deferrals do not add up: `Lease.expires` stays as it is, so an outage that starts after it
-        does not help the lease.
+        The grace period is as long as the outage, up to `MAX_OUTAGE_GRACE_S`. Deferrals do not add
+        up: `Lease.expires_at` is unchanged, so an outage that starts after it does not help the
+        lease.
         """
         now = self._now()
         self._outages = [(start, end) for start, end in self._outages if end > now]
@@ -260,11 +294,14 @@ class Lessor:
         return min(deadline, lease.expires + MAX_DEFERRAL_S)
 
     def left(self, lease: Lease) -> float:
-        """Seconds that a lease has left; negative when it has run out."""
+        """Returns the seconds until a lease expires; negative if it has expired."""
         return lease.expires - self._now()
 
     def expired(self, limit: int) -> list[Expiry]:
-        """Returns those of the `limit` next leases that have run out, again after a second."""
+        """Checks up to `limit` due leases, and returns an expiry request for each that has expired.
+
+        A lease that is not revoked is returned again after `_EXPIRY_RETRY_S`.
+        """
         now = self._now()
         queue = self._queue
         found: list[Expiry] = []
@@ -284,20 +321,24 @@ class Lessor:
         return found
 
     def behind(self) -> bool:
-        """Whether `expired` has more to look at now."""
+        """Returns whether `collect_expired` has more leases to check right now."""
         return bool(self._queue) and self._queue[0][0] <= self._now()
 
     def reduction(self, lease: Lease) -> int:
-        """The seconds that a lease has left, when the log promises more; otherwise 0."""
+        """Returns a lease's remaining seconds if they are below its last checkpoint;
+        otherwise 0.
+        """
         left = max(1, ceil(self.left(lease)))
         return left if left < lease.remaining else 0
 
     def worth_a_checkpoint(self, lease: Lease) -> bool:
-        """Whether a lease has lost five seconds of the time that the log promises, and half of it
-        or five minutes. Renewals in good time stay out of the log.
+        """Returns whether enough of a lease's checkpointed TTL has elapsed to justify a new
+        checkpoint.
 
-        An inherited lease is also checkpointed after 1, 2, 4, ... seconds without a renewal.
-        Otherwise frequent failovers or restarts would restart its TTL forever.
+        That takes at least five seconds, and either half of that TTL or five minutes. So a lease
+        that is renewed in time causes no log entries. An inherited lease is also checkpointed after
+        1, 2, 4, ... seconds without a renewal. Otherwise frequent failovers or restarts would
+        restart its TTL forever.
         """
         left = self.left(lease)
         lost = lease.remaining - left
@@ -307,8 +348,9 @@ class Lessor:
         return much and left > 0 and not lease.reductions
 
     def extend(self, seconds: float) -> None:
-        """Starts every lease anew, with the time that the log promises and `seconds` more: after a
-        restart, and as the leader, this member cannot know which leases were renewed.
+        """Restarts every lease with its checkpointed TTL plus `seconds`, like etcd's `Promote`.
+
+        After a restart or an election, this member cannot know which leases were renewed.
         """
         now = self._now()
         for lease in self._leases.values():
@@ -321,7 +363,7 @@ class Lessor:
         added = Lease(lease, ttl, granted, remaining, self._now() + remaining)
         self._leases[lease] = added
         self._enqueue(added, added.expires)
-        # Rows of leases that were revoked early pile up otherwise.
+        # Otherwise the heap items of leases that were revoked early would accumulate.
         if len(self._queue) > 2 * len(self._leases) + _LEAST_QUEUE:
             self._rebuild()
 
@@ -340,4 +382,5 @@ _AGAIN: Final = 1.0
 _LEAST_LOSS: Final = 5.0
 _LARGE_LOSS: Final = 300.0
 _LEAST_QUEUE: Final = 64
+"""The number of stale heap items that are always tolerated before the heap is rebuilt."""
 ROW_PREFIX: Final = b"lease/"

@@ -1,5 +1,6 @@
-"""The cluster's members, the ids of removed members, and which of the members this one is. Changes
-come from the log and are deterministic.
+"""The replicated cluster membership: current members, removed member IDs and the local member.
+
+All changes come from the log and are deterministic.
 """
 
 import struct
@@ -28,23 +29,23 @@ _CHANGE: Final = struct.Struct("<BI")
 _ORIGIN: Final = struct.Struct("<QQ")
 
 Rows = list[tuple[bytes, bytes | None]]
-"""Rows of the state table by name; None deletes the row."""
+"""Changes to the state table as (name, value) pairs. A value of None deletes the row."""
 
 
 class MembershipError(Exception):
-    """A change that the present members do not allow."""
+    """A membership change is invalid for the current members."""
 
 
 class MemberExistsError(MembershipError):
-    """A member has that id already."""
+    """A member with this ID already exists."""
 
 
 class PeerUrlsExistError(MembershipError):
-    """A member has one of the peer URLs."""
+    """Another member already uses one of the peer URLs."""
 
 
 class MemberNotFoundError(MembershipError):
-    """No member has that id, or the member was removed for good."""
+    """No member has this ID, or the member was permanently removed."""
 
 
 class NotLearnerError(MembershipError):
@@ -52,21 +53,23 @@ class NotLearnerError(MembershipError):
 
 
 class TooManyLearnersError(MembershipError):
-    """The cluster has as many learners as allowed."""
+    """The cluster already has the maximum number of learners."""
 
 
 class LastVoterError(MembershipError):
-    """Without that member there would be no voter."""
+    """Removing the member would leave the cluster without a voter."""
 
 
 class Action(IntEnum):
-    """A kind of change to a member. The numbers are in the log: they never change."""
+    """The type of a membership change. The values are stored in the log, so they must never
+    change.
+    """
 
     ADD = 1
     ADD_LEARNER = 2
     PROMOTE = 3
     UPDATE = 4
-    """Changes the member's peer URLs; Raft's configuration stays."""
+    """Changes the member's peer URLs. The Raft configuration stays the same."""
     REMOVE = 5
 
 
@@ -79,23 +82,28 @@ _KINDS: Final = {
 
 
 class MemberChange(NamedTuple):
-    """A change of one member. Only those fields of `member` count that the action needs."""
+    """A change to one member. Only the fields of `member` that the action needs are used."""
 
     action: Action
     member: Member
     max_learners: int = 1
-    """Most learners in the cluster, by the flag of the member that proposes the change: all members
-    then decide alike."""
+    """The proposing member's --max-learners. It is in the entry so that all members
+    decide alike.
+    """
 
     def conf_change(self, origin: int, sequence: int) -> ConfChange:
-        """The change as Raft takes it, with the member that waits for it."""
+        """Returns the Raft ConfChange, tagged with the proposing member's ID and its sequence
+        number.
+        """
         kind = _KINDS.get(self.action)
         changes = () if kind is None else (Change(kind, self.member.ID),)
         return ConfChange(changes, context=_ORIGIN.pack(origin, sequence) + self.encode())
 
     @classmethod
     def of(cls, change: ConfChange) -> "tuple[int, int, MemberChange] | None":
-        """Origin, sequence and change of `conf_change`; None for a change that Raft has made."""
+        """Returns the origin, sequence number and change in a ConfChange; None if Raft itself made
+        it.
+        """
         context = change.context
         if not context:
             return None
@@ -103,37 +111,42 @@ class MemberChange(NamedTuple):
         return origin, sequence, cls.decode(context[_ORIGIN.size :])
 
     def encode(self) -> bytes:
+        """Serializes the action, the learner limit and the member."""
         return _CHANGE.pack(self.action, self.max_learners) + self.member.SerializeToString(
             deterministic=True
         )
 
     @classmethod
     def decode(cls, data: bytes) -> "MemberChange":
-        """Raises ValueError or protobuf's DecodeError when the data is not a change."""
+        """Parses the output of `encode`. Raises ValueError or DecodeError if it is malformed."""
         try:
             action, max_learners = _CHANGE.unpack_from(data)
         except struct.error:
-            raise ValueError("a change of a member ends too early") from None
+            raise ValueError("the membership change is truncated") from None
         member = Member.FromString(data[_CHANGE.size :])
         return cls(Action(action), member, max_learners)
 
 
 @dataclass(slots=True)
 class Membership:
-    """The cluster's members by id, those that were removed, and Raft's configuration."""
+    """The cluster's members by ID, the IDs of removed members, and the Raft configuration."""
 
     cluster_id: int
     local_id: int
     members: dict[int, Member] = field(default_factory=dict)
     removed: set[int] = field(default_factory=set)
-    """Ids of removed members; they never become members again."""
+    """The IDs of removed members. They can never be members again."""
     conf_state: ConfState = field(default_factory=ConfState)
     vacant: dict[int, Member] = field(default_factory=dict)
-    """Members that were removed because their data was lost, while nobody is at their URLs yet."""
+    """Members that were removed after losing their data, until a new member takes over their peer
+    URLs.
+    """
 
     @classmethod
     def load(cls, state: Rdict) -> "Membership | None":
-        """Reads the state table. None when it has no membership: the member is new."""
+        """Reads the membership from the state table. Returns None for a new member, which
+        has none.
+        """
         stored: bytes | None = state.get(CLUSTER_ROW)
         if stored is None:
             return None
@@ -142,7 +155,7 @@ class Membership:
         return membership
 
     def reload(self, state: Rdict) -> None:
-        """Reads members and configuration from a state table, in place."""
+        """Replaces the members and the Raft configuration with those in the state table."""
         self.members.clear()
         for _, row in rows_under(state, _MEMBER):
             member = Member.FromString(row)
@@ -161,7 +174,7 @@ class Membership:
         )
 
     def rows(self) -> Rows:
-        """All rows, for a member that has none yet."""
+        """Returns the state rows that store this membership, to initialize a new member."""
         return [
             self.cluster_row(),
             *(_member_row(member) for member in self.members.values()),
@@ -170,25 +183,32 @@ class Membership:
         ]
 
     def cluster_row(self) -> tuple[bytes, bytes]:
-        """The one row that differs between members: the cluster's id and this member's. In a
-        received snapshot it replaces the sender's row before the snapshot is put in place.
+        """Returns the row with the cluster ID and the local member ID.
+
+        It is the only row that differs between members, so it replaces the sender's row in a
+        received snapshot before installation.
         """
         return CLUSTER_ROW, _CLUSTER.pack(self.cluster_id, self.local_id)
 
     def conf_state_row(self) -> tuple[bytes, bytes]:
+        """Returns the name and value of the row that stores the Raft configuration."""
         return _CONF_STATE_ROW, encode_conf_state(self.conf_state)
 
     @property
     def is_removed(self) -> bool:
+        """Whether the local member has been removed from the cluster."""
         return self.local_id in self.removed
 
     @property
     def is_alone(self) -> bool:
+        """Whether the cluster has exactly one member."""
         return len(self.members) == 1
 
     @property
     def is_learner(self) -> bool:
-        """Whether this member has no vote yet. False until it has applied its own addition."""
+        """Whether the local member is a learner. It is False until it has applied its own
+        addition.
+        """
         local = self.members.get(self.local_id)
         return local is not None and local.isLearner
 
@@ -201,11 +221,11 @@ class Membership:
         return [member for member in self.members.values() if member.isLearner]
 
     def origin(self, learner: Member) -> Origin | None:
-        """How a learner has come that nobody has to promote; None for any other one."""
+        """Returns how an automatically promoted learner was added; None if an operator added it."""
         return origin_of(learner.ID, learner.peerURLs)
 
     def check(self, change: MemberChange) -> None:
-        """Raises a MembershipError when the change is not allowed."""
+        """Raises MembershipError if the change is invalid for the current members."""
         action, member = change.action, change.member
         if member.ID in self.removed:
             raise MemberNotFoundError
@@ -233,7 +253,9 @@ class Membership:
                 raise PeerUrlsExistError
 
     def apply(self, change: MemberChange) -> Rows:
-        """Makes the change, and returns the rows to store. Raises a MembershipError."""
+        """Applies a change and returns the rows to store. Raises MembershipError if it is
+        invalid.
+        """
         self.check(change)
         action, id_ = change.action, change.member.ID
         if action == Action.REMOVE:
@@ -253,7 +275,7 @@ class Membership:
         return [*self._put(member), *self._occupy(member)]
 
     def _occupy(self, member: Member) -> Rows:
-        """Forgets that the member's URLs were vacant."""
+        """Clears the vacancies whose peer URLs `member` now uses, and returns the rows to store."""
         urls = set(member.peerURLs)
         ended = [id_ for id_, lost in self.vacant.items() if not urls.isdisjoint(lost.peerURLs)]
         for id_ in ended:
@@ -261,7 +283,9 @@ class Membership:
         return [(_REMOVED + _ID.pack(id_), b"") for id_ in ended]
 
     def publish(self, published: Member) -> Rows:
-        """Takes the name and client URLs that a member has published, if it is still there."""
+        """Updates a member's published name and client URLs, if it exists. Returns the rows to
+        store.
+        """
         known = self.members.get(published.ID)
         if known is None:
             return []
@@ -272,7 +296,7 @@ class Membership:
         return self._put(member)
 
     def set_conf_state(self, conf_state: ConfState) -> Rows:
-        """Takes the configuration that Raft has now."""
+        """Sets the Raft configuration and returns the rows to store."""
         self.conf_state = conf_state
         return [self.conf_state_row()]
 
@@ -282,7 +306,9 @@ class Membership:
 
 
 def encode_conf_state(conf_state: ConfState) -> bytes:
-    """`auto_leave`, the counts of the four lists of ids, then the ids."""
+    """Serializes a Raft configuration: `auto_leave`, the lengths of the four ID lists, then the
+    IDs.
+    """
     *parts, auto_leave = conf_state
     return _CONF_STATE.pack(auto_leave, *map(len, parts)) + b"".join(
         _ID.pack(member) for part in parts for member in part
@@ -290,7 +316,9 @@ def encode_conf_state(conf_state: ConfState) -> bytes:
 
 
 def decode_conf_state(data: bytes) -> ConfState:
-    """Raises struct.error or ValueError when the data is not a configuration."""
+    """Parses the output of `encode_conf_state`. Raises struct.error or ValueError if it is
+    malformed.
+    """
     auto_leave, *counts = _CONF_STATE.unpack_from(data)
     ids = iter([member for (member,) in _ID.iter_unpack(data[_CONF_STATE.size :])])
     voters, learners, outgoing, learners_next = (_take(ids, count) for count in counts)
@@ -300,7 +328,7 @@ def decode_conf_state(data: bytes) -> ConfState:
 def _take(ids: Iterator[int], count: int) -> tuple[int, ...]:
     taken = tuple(islice(ids, count))
     if len(taken) < count:
-        raise ValueError("a configuration ends too early")
+        raise ValueError("the Raft configuration is truncated")
     return taken
 
 

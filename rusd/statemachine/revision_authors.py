@@ -1,5 +1,6 @@
-"""Which user wrote which revision, noted while auth is on: a row of the state table has the user
-who made all revisions from its own up to the next row's.
+"""Records which user wrote each revision, while auth is enabled.
+
+Each state row names the author of all revisions from its own up to that of the next row.
 """
 
 from typing import Final
@@ -12,47 +13,51 @@ from rusd.mvcc.keyspace import Keyspace
 
 ROWS: Final = b"writer/"
 KEPT: Final = 1_000_000
-"""Number of revisions before the last compacted one whose writers stay known, as live keys may be
-that old. Their rows take 30 MB at most."""
+"""The number of revisions before the compaction revision whose authors are kept, because live keys
+may be that old. Their rows take at most 30 MB.
+"""
 
 
 def writer_of(state: Rdict, revision: int) -> str:
-    """The name of the user who made a revision; empty when that is not known."""
+    """Returns the name of the user who wrote `revision`, or an empty string if it is unknown."""
     return _at(state, revision)[1]
 
 
 def current_row(state: Rdict) -> tuple[bytes, bytes] | None:
-    """Returns name and value of the row that names the current writer, if there is one."""
+    """Returns the name and value of the row for the current author, or None if there is none."""
     name, user = _at(state, 2**64 - 1)
     return (name, user.encode()) if name else None
 
 
 def _at(state: Rdict, revision: int) -> tuple[bytes, str]:
+    """Returns the name and the user of the row that covers `revision`; both are empty
+    without one.
+    """
     for name, user in backwards(state, ROWS, ROWS + U64.pack(revision)):
         return name, user.decode()
     return b"", ""
 
 
 class Writers:
-    """Notes the users as their requests are applied."""
+    """Records the author of new revisions in the state table as requests are applied."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
         self.reload()
 
     def reload(self) -> None:
-        """Forgets what is not in the tables."""
+        """Reads the current author from the state table, discarding any unwritten change."""
         self._user = _at(self._keyspace.tables.state, 2**64 - 1)[1]
 
     def note(self, user: str) -> None:
-        """Notes who makes the revisions after the present one; an empty name stands for unknown."""
+        """Records `user` as the author of the following revisions. An empty name means unknown."""
         if user != self._user:
             self._user = user
             name = ROWS + U64.pack(self._keyspace.revision + 1)
             self._keyspace.set_state(name, user.encode())
 
     def shorten(self) -> None:
-        """Removes the rows that are too old, after a compaction."""
+        """Deletes the rows that are older than the retention limit. Call it after a compaction."""
         oldest = max(0, self._keyspace.compacted - KEPT)
         name, _ = _at(self._keyspace.tables.state, oldest)
         if name:

@@ -76,7 +76,7 @@ steps, and a member that was away for a while needs a snapshot."""
 
 _EXPECTED: Final = ("the WAL's disk is full",)
 """Beginnings of errors that a member may log."""
-_DIVERGED: Final = "member's data is not the cluster's"
+_DIVERGED: Final = "member has diverged from the cluster"
 """In the errors of one that has old data, and of its leader."""
 _EXCLUDED: Final = "another member has a conflicting history"
 """The others' error while a member's old data has no identity, and so waits for the operator."""

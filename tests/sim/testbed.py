@@ -169,7 +169,7 @@ class Site:
         def log(level: str, text: str) -> None:
             self.trace(name, level, text)
             require(not any(sign in text for sign in _BUGS), name, "logs", text)
-            if text.startswith("proposing again"):
+            if text.startswith("requeued requests"):
                 self.judge.reproposed.update(k for k, at in self._pending.items() if at == name)
 
         member = SimulatedMember(

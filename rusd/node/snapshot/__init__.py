@@ -1,1 +1,3 @@
-"""Sends a member's state to another member that lacks entries which the log no longer has."""
+"""Raft snapshot transfer, for followers that need entries which the leader has already
+truncated.
+"""

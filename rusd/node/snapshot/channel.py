@@ -1,4 +1,6 @@
-"""A snapshot's connection, used by a thread, so that its bytes do not burden the event loop."""
+"""A blocking, framed connection for a snapshot, so that a thread moves its data off the
+event loop.
+"""
 
 import asyncio
 import os
@@ -13,54 +15,58 @@ from rusd.peers.errors import PeerProtocolError, PeerUnreachableError
 T = TypeVar("T")
 
 CUT_OFF: Final = (OSError, EOFError, TimeoutError, PeerProtocolError, PeerUnreachableError)
-"""Errors that end a snapshot's connection; another attempt may succeed."""
+"""The errors that mean that a snapshot's connection failed. A retry may succeed."""
 
 _ROOM: Final = PIECE_BYTES + 64
 
 
 class Blocking(Protocol):
-    """The methods of a socket that a channel uses."""
+    """The methods of a blocking socket that `SnapshotChannel` uses."""
 
     def settimeout(self, seconds: float | None, /) -> None:
-        """Limit each wait."""
+        """Sets the timeout of each blocking call."""
 
     def sendmsg(self, buffers: Iterable[bytes | memoryview], /) -> int:
-        """Send as many bytes as can be sent at once, and return their number."""
+        """Sends as many bytes as possible in one call, and returns their number."""
 
     def sendall(self, data: bytes | memoryview, /) -> None:
-        """Send all bytes."""
+        """Sends all bytes."""
 
     def recv_into(self, buffer: memoryview, /) -> int:
-        """Receive, and return the number of bytes; 0 at the end of the connection."""
+        """Receives into `buffer` and returns the number of bytes, which is 0 at end of stream."""
 
     def shutdown(self, how: int, /) -> None:
-        """End the connection."""
+        """Shuts down the connection, which wakes any blocked call."""
 
     def close(self) -> None:
-        """Free the socket."""
+        """Closes the socket."""
 
 
 @runtime_checkable
 class Secured(Protocol):
-    """A transport with TLS. Its socket alone carries only encrypted bytes."""
+    """An asyncio transport with TLS, whose raw socket carries only ciphertext."""
 
     def take_over(self) -> Blocking:
-        """Stop reading, and return an object with which a thread reads and writes."""
+        """Stops reading on the event loop, and returns a blocking plaintext socket for a thread."""
 
 
 class Channel:
-    """Sends and receives frames. One thread uses it, and may block; `abort` and `close` do not."""
+    """Sends and receives snapshot frames with blocking calls from one thread.
+
+    `abort` and `close` do not block, and may be called from the event loop.
+    """
 
     def __init__(self, connection: Blocking, timeout: float) -> None:
-        """Without progress for `timeout` seconds, TimeoutError is raised."""
+        """A send or receive raises TimeoutError after `timeout` seconds without progress."""
         connection.settimeout(timeout)
         self._connection = connection
         self._buffer = bytearray(_ROOM)
 
     @classmethod
     def of(cls, writer: asyncio.StreamWriter, timeout: float) -> "Channel":
-        """Takes a connection over from its stream. Call it only when no more bytes are on their way
-        to the stream's reader. Raises OSError when the connection is gone.
+        """Takes over the connection of an asyncio stream. Raises OSError if it is closed.
+
+        Call it only when the peer is not sending, or the stream's reader would consume those bytes.
         """
         transport = cast(asyncio.Transport, writer.transport)
         if transport.is_closing():
@@ -80,10 +86,10 @@ class Channel:
             sent = max(0, sent - len(part))
 
     def receive(self) -> tuple[int, memoryview]:
-        """Kind and payload of the next frame; the next call overwrites the payload.
+        """Returns the kind and payload of the next frame. The next call overwrites the payload.
 
-        Raises PeerProtocolError when the frame is invalid, EOFError when the connection ends,
-        and OSError.
+        Raises PeerProtocolError for an invalid frame, EOFError if the connection is closed, and
+        OSError.
         """
         view = memoryview(self._buffer)
         self._fill(view[: HEAD.size])
@@ -93,18 +99,20 @@ class Channel:
         payload = view[:size]
         self._fill(payload)
         if crc32(payload) != crc:
-            raise PeerProtocolError("a frame of a snapshot fails its checksum")
+            raise PeerProtocolError("snapshot frame has a checksum mismatch")
         return kind, payload
 
     def _fill(self, view: memoryview) -> None:
         while view:
             count = self._connection.recv_into(view)
             if not count:
-                raise EOFError("the connection ended")
+                raise EOFError("the peer closed the connection")
             view = view[count:]
 
     async def finished(self, work: "asyncio.Future[T]") -> T:
-        """Waits for the thread that uses this channel; to cancel the wait ends its work."""
+        """Awaits the thread that uses this channel. If cancelled, aborts the connection and waits
+        for it.
+        """
         try:
             return await asyncio.shield(work)
         except asyncio.CancelledError:
@@ -113,16 +121,17 @@ class Channel:
             work.exception()
             raise
         finally:
-            # The work's error refers to this frame. If the frame referred back, only the garbage
-            # collector would free them, with everything that the work has used.
+            # The error's traceback references this frame. Break the cycle, or only the garbage
+            # collector could free everything that the work used.
             del work
 
     def abort(self) -> None:
-        """Ends the connection, so that the thread that uses it fails at once."""
+        """Shuts down the connection, so that the thread that uses it fails immediately."""
         try:
             self._connection.shutdown(socket.SHUT_RDWR)
         except OSError:
-            return  # it is closed already
+            return  # already closed
 
     def close(self) -> None:
+        """Closes the socket."""
         self._connection.close()

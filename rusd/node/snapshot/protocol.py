@@ -1,12 +1,12 @@
-"""The protocol on a connection that carries a snapshot. No sockets, no disk.
+"""The wire protocol of a snapshot transfer: frame formats and their codecs.
 
-1. The sender sends an OFFER: the Raft message, and the names and sizes of a checkpoint's files.
-2. The receiver answers HAVE: the files that it has from an interrupted attempt, with checksums.
-3. The sender sends the other files in PIECEs, then the CHECKSUMS of all files.
-4. The receiver sends WORKING while it checks and opens them, and at last DONE or REFUSED.
+1. The sender sends OFFER: the Raft message, and the names and sizes of a checkpoint's files.
+2. The receiver responds with HAVE: the checksums of the files kept from an interrupted attempt.
+3. The sender sends the other files in chunks (PIECE frames), then the CHECKSUMS of all files.
+4. The receiver sends WORKING while it verifies and opens them, and finally DONE or REFUSED.
 
-A frame is the length of its payload (4 bytes, big endian), the payload's crc32 (4), its kind (1),
-and the payload.
+A frame consists of the payload's length (4 bytes, big-endian), the payload's CRC-32 (4), the frame
+kind (1) and the payload.
 """
 
 import asyncio
@@ -24,9 +24,9 @@ from rusd.raft.message import Message
 PIECE_BYTES: Final = 1 << 20
 MAX_FILES: Final = 1 << 16
 _MAX_FRAME: Final = 4 << 20
-"""More than an offer of MAX_FILES needs."""
+"""The maximum payload size. It is enough for a manifest of `MAX_FILES` files."""
 HEAD: Final = struct.Struct(">IIB")
-"""Of a frame: length of the payload, its crc32, kind."""
+"""A frame's header: the payload's length, its CRC-32, and the frame kind."""
 _COUNT: Final = struct.Struct(">I")
 _FILE: Final = struct.Struct(">BQ")
 _CHECKED: Final = struct.Struct(">II")
@@ -35,7 +35,7 @@ _NAME: Final = re.compile(r"\d{1,20}\.(sst|log)|MANIFEST-\d{1,20}|OPTIONS-\d{1,2
 
 
 class SnapshotError(Exception):
-    """A snapshot could not be made, sent or received."""
+    """A snapshot could not be created, sent or received."""
 
 
 class CorruptSnapshotError(SnapshotError):
@@ -51,6 +51,8 @@ class RefusalCode(IntEnum):
 
 
 class SnapshotFrame(IntEnum):
+    """The kind of a frame in a snapshot transfer. The module describes their order."""
+
     OFFER = 1
     HAVE = 2
     PIECE = 3
@@ -62,28 +64,31 @@ class SnapshotFrame(IntEnum):
 
 
 class FileInfo(NamedTuple):
+    """The name and size in bytes of one file of a snapshot."""
+
     name: str
     size: int
 
 
 class Offer(NamedTuple):
-    """The Raft message of a snapshot, and the files of its content."""
+    """The payload of an OFFER frame: a snapshot's Raft message and the list of its files."""
 
     message: Message
     files: list[FileInfo]
 
     @property
     def size(self) -> int:
+        """The total size of the files in bytes."""
         return sum(file.size for file in self.files)
 
 
 def is_database_file(name: str) -> bool:
-    """Whether a file of a checkpoint belongs to its database."""
+    """Returns whether `name` is that of a RocksDB file that belongs in a snapshot."""
     return _NAME.fullmatch(name) is not None
 
 
 def head(kind: int, *parts: bytes | memoryview) -> bytes:
-    """The head of a frame. Its payload is `parts`, joined."""
+    """Returns the header of a frame whose payload is the concatenation of `parts`."""
     crc = 0
     for part in parts:
         crc = crc32(part, crc)
@@ -91,27 +96,31 @@ def head(kind: int, *parts: bytes | memoryview) -> bytes:
 
 
 def checked_head(data: bytes | bytearray) -> tuple[int, int, int]:
-    """Length and crc32 of the payload, and kind. Raises PeerProtocolError for a long payload."""
+    """Returns a frame header's payload length, CRC-32 and kind. Raises PeerProtocolError if too
+    large.
+    """
     size, crc, kind = HEAD.unpack_from(data)
     if size > _MAX_FRAME:
-        raise PeerProtocolError(f"a frame of {size} bytes in a snapshot")
+        raise PeerProtocolError(f"snapshot frame of {size} bytes is too large")
     return size, crc, kind
 
 
 def frame(kind: int, payload: bytes = b"") -> bytes:
+    """Returns a complete frame: header and payload."""
     return head(kind, payload) + payload
 
 
 async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
-    """Kind and payload of the next frame. Raises PeerProtocolError and IncompleteReadError."""
+    """Reads the next frame's kind and payload. Raises PeerProtocolError or IncompleteReadError."""
     size, crc, kind = checked_head(await reader.readexactly(HEAD.size))
     payload = await reader.readexactly(size)
     if crc32(payload) != crc:
-        raise PeerProtocolError("a frame of a snapshot fails its checksum")
+        raise PeerProtocolError("snapshot frame has a checksum mismatch")
     return kind, payload
 
 
 def encode_offer(offer: Offer) -> bytes:
+    """Returns the payload of an OFFER frame."""
     message = b"".join(encode_message(offer.message))[HEAD_BYTES:]
     parts: list[bytes] = [_COUNT.pack(len(message)), message]
     for file in offer.files:
@@ -121,7 +130,9 @@ def encode_offer(offer: Offer) -> bytes:
 
 
 def decode_offer(payload: bytes) -> Offer:
-    """Raises PeerProtocolError, also for a name that no database file has."""
+    """Parses an OFFER frame. Raises PeerProtocolError if it is malformed or names a
+    foreign file.
+    """
     try:
         (size,) = _COUNT.unpack_from(payload)
         position = _COUNT.size + size
@@ -134,14 +145,14 @@ def decode_offer(payload: bytes) -> Offer:
             position += length
             files.append(FileInfo(name, size))
             if len(files) > MAX_FILES:
-                raise PeerProtocolError("an offer of a snapshot of too many files")
+                raise PeerProtocolError("snapshot manifest lists too many files")
         if position > len(payload):
-            raise PeerProtocolError("an offer of a snapshot that is not whole")
+            raise PeerProtocolError("snapshot manifest is truncated or malformed")
     except (struct.error, UnicodeDecodeError):
-        raise PeerProtocolError("an offer of a snapshot that is not whole") from None
+        raise PeerProtocolError("snapshot manifest is truncated or malformed") from None
     names = {file.name for file in files}
     if len(names) < len(files) or not all(map(is_database_file, names)):
-        raise PeerProtocolError("an offer of a snapshot with files that no database has")
+        raise PeerProtocolError("snapshot manifest has duplicate or invalid file names")
     return Offer(message, files)
 
 
@@ -159,25 +170,25 @@ def decode_refusal(payload: bytes) -> SnapshotError:
 
 
 def encode_checksums(checksums: Sequence[tuple[int, int]]) -> bytes:
-    """The payload for pairs of a file's number in the offer and its crc32."""
+    """Returns the payload of a HAVE or CHECKSUMS frame for pairs of file number and CRC-32."""
     return b"".join(_CHECKED.pack(*checked) for checked in checksums)
 
 
 def decode_checksums(payload: bytes | memoryview) -> dict[int, int]:
-    """The crc32 of each file, by its number in the offer. Raises PeerProtocolError."""
+    """Returns the CRC-32 of each file by its number in the manifest. Raises PeerProtocolError."""
     if len(payload) % _CHECKED.size:
-        raise PeerProtocolError("checksums of a snapshot that are not whole")
+        raise PeerProtocolError("snapshot checksum list is truncated")
     return dict(_CHECKED.iter_unpack(payload))
 
 
 def piece_head(file: int, offset: int) -> bytes:
-    """The beginning of a PIECE's payload; the bytes of the file from `offset` on follow."""
+    """Returns the prefix of a PIECE payload. The file's bytes from `offset` follow it."""
     return _PIECE.pack(file, offset)
 
 
 def decode_piece(payload: bytes | memoryview) -> tuple[int, int, memoryview]:
-    """Number of the file, offset and bytes. Raises PeerProtocolError."""
+    """Returns the file number, offset and data of a PIECE payload. Raises PeerProtocolError."""
     if len(payload) < _PIECE.size:
-        raise PeerProtocolError("a piece of a snapshot that is not whole")
+        raise PeerProtocolError("snapshot chunk is truncated")
     file, offset = _PIECE.unpack_from(payload)
     return file, offset, memoryview(payload)[_PIECE.size :]

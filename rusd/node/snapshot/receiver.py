@@ -28,11 +28,11 @@ from rusd.storage.engine import Engine
 T = TypeVar("T")
 
 _LOOK: Final = 0.25
-"""Seconds between two attempts to remove a database that is still being read."""
+"""The interval between attempts to delete a database that is still being read."""
 
 
 class SnapshotReceiver:
-    """The snapshots that this member receives, one at a time."""
+    """Receives snapshots from the leader, one at a time, and stages them for installation."""
 
     def __init__(
         self,
@@ -46,35 +46,37 @@ class SnapshotReceiver:
         limits: SnapshotLimits | None = None,
         environment: Environment = REAL,
     ) -> None:
-        """`wanted` tells whether the snapshot of a SNAPSHOT message is of use: this member lacks
-        it, and the message is not of an earlier term. `received` gets each snapshot that has
-        arrived, and calls its `install` and `swap`, or its `discard`.
+        """Removes the files left over from earlier snapshots. Raises OSError.
 
-        Removes files left over from earlier snapshots. Raises OSError.
+        `wanted` returns whether a SNAPSHOT message is still needed: this member lacks its index,
+        and its term is not stale. `received` gets each complete snapshot, and must call either its
+        `install` and `swap`, or its `discard`.
         """
         self._applier, self._engine, self._log = applier, engine, log
         self._keyspace, self._membership = keyspace, membership
         self.wanted, self._received = wanted, received
         self._stall = (limits or SnapshotLimits()).stall
         self.on_swap: list[Callable[[int], None]] = []
-        """Called after a snapshot has replaced the keyspace, with the revision before that."""
+        """Called with the previous revision after a snapshot has replaced the keyspace."""
         self.transfers: defaultdict[int, Transfers] = defaultdict(Transfers)
-        """By sender."""
+        """The transfer statistics by sender ID."""
         self._member = engine.path.parent
         self._loop = asyncio.get_running_loop()
         self._environment = environment
         self._threads = environment.executor(2, "snapshot-receiver")
         self._staging: Staging | None = None
-        """Has the files that have arrived, until the snapshot is complete."""
+        """Holds the files received so far, across connections, until the snapshot is complete."""
         self._receiving: tuple[int, asyncio.Task[Any]] | None = None
-        """Term and task of the connection on which a snapshot arrives."""
+        """The Raft term and the task of the transfer in progress."""
         self._tasks = Tasks()
         self._stopped = False
         for path in remove_leftovers(self._member):
-            log.info("removed what was left over of a snapshot", path=str(path))
+            log.info("removed leftover snapshot files", path=str(path))
 
     async def stop(self) -> None:
-        """Ends the transfer, and the removal of old databases: the next start goes on with it."""
+        """Cancels the current transfer and stops deleting old databases. The next start deletes
+        them.
+        """
         self._stopped = True
         if self._receiving is not None:
             self._receiving[1].cancel()
@@ -90,7 +92,9 @@ class SnapshotReceiver:
     async def receive(
         self, member: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        """Receives a snapshot on a connection that another member has opened for it."""
+        """Receives one snapshot on a connection that `member` has opened. Failures are logged and
+        reported to it.
+        """
         counted, began = self.transfers[member], self._loop.time()
         counted.under_way += 1
         try:
@@ -109,7 +113,7 @@ class SnapshotReceiver:
         finally:
             counted.under_way -= 1
             if member not in self._membership.members and not counted.under_way:
-                # Ids that are no members could be any number: keep no counters for them.
+                # Keep no statistics for non-members, because there could be any number of such IDs.
                 self.transfers.pop(member, None)
 
     async def _receive(
@@ -118,15 +122,15 @@ class SnapshotReceiver:
         async with asyncio.timeout(self._stall):
             kind, offered = await protocol.read_frame(reader)
         if kind != protocol.SnapshotFrame.OFFER:
-            raise PeerProtocolError(f"a frame of kind {kind} in a snapshot")
-        # On a thread: an offer may name many files.
+            raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
+        # Decode on a thread, because a manifest may list many files.
         offer = await self._run(partial(protocol.decode_offer, offered))
         message = offer.message
         snapshot = message.snapshot
         if message.kind != MessageKind.SNAPSHOT or snapshot is None or message.sender != member:
-            raise PeerProtocolError("an offer of a snapshot without one")
+            raise PeerProtocolError("snapshot manifest lacks a valid SNAPSHOT message")
         if self._stopped or not self.wanted(message):
-            raise protocol.SnapshotError("it is of no use here")
+            raise protocol.SnapshotError("the receiver does not need the snapshot")
         await self._take_turn(message.term)
         began, task = self._loop.time(), asyncio.current_task()
         assert task is not None
@@ -166,10 +170,12 @@ class SnapshotReceiver:
         snapshot: Snapshot,
         writer: asyncio.StreamWriter,
     ) -> Prepared:
-        """Takes the files that `staging` lacks, and opens the database that they make."""
+        """Receives the files that `staging` lacks, then verifies and opens the resulting
+        database.
+        """
         run = partial(self._loop.run_in_executor, staging.thread)
         have = await run(staging.begin, offer.files)
-        # The sender now waits for HAVE, so no bytes are on their way to the stream's reader.
+        # The sender is now waiting for HAVE, so no bytes are in flight to the stream's reader.
         channel = Channel.of(writer, self._stall)
         try:
             writer.write(
@@ -186,7 +192,9 @@ class SnapshotReceiver:
             channel.close()
 
     async def _prepare(self, staging: Staging, snapshot: Snapshot) -> Prepared:
-        """Opens the database that has arrived. The next snapshot begins with an empty folder."""
+        """Verifies and opens the received database. The next snapshot starts with an empty
+        directory.
+        """
         cluster_row = self._membership.cluster_row()
         preparing = self._loop.run_in_executor(
             staging.thread, staging.prepare, snapshot, cluster_row, self._engine.is_small
@@ -203,25 +211,28 @@ class SnapshotReceiver:
             if not self._stopped:
                 self._tasks.start(self._remove(staging.folder))
             if isinstance(error, DamagedTableError):
-                raise protocol.CorruptSnapshotError(f"it is corrupt: {error}") from error
-            raise protocol.SnapshotError(f"it cannot be opened: {error}") from error
+                raise protocol.CorruptSnapshotError(f"the snapshot is corrupt: {error}") from error
+            raise protocol.SnapshotError(f"failed to open the snapshot: {error}") from error
         finally:
             staging.thread.shutdown(wait=False)
 
     async def _take_turn(self, term: int) -> None:
-        """Cancels the snapshot that is being received, so that there is only one at a time. The
-        latest term wins, and within a term the latest connection. Raises SnapshotError when an
-        earlier term asks.
+        """Cancels the transfer in progress, so that only one runs at a time.
+
+        The highest term wins, and within a term the newest connection. Raises SnapshotError if
+        `term` is lower than that of the transfer in progress.
         """
         while self._receiving is not None:
             under_way, task = self._receiving
             if term < under_way:
-                raise protocol.SnapshotError("one of a later term is being received")
+                raise protocol.SnapshotError("a snapshot of a later term is being received")
             task.cancel()
             await asyncio.wait((task,))
 
     def _swap(self, prepared: Prepared) -> None:
-        """Exchanges this member's keyspace and leases with the prepared ones."""
+        """Replaces this member's keyspace and leases with the snapshot's, and deletes the old
+        database.
+        """
         before = self._keyspace.revision
         self._engine.exchange(prepared.engine)
         self._applier.take(prepared.keyspace, prepared.lessor)
@@ -251,24 +262,24 @@ class SnapshotReceiver:
         await self._remove(folder)
 
     async def _remove(self, folder: Path) -> None:
-        """Removes a database when nothing reads it. A closed one may still write for a while."""
+        """Deletes a database once nothing reads it. A closed one may still write for a while."""
         while not self._stopped and not await self._run(partial(remove_database, folder)):
             await asyncio.sleep(_LOOK)
 
 
 def _take_pieces(staging: Staging, channel: Channel) -> dict[int, int]:
-    """Writes the pieces that arrive to `staging`, and returns the files' checksums. Blocks."""
+    """Writes incoming chunks to `staging`, and returns the sender's checksums. Blocks."""
     while True:
         kind, payload = channel.receive()
         if kind == protocol.SnapshotFrame.CHECKSUMS:
             return protocol.decode_checksums(payload)
         if kind != protocol.SnapshotFrame.PIECE:
-            raise PeerProtocolError(f"a frame of kind {kind} in a snapshot")
+            raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
         staging.write(*protocol.decode_piece(payload))
 
 
 async def _say_working(writer: asyncio.StreamWriter, interval: float) -> None:
-    """Sends WORKING frames, so that the sender does not give up yet."""
+    """Sends WORKING frames as keepalives, so that the sender does not time out."""
     while not writer.is_closing():
         writer.write(protocol.frame(protocol.SnapshotFrame.WORKING))
         await asyncio.sleep(interval)

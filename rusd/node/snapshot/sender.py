@@ -1,9 +1,8 @@
-"""Sends this member's state to members that lack entries which the log no longer has.
+"""Sends snapshots to followers that need entries which the log no longer has.
 
-The content is a checkpoint of the database, so this member goes on working while it is sent. It has
-its own connection, and goes file by file, in pieces with checksums, at a pace that keeps this
-member fast. The Raft message is sent with the content, and names the index that the checkpoint
-covers.
+A snapshot is a RocksDB checkpoint, so this member keeps working while it is sent. It has its own
+connection, and is sent file by file in checksummed chunks, rate-limited to protect client latency.
+The Raft message travels with the data, and names the index that the checkpoint covers.
 """
 
 import asyncio
@@ -41,19 +40,21 @@ Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 """A connection to another member that carries one snapshot."""
 
 _CHECKPOINTS: Final = 20
-"""Most checkpoints that are made for one snapshot, until one is not in the middle of an entry."""
+"""The maximum number of attempts to take a checkpoint that is not in the middle of an entry."""
 _ASKS_WITHIN: Final = 15.0
-"""Seconds within which the receiver of a snapshot asks for the entries that follow it."""
+"""How long after a transfer the entries that follow the snapshot are retained for its receiver."""
 
 
 @dataclass(slots=True, eq=False)
 class _Sending:
+    """A transfer in progress: the core's SNAPSHOT message and the task that sends it."""
+
     message: Message
     task: "asyncio.Task[None]"
 
 
 class _Content(NamedTuple):
-    """A checkpoint, and the snapshot (index, term, configuration) that it stands for."""
+    """A RocksDB checkpoint on disk, with the snapshot metadata that describes it."""
 
     path: Path
     snapshot: Snapshot
@@ -62,6 +63,8 @@ class _Content(NamedTuple):
 
 
 class SnapshotSender:
+    """Creates and sends a snapshot for each SNAPSHOT message of the Raft core."""
+
     def __init__(
         self,
         keyspace: Keyspace,
@@ -73,37 +76,43 @@ class SnapshotSender:
         limits: SnapshotLimits | None = None,
         environment: Environment = REAL,
     ) -> None:
-        """`open_stream` connects to a member. `wanted` tells whether a SNAPSHOT message is still of
-        use: this member leads in its term. `report` gets the member and the success of each `send`.
+        """`open_stream` connects to a member.
+
+        `wanted` returns whether a SNAPSHOT message is still needed, which requires that this member
+        is the leader in its term. `report` is called with the receiver's ID and whether the
+        transfer succeeded.
         """
         self._keyspace, self._engine, self._log = keyspace, engine, log
         self._open_stream, self.wanted, self._report = open_stream, wanted, report
         self.limits = limits or SnapshotLimits()
         self.transfers: defaultdict[int, Transfers] = defaultdict(Transfers)
-        """By receiver."""
+        """The transfer statistics by receiver ID."""
         self.on_corrupt: list[Callable[[], None]] = []
-        """Called when a snapshot was found to be corrupt, by its receiver or while it was made."""
+        """Called when a snapshot is found to be corrupt, by its receiver or while it is being
+        created.
+        """
         self._loop = asyncio.get_running_loop()
         self._threads = environment.executor(self.limits.sent_at_once + 1, "snapshot-sender")
         self._sleep = environment.sleep
         self._slots = asyncio.Semaphore(self.limits.sent_at_once)
         self._pace = Pace(self.limits, self._served, environment.now)
         self._sending: dict[int, _Sending] = {}
-        """By receiver."""
+        """The transfers in progress by receiver ID."""
         self._tasks = Tasks()
-        """Those of `_sending`, and cancelled ones that have not ended yet."""
+        """The tasks of all transfers, including cancelled ones that have not finished yet."""
         self._needed: list[int] = []
         self._stopped = False
 
     @property
     def needed(self) -> int | None:
-        """The lowest index of the snapshots that are being sent, or were sent a moment ago: their
-        receivers need the log's entries after it. None without such a snapshot.
+        """The lowest index among the snapshots that are being sent or were just sent, or None.
+
+        Their receivers need the log entries after that index.
         """
         return min(self._needed, default=None)
 
     async def stop(self) -> None:
-        """Ends all transfers."""
+        """Cancels all transfers and waits for them to finish."""
         self._stopped = True
         for sending in self._sending.values():
             sending.task.cancel()
@@ -115,17 +124,21 @@ class SnapshotSender:
         return self._loop.run_in_executor(self._threads, work)
 
     def _served(self) -> int:
-        """About how many requests this member has served since its start."""
+        """Returns the approximate number of KV requests that this member has served since
+        startup.
+        """
         counters = self._keyspace.counters
         return counters.puts + counters.deletes + counters.ranges + counters.txns
 
     def send(self, message: Message) -> None:
-        """Sends a snapshot for the core's SNAPSHOT message; `report` is called at the end."""
+        """Starts sending a snapshot for the core's SNAPSHOT message, and reports the
+        result later.
+        """
         if self._stopped:
             return
         under_way = self._sending.get(message.to)
         if under_way is not None:
-            # It is from an earlier term: within a term the core waits for a report first.
+            # That transfer is from an earlier term: within a term the core waits for a report.
             under_way.task.cancel()
         task = self._tasks.start(self._send(message))
         self._sending[message.to] = _Sending(message, task)
@@ -193,7 +206,7 @@ class SnapshotSender:
             made.result().remove()
 
     def _checkpoint(self) -> _Content:
-        """Makes a checkpoint. For a worker thread; raises SnapshotError, OSError."""
+        """Creates a checkpoint at an entry boundary. Blocks; raises SnapshotError or OSError."""
         for _ in range(_CHECKPOINTS):
             with ExitStack() as made:
                 path = made.enter_context(checkpoint_folder(self._engine.path.parent))
@@ -210,7 +223,7 @@ class SnapshotSender:
                     for file in path.iterdir()
                     if protocol.is_database_file(file.name)
                 )
-                # A checkpoint between two requests of one entry matches no index: try again.
+                # A checkpoint between two requests of one entry matches no log index, so retry.
                 if membership is not None and not applied.requests:
                     snapshot = Snapshot(
                         applied.position, applied.term, membership.conf_state, epochs
@@ -219,9 +232,10 @@ class SnapshotSender:
         raise protocol.SnapshotError("every checkpoint was in the middle of an entry")
 
     async def _attempt(self, offer: protocol.Offer, content: _Content) -> bool:
-        """Sends the content, again after a lost connection. Files that arrived whole are kept.
+        """Sends the checkpoint, reconnecting after a connection failure. Complete files are not
+        resent.
 
-        Returns False when the snapshot is no longer wanted. Raises SnapshotError.
+        Returns False if the snapshot is no longer needed. Raises SnapshotError.
         """
         pause, reason = self.limits.retry, ""
         for attempt in range(self.limits.attempts):
@@ -242,7 +256,7 @@ class SnapshotSender:
             except CUT_OFF as error:
                 reason = str(error)
                 self._log.warn(
-                    "a snapshot was cut off",
+                    "snapshot transfer was interrupted",
                     **{"remote-peer-id": f"{offer.message.to:x}", "error": reason},
                 )
         raise protocol.SnapshotError(reason)
@@ -250,9 +264,9 @@ class SnapshotSender:
     # On a worker thread:
 
     def _transfer(self, channel: Channel, offer: protocol.Offer, content: _Content) -> bool:
-        """Sends on a connection; returns False when the snapshot is no longer wanted.
+        """Sends the snapshot on one connection. Returns False if it is no longer needed.
 
-        Raises SnapshotError when the receiver refuses, and the errors of `Channel`.
+        Raises SnapshotError if the receiver rejects it, and the errors of `SnapshotChannel`.
         """
         channel.send(protocol.SnapshotFrame.OFFER, protocol.encode_offer(offer))
         has = protocol.decode_checksums(_answer(channel, protocol.SnapshotFrame.HAVE))
@@ -272,7 +286,9 @@ class SnapshotSender:
     def _send_file(
         self, channel: Channel, offer: protocol.Offer, number: int, path: Path
     ) -> int | None:
-        """Returns the file's crc32, or None when the snapshot is no longer wanted."""
+        """Sends one file in chunks. Returns its CRC-32, or None if the snapshot is no longer
+        needed.
+        """
         size, offset, crc = offer.files[number].size, 0, 0
         buffer = memoryview(bytearray(protocol.PIECE_BYTES))
         with path.open("rb", buffering=0) as file:
@@ -300,7 +316,9 @@ def _checkpoint_error(path: Path, reason: str) -> protocol.SnapshotError:
 
 
 def _answer(channel: Channel, wanted: int) -> memoryview:
-    """Waits for the receiver's `wanted` frame. Raises SnapshotError when the receiver refuses."""
+    """Returns the payload of the next frame of the expected kind. Raises SnapshotError on a
+    rejection.
+    """
     while True:
         kind, payload = channel.receive()
         if kind == wanted:
@@ -308,7 +326,7 @@ def _answer(channel: Channel, wanted: int) -> memoryview:
         if kind == protocol.SnapshotFrame.REFUSED:
             raise protocol.decode_refusal(bytes(payload))
         if kind != protocol.SnapshotFrame.WORKING:
-            raise PeerProtocolError(f"a frame of kind {kind} in a snapshot")
+            raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
 
 
 def _checksum(path: Path) -> int:

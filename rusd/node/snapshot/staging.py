@@ -1,5 +1,7 @@
-"""Receives a snapshot into a folder beside the keyspace, and then replaces the keyspace with it. A
-crash leaves either. Files that have arrived are kept when the connection is lost.
+"""Stages a received snapshot in a directory next to the keyspace, and installs it atomically.
+
+After a crash, either the old keyspace or the snapshot is current. Complete files survive a lost
+connection, so that a retry can skip them.
 """
 
 import os
@@ -30,34 +32,37 @@ from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
 _SYNC_BYTES: Final = 4 << 20
-"""Bytes between two syncs: a sync of the Raft log, on the same disk, waits for no more."""
+"""The bytes written between fsyncs. This bounds what a WAL fsync on the same disk waits for."""
 _SYNCS_AHEAD: Final = 4
-"""Most syncs that may wait while more pieces are written."""
+"""The maximum number of pending fsyncs while further chunks are written."""
 _SPARE_BYTES: Final = 64 << 20
-"""Free space that must be left on the disk beside a snapshot."""
+"""The free disk space that must remain after a snapshot is received."""
 
 
 class Staging:
-    """The folder for a snapshot. All methods block, and are called on `thread`, in order."""
+    """The directory into which a snapshot is received. Its methods block, and must run on
+    `thread`.
+    """
 
     def __init__(self, member: Path, index: int, environment: Environment = REAL) -> None:
-        """`member` is the directory of this member's data."""
+        """`member` is the `member` directory within the data directory."""
         self.thread = environment.executor(1, "snapshot")
         self._known = environment.level
         self.folder = member / f"{KEYSPACE}-{index:x}-{environment.random.getrandbits(32):08x}"
         self._disk_space = environment.disk_space
         self._files: list[FileInfo] = []
         self._complete: dict[FileInfo, int] = {}
-        """Files that have arrived whole, with their crc32."""
+        """The CRC-32 of each completely received file."""
         self._syncing = environment.executor(1, "snapshot-sync")
         self._synced: list[Future[None]] = []
         self._open: tuple[int, int, int, int] | None = None
-        """The file that is being received: its number, descriptor, size so far, crc32 so far."""
+        """The file being received: its number, its descriptor, and its size and CRC-32 so far."""
 
     def begin(self, files: list[FileInfo]) -> list[tuple[int, int]]:
-        """Prepares for these files. Returns number and crc32 of those that are there already.
+        """Prepares to receive `files`. Returns the number and CRC-32 of each that is already
+        complete.
 
-        Raises SnapshotError when there is no space for them.
+        Raises SnapshotError if there is not enough disk space.
         """
         self._close()
         self.folder.mkdir(mode=0o700, exist_ok=True)
@@ -71,7 +76,7 @@ class Staging:
         needed = sum(file.size for file in files if file not in self._complete)
         free, _ = self._disk_space(self.folder)
         if needed + _SPARE_BYTES > free:
-            raise SnapshotError(f"it needs {needed} bytes, and {free} are free")
+            raise SnapshotError(f"not enough disk space: {needed} bytes needed, {free} free")
         return [
             (number, self._complete[file])
             for number, file in enumerate(files)
@@ -79,12 +84,13 @@ class Staging:
         ]
 
     def write(self, number: int, offset: int, data: memoryview) -> None:
-        """Adds a piece of a file. Pieces come in order; one at offset 0 begins the file anew.
+        """Appends a chunk to a file. Chunks must arrive in order; one at offset 0 restarts the
+        file.
 
-        Raises PeerProtocolError and OSError.
+        Raises PeerProtocolError or OSError.
         """
         if number >= len(self._files):
-            raise PeerProtocolError("a piece of a file that was not offered")
+            raise PeerProtocolError("snapshot chunk belongs to no file in the manifest")
         file = self._files[number]
         if offset == 0:
             self._close()
@@ -92,10 +98,10 @@ class Staging:
             flags = os.O_CREAT | os.O_TRUNC | os.O_WRONLY | os.O_CLOEXEC
             self._open = number, os.open(self.folder / file.name, flags, 0o600), 0, 0
         if self._open is None or self._open[0] != number or self._open[2] != offset:
-            raise PeerProtocolError("a piece of a snapshot out of order")
+            raise PeerProtocolError("snapshot chunk is out of order")
         _, descriptor, size, crc = self._open
         if size + len(data) > file.size:
-            raise PeerProtocolError("a file of a snapshot is larger than was offered")
+            raise PeerProtocolError("snapshot file is larger than the manifest states")
         written = 0
         while written < len(data):
             written += os.write(descriptor, data[written:])
@@ -111,25 +117,27 @@ class Staging:
             self._synced.pop(0).result()
 
     def finish(self, checksums: dict[int, int]) -> None:
-        """Makes sure that all files are whole and synced. Raises SnapshotError and OSError."""
+        """Checks all files against the sender's checksums and fsyncs them. Raises SnapshotError or
+        OSError.
+        """
         self._close()
         while self._synced:
             self._synced.pop(0).result()
         for number, file in enumerate(self._files):
             if self._complete.get(file) != checksums.get(number, -1):
                 self._complete.pop(file, None)
-                raise SnapshotError(f"{file.name} has not arrived as it is")
+                raise SnapshotError(f"{file.name} is incomplete or has a checksum mismatch")
         sync_directory(self.folder)
 
     def prepare(
         self, snapshot: Snapshot, cluster_row: tuple[bytes, bytes], is_small: bool
     ) -> "Prepared":
-        """Verifies and opens the received database. `cluster_row` has this member's identity, and
-        replaces the sender's; `is_small` is as in `Engine`.
+        """Verifies and opens the received database.
 
-        Raises SnapshotError when the content has another index or term than the snapshot, or a
-        feature level that this program does not know, DamagedTableError when it is corrupt, and
-        OSError when the database cannot be opened.
+        `cluster_row` holds this member's identity, and replaces the sender's. `is_small` is passed
+        to `Engine`. Raises SnapshotError if the data's index or term differs from the snapshot's,
+        or if its feature level is unsupported. Raises DamagedTableError if it is corrupt, and
+        OSError if it cannot be opened.
         """
         # The transfer's checksums were computed from the sender's files, corrupt or not.
         verify_database(self.folder)
@@ -138,7 +146,7 @@ class Staging:
             self._check_level(engine)
             batch = new_batch()
             batch.put(*cluster_row)
-            batch.delete(LOGGED_ROW)  # it is about the sender's log
+            batch.delete(LOGGED_ROW)  # it describes the sender's WAL
             engine.tables.write(batch)
             engine.flush()
             prepared = Prepared(engine)
@@ -148,11 +156,16 @@ class Staging:
         applied = prepared.keyspace.log_extent
         if applied != LogExtent(snapshot.term, snapshot.index):
             prepared.close()
-            raise SnapshotError(f"it is of {applied}, not of {snapshot}")
+            raise SnapshotError(f"the data is at {applied}, but the message announced {snapshot}")
         return prepared
 
     def _check_level(self, engine: Engine) -> None:
-        """Gives the member's data directory the format of the content, before it is taken."""
+        """Checks the snapshot's feature level, and raises the data directory's format version to
+        match.
+
+        This must happen before the installation, so that an older version never opens the newer
+        data.
+        """
         level = Level(engine.tables.state.get(Level.ROW)).number
         if level > self._known:
             raise SnapshotError(f"its feature level {level} needs {release_for(level)}")
@@ -165,30 +178,30 @@ class Staging:
 
 
 class Prepared:
-    """An open keyspace beside the one that the member uses."""
+    """An open keyspace and its leases, loaded from a received snapshot but not yet in use."""
 
     def __init__(self, engine: Engine) -> None:
         self.engine = engine
         state = engine.tables.state
-        # Its clock stands still: only the remaining time that the log promises is used.
+        # The clock is a dummy, because only the checkpointed TTLs are used.
         self.lessor = Lessor(lambda: 0.0)
         self.lessor.load(rows_under(state, ROW_PREFIX))
         self.keyspace = Keyspace(engine.tables, self.lessor)
         self.epochs = load_epochs(state)
 
     def close(self) -> None:
-        """Closes the database and frees the memory. Blocks; for a worker thread."""
+        """Closes the database and frees its memory. Blocks, so call it on a worker thread."""
         self.keyspace.content.forget()
         with suppress(OSError):
-            # Closing a database flushes its memory and holds the GIL meanwhile: flush it before.
+            # Flush first, because closing would flush the memtables while holding the GIL.
             self.engine.flush()
-        with suppress(Exception):  # a compaction may be under way: it closes after that
+        with suppress(Exception):  # if a compaction is running, it closes afterwards
             self.engine.close()
         del self.engine, self.keyspace, self.lessor
 
 
 class Staged:
-    """A snapshot that has arrived and is ready to replace the keyspace."""
+    """A received and verified snapshot that is ready to replace the keyspace."""
 
     def __init__(
         self,
@@ -197,18 +210,20 @@ class Staged:
         swap: Callable[[], None],
         discard: Callable[[], None],
     ) -> None:
-        """`folder` has the snapshot's content; for `swap` and `discard` see the attributes."""
+        """`directory` holds the snapshot's database."""
         self.snapshot, self._folder = snapshot, folder
         self.swap = swap
-        """Makes this process use the snapshot's content. Called after `install`."""
+        """Switches the running member to the snapshot's data. Call it after `install`."""
         self.discard = discard
-        """Drops the snapshot: the core has no use for it."""
+        """Deletes a snapshot that the Raft core does not need."""
 
     def install(self, wal: Wal) -> None:
-        """Puts the snapshot where a restart finds it. Blocks; for the log's thread."""
+        """Makes the snapshot the current database on disk. Blocks; runs on the WAL writer
+        thread.
+        """
         index, term = self.snapshot.index, self.snapshot.term
-        # In this order: after a crash in between, the keyspace is ahead of its log, and only the
-        # noted snapshot tells `Wal.reconcile` that this is no damage.
+        # The order matters. After a crash in between, the keyspace is ahead of the WAL, and only
+        # the snapshot record tells `Wal.reconcile` that this is not corruption.
         wal.note_snapshot(index, term)
         make_current(self._folder)
         wal.reset(index, term)
@@ -222,7 +237,7 @@ def _sync_and_close(descriptor: int) -> None:
 
 
 def remove_database(folder: Path) -> bool:
-    """Removes a database and its folder. Returns False while a read still keeps it open."""
+    """Deletes a database and its directory. Returns False if a reader still keeps it open."""
     if not destroy(folder):
         return False
     shutil.rmtree(folder, ignore_errors=True)

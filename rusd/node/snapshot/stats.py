@@ -10,7 +10,7 @@ _SECONDS: Final = exponential(0.1, 2, 10)
 
 @dataclass(slots=True)
 class Transfers:
-    """Snapshots between this member and another one, in one direction."""
+    """Statistics of the snapshot transfers with one peer, in one direction."""
 
     succeeded: int = 0
     failed: int = 0

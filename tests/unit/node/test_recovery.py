@@ -165,7 +165,7 @@ def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
         with pytest.raises(DamagedDataError, match=reason), directory.recovered():
             pass
 
-    refused("whose it is")
+    refused("contain a member identity")
     with directory.recovered(FOUNDER):
         pass
     wal = Wal(directory.path / "wal")

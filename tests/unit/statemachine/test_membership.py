@@ -105,7 +105,7 @@ def test_a_configuration_is_stored_as_it_is(conf_state: ConfState) -> None:
     stored = encode_conf_state(conf_state)
     assert decode_conf_state(stored) == conf_state
     if any(conf_state[:4]):
-        with pytest.raises(ValueError, match="ends too early"):
+        with pytest.raises(ValueError, match="is truncated"):
             decode_conf_state(stored[:-8])
 
 
