@@ -1,7 +1,7 @@
-"""Runs the members of one cluster on this machine: `python -m cluster.local --help`.
+"""Runs a cluster on this machine: `python -m cluster.local --help`.
 
-Starts all members, shows their state, and stops them together. It does not restart a member that
-has ended. No member outlives this process, even if it ends by kill -9.
+It starts all members, shows their state, and stops them together. It does not restart a member that
+exits. No member outlives this process, even if it is killed with SIGKILL.
 """
 
 import os
@@ -29,7 +29,7 @@ _AWAITED = {*_STOP_SIGNALS, signal.SIGCHLD}
 
 
 class Member(Launched):
-    """One server process and its addresses. The peer port is the client port plus one."""
+    """A member of the local cluster. Its peer port is its client port plus one."""
 
     def __init__(
         self,
@@ -40,17 +40,19 @@ class Member(Launched):
         command: Sequence[str],
         flags: Sequence[str],
     ) -> None:
-        """Does not start the member; `flags` follow those for its addresses and data."""
+        """Prepares the member without starting it. `flags` are appended to its command line."""
         self.name, self.port, self.peer_port, self._scheme = name, port, port + 1, scheme
         self.data_dir, self.log_file = folder / f"{name}.etcd", folder / f"{name}.log"
         self.pid_file = folder / f"{self.endpoint}.pid"
-        """Has the id of the process while it runs, for a `kill` that can hit no other one."""
+        """Contains the process ID only while the process runs, so that `kill` cannot hit another
+        one.
+        """
         self.command, self.flags = command, flags
         self.reported = False
-        """Whether the end of the process was printed."""
+        """Whether the exit of the process has been printed."""
 
     def arguments(self) -> list[str]:
-        """The member's whole command line."""
+        """Returns the member's complete command line."""
         return [*self.command, *self._place(), *self.flags]
 
     def _start_process(self) -> Program:
@@ -69,7 +71,9 @@ class Member(Launched):
 
     @property
     def ended(self) -> str | None:
-        """How the process ended; None while it runs."""
+        """Describes how the process exited, or is None while it runs. Removes the PID file after an
+        exit.
+        """
         if self._process is None or not self._process.has_ended:
             return None
         self.pid_file.unlink(missing_ok=True)
@@ -77,15 +81,15 @@ class Member(Launched):
         return f"killed by {signal.Signals(-status).name}" if status < 0 else f"status {status}"
 
     def last_words(self) -> str:
-        """The end of the member's log, on one line."""
+        """Returns the last line of the member's log, truncated to its last 300 characters."""
         lines = self.log.strip().splitlines()
         return lines[-1][-300:] if lines else ""
 
 
 def stop(members: Sequence[Member]) -> list[Member]:
-    """Stop all members with SIGTERM. Kill those that do not end in time, and return them.
+    """Stops all members with SIGTERM. Kills those that do not exit in time, and returns them.
 
-    A second signal to this process kills them at once.
+    A second signal to this process kills them immediately.
     """
     running = [member for member in members if member.is_running]
     for member in running:
@@ -103,6 +107,7 @@ def stop(members: Sequence[Member]) -> list[Member]:
 
 
 def _check_ports(members: Sequence[Member]) -> None:
+    """Raises ClickException if a member's client or peer port is in use."""
     for member in members:
         for port in (member.port, member.peer_port):
             with socket.socket() as probe:
@@ -111,26 +116,26 @@ def _check_ports(members: Sequence[Member]) -> None:
                     probe.bind((HOST, port))
                 except OSError as error:
                     raise click.ClickException(
-                        f"port {port} of {HOST} cannot be had for {member.name} "
-                        f"({error.strerror}): does another cluster or member run here?"
+                        f"port {port} of {HOST} is unavailable for {member.name} "
+                        f"({error.strerror}): is another cluster or member running?"
                     ) from None
 
 
 def _tell_ends(members: Sequence[Member]) -> bool:
-    """Print how members have ended, each once; return True if any was printed."""
+    """Prints each member's exit once. Returns whether anything was printed."""
     told = False
     for member in members:
         if member.ended is None or member.reported:
             continue
         member.reported = told = True
-        click.echo(f"{member.name} ended ({member.ended}); {member.log_file} ends with:")
+        click.echo(f"{member.name} exited ({member.ended}); {member.log_file} ends with:")
         click.echo(f"  {member.last_words()}")
-        click.echo(f"to start it again by hand:\n  {shlex.join(member.arguments())}")
+        click.echo(f"to restart it:\n  {shlex.join(member.arguments())}")
     return told
 
 
 def _watch(members: Sequence[Member], certificates: Path | None) -> None:
-    """Show the members' state until a signal arrives, or all members have ended."""
+    """Shows the members' state until a signal arrives, or all members have exited."""
     urls = {member.name: member.client_url for member in members}
     observer = Observer(certificates)  # after the forks, because gRPC starts threads
     screen = Screen()
@@ -148,12 +153,13 @@ def _watch(members: Sequence[Member], certificates: Path | None) -> None:
 
 
 def _ports(_: click.Context, __: click.Parameter, text: str) -> list[int]:
+    """Parses --client-ports."""
     with suppress(ValueError):
         ports = [int(part) for part in text.split(",")]
         taken = {*ports, *(port + 1 for port in ports)}
         if all(0 < port < 65535 for port in ports) and len(taken) == 2 * len(ports):
             return ports
-    raise click.BadParameter("ports, separated by commas, at least two apart")
+    raise click.BadParameter("expected comma-separated ports that are at least two apart")
 
 
 @click.command(context_settings={"max_content_width": 100})
@@ -162,34 +168,34 @@ def _ports(_: click.Context, __: click.Parameter, text: str) -> list[int]:
     type=click.Path(file_okay=False, path_type=Path),
     default="cluster.etcd",
     show_default=True,
-    help="Folder of all data and logs. It stays: the next start goes on with it; remove it to "
-    "begin anew.",
+    help="Directory for all data and logs. The next start reuses it; delete it to start with an "
+    "empty cluster.",
 )
 @click.option(
     "--client-ports",
     callback=_ports,
     default="2379,22379,32379",
     show_default=True,
-    help="A member for each. Its peer port is the next one.",
+    help="Client ports, one per member. Each peer port is the client port plus one.",
 )
 @click.option(
     "--command",
     default=shlex.join([str(Path(sys.executable).with_name("rusd"))]),
-    help="The server, which takes etcd's flags.  [default: this environment's rusd]",
+    help="Server command, which must accept etcd's flags.  [default: this environment's rusd]",
 )
 @click.option(
     "--tls",
     is_flag=True,
-    help="With TLS for clients and members. Makes certificates (see cluster/tls) in the data "
-    "folder unless they are there.",
+    help="Use TLS for clients and peers. Creates certificates (see cluster/tls) in the data "
+    "directory if they are missing.",
 )
 @click.argument("flags", nargs=-1, type=click.UNPROCESSED)
 def main(
     data: Path, client_ports: list[int], command: str, tls: bool, flags: tuple[str, ...]
 ) -> None:
-    """Run the members of one cluster on this machine until Ctrl-C.
+    """Run a cluster on this machine until Ctrl-C.
 
-    FLAGS, after --, go to every member. Logs go to files in the data folder.
+    FLAGS, after --, are passed to every member. Logs are written to the data directory.
     """
     folder = data.absolute()
     certificates = folder / "certificates" if tls else None
@@ -205,16 +211,16 @@ def main(
     _check_ports(members)
     folder.mkdir(0o700, parents=True, exist_ok=True)
     if certificates is not None and not certificates.exists():
-        from cluster.tls.__main__ import write_all  # here, because only --tls needs it
+        from cluster.tls.__main__ import write_all  # only --tls needs it
 
         write_all(certificates)
-    # From here on signals are blocked until `_watch` waits for them, so none interrupts the starts.
+    # Block signals until `_monitor` waits for them, so that none interrupts the launches.
     signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
     try:
         for member in members:
             member.launch()
         endpoints = ",".join(f"{HOST}:{port}" for port in client_ports)
-        click.echo(f"{len(members)} members start; data and logs are in {folder}")
+        click.echo(f"starting {len(members)} members; data and logs are in {folder}")
         trust = "".join(f" --{flag}={path}" for flag, path in tls_flags(certificates).items())
         rusd = os.path.relpath(Path(sys.executable).with_name("rusd"))
         click.echo(f"  {rusd} ctl --endpoints={endpoints}{trust} endpoint status -w table")
@@ -230,7 +236,7 @@ def main(
     for member in members:
         member.pid_file.unlink(missing_ok=True)
     if not asked:
-        raise click.ClickException("all members that were started here have ended")
+        raise click.ClickException("all members have exited")
     click.echo("all members are stopped")
 
 

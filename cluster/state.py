@@ -25,7 +25,7 @@ _HEADINGS = ("NAME", "ENDPOINT", "ROLE", "HEALTH", "TERM", "INDEX", "REVISION", 
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One member: its answer (None if there was none), and its health in one word."""
+    """One member's row in the table. `status` is None if the member did not respond."""
 
     name: str
     url: str
@@ -34,7 +34,7 @@ class Row:
 
     @property
     def role(self) -> str:
-        """leader, follower or learner, or a note that the member knows no leader."""
+        """The Raft role, "no leader" if the member knows none, or "-" if it did not respond."""
         if self.status is None:
             return "-"
         if self.status.isLearner:
@@ -44,7 +44,7 @@ class Row:
         return "leader" if self.status.leader == self.status.header.member_id else "follower"
 
     def cells(self) -> tuple[str, ...]:
-        """The row's texts, one for each heading."""
+        """Returns the row's cells, one per heading."""
         first = (self.name, urllib.parse.urlsplit(self.url).netloc, self.role, self.health)
         if self.status is None:
             return (*first, *"-----")
@@ -62,24 +62,24 @@ def tls_flags(certificates: Path | None) -> dict[str, str]:
 
 
 class Observer:
-    """Asks members for their state."""
+    """Polls members for their status and health."""
 
     def __init__(self, certificates: Path | None = None) -> None:
-        """`certificates` is a folder of `cluster.tls`, for members with TLS."""
+        """`certificates` is a directory written by `cluster.tls`, for members with TLS."""
         self._settings = Settings.with_defaults(
             dial_timeout=_TIMEOUT_S, command_timeout=_TIMEOUT_S, **tls_flags(certificates)
         )
 
     def poll(self, urls: Mapping[str, str], ends: Mapping[str, str]) -> list[Row]:
-        """Ask all members in `urls` (name to client URL), and further members that they list.
+        """Polls the members in `urls` (client URLs by name), and any other members that they list.
 
-        `ends` says how processes have ended, by name. Takes a few seconds if a member does not
-        answer.
+        `exits` describes the processes that have exited, by name. Takes a few seconds if a member
+        does not respond.
         """
         with ThreadPoolExecutor(2 * len(urls)) as threads:
             rows = list(threads.map(lambda name: self._ask(name, urls[name], ends.get(name)), urls))
             listed = next(filter(None, threads.map(self._members, urls.values())), [])
-            # At its first start, a member of ours is listed by name, but without URLs yet.
+            # During its first start, a local member is listed by name but has no client URLs yet.
             others = [
                 member
                 for member in listed
@@ -93,10 +93,10 @@ class Observer:
         return self._ask(member.name, member.clientURLs[0], None)
 
     def _ask(self, name: str, url: str, end: str | None) -> Row:
-        """Ask one member, even if its process has ended: it may have been started again by hand."""
+        """Polls one member, even if its process has exited: it may have been restarted manually."""
         status = self._call(url, STATUS, rpc.StatusRequest())
         if status is None:
-            return Row(name, url, None, f"ended: {end}" if end else "no answer")
+            return Row(name, url, None, f"exited: {end}" if end else "unreachable")
         return Row(name, url, status, self._health(url))
 
     def _members(self, url: str) -> Sequence[rpc.Member]:
@@ -124,7 +124,7 @@ class Observer:
 
 
 def table(rows: Sequence[Row]) -> list[str]:
-    """The lines of a table with headings and aligned columns."""
+    """Formats rows as lines with headings and aligned columns."""
     lines = [_HEADINGS, *(row.cells() for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
     return [
@@ -134,7 +134,7 @@ def table(rows: Sequence[Row]) -> list[str]:
 
 
 class Screen:
-    """Shows the table. A terminal shows it in place; other outputs get it when a role or health
+    """Prints the status table: in place on a terminal, and otherwise whenever a role or health
     changes.
     """
 
@@ -143,11 +143,13 @@ class Screen:
         self._shown: list[tuple[str, ...]] | None = None
 
     def forget(self) -> None:
-        """Print the next table below other output, not over the last table."""
+        """Makes the next table appear below other output, instead of overwriting the
+        previous one.
+        """
         self._lines = 0
 
     def show(self, rows: Sequence[Row]) -> None:
-        """Print the table, over the last one on a terminal."""
+        """Prints the table, overwriting the previous one on a terminal."""
         lines = table(rows)
         if sys.stdout.isatty():
             up = f"\x1b[{self._lines}A" if self._lines else ""

@@ -1,11 +1,12 @@
-"""Generates rusd/pb/ from protos/*.proto; with --check, only says whether it is current.
+"""Generates rusd/pb/ from protos/*.proto. With --check, only verifies that it is up to date.
 
-What protoc writes is edited. Imports become `rusd.pb` ones, and the descriptors go into a pool of
-rusd's own: the default pool is one for the process, and a second client library in it (a test that
-uses rusd beside etcd3, say) registers the same message names.
+protoc's output is edited. Imports become `rusd.pb` imports, and the descriptors go into rusd's own
+pool: the default pool is shared by the whole process, and a second etcd client library, such as
+etcd3, would register the same message names.
 
 protoc's check that the runtime is at least as new as itself is removed. What remains of its output
-is a serialized proto3 descriptor; tests/client/versions loads it with the oldest and newest one.
+is a serialized proto3 descriptor, which tests/client/versions loads with the oldest and the newest
+supported protobuf.
 """
 
 import filecmp
@@ -35,6 +36,7 @@ _EDITS = {
 
 
 def generate(target: Path) -> None:
+    """Writes the message modules and their type stubs into the directory `target`."""
     sources = sorted(path.name for path in PROTOS.glob("*.proto"))
     status = protoc.main(
         ["protoc", f"-I{PROTOS}", f"--python_out={target}", f"--pyi_out={target}", *sources]
@@ -50,6 +52,7 @@ def generate(target: Path) -> None:
 
 
 def check() -> None:
+    """Exits with an error if rusd/pb/ differs from freshly generated code."""
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
         names = sorted(path.name for path in Path(scratch).iterdir())

@@ -1,8 +1,8 @@
-"""Writes rusd/console/kubernetes/fields.json: the fields of the objects that Kubernetes stores.
+"""Generates rusd/console/kubernetes/fields.json, the schema of the objects that Kubernetes stores.
 
-Their numbers and types stand in the .proto files of Kubernetes' published Go modules; their names,
-and whether an empty one is shown, in the tags of the Go structs. To be run for each new release of
-Kubernetes, on a machine with Go: `python protos/kubernetes.py v0.37.4`.
+Field numbers and types come from the .proto files of Kubernetes' published Go modules. Field names,
+and whether empty values are omitted, come from the tags of the Go structs. Run it for each
+Kubernetes release, on a machine with Go: `python protos/kubernetes.py v0.37.4`.
 """
 
 import json
@@ -17,7 +17,9 @@ from typing import Final
 TARGET: Final = Path(__file__).parents[1] / "rusd" / "console" / "kubernetes" / "fields.json"
 MODULES: Final = ("k8s.io/apimachinery", "k8s.io/api")
 METADATA: Final = "metadata k8s.io.apimachinery.pkg.apis.meta.v1.ObjectMeta"
-"""The first field of an object. One that is stored can also be listed, but for RangeAllocation."""
+"""The first field of every object. Every stored kind also has a list kind, except
+RangeAllocation.
+"""
 
 KNOWN: Final = {
     "int32": "int",
@@ -29,7 +31,7 @@ KNOWN: Final = {
     "k8s.io.apimachinery.pkg.runtime.RawExtension": "json",
     "k8s.io.apimachinery.pkg.util.intstr.IntOrString": "intorstring",
 }
-"""Types that rusd/console/kubernetes/ shows in a way of their own, by its names for them."""
+"""Maps the types that rusd/console/kubernetes/ renders specially to its names for them."""
 
 _PACKAGE: Final = re.compile(r"^package (.+);", re.M)
 _MESSAGE: Final = re.compile(r"^message (\w+) \{\n(.*?)^\}", re.M | re.S)
@@ -39,14 +41,13 @@ _STRUCT: Final = re.compile(r"^type (\w+) struct \{\n(.*?)^\}", re.M | re.S)
 _TAGS: Final = re.compile(r'(\S+)\s+`json:"([^",]*)(.*?)"[^`]* protobuf:"\w+,(\d+)')
 
 Fields = dict[str, str]
-"""The name and the type of each field, by its number. After the type, `[]` means a list, `{}` a map
-with text as keys, and `?` that YAML leaves out an empty value. The content of a field without a
-name belongs to the message around it.
+"""Maps a field number to "name type". After the type, `[]` means a list, `{}` a map with string
+keys, and `?` that YAML omits an empty value. A field without a name is inlined into its parent.
 """
 
 
 def main(version: str) -> None:
-    """Write the table for a version of the modules."""
+    """Writes fields.json for one version of the Kubernetes modules."""
     messages: dict[str, Fields] = {}
     objects: dict[str, str] = {}
     for module in MODULES:
@@ -59,10 +60,12 @@ def main(version: str) -> None:
     places: dict[str, str] = {}
 
     def keep(name: str) -> str:
-        """Take a message and those in it into the table, once for all versions that are equal."""
+        """Adds a message and the messages that it contains to the table, and returns its name
+        there. Identical messages of different API versions share one entry.
+        """
         if name not in places:
             for number in count():
-                # Entered before its fields are read, because a message may contain itself.
+                # Registered before its fields are read, because a message may contain itself.
                 place = places[name] = f"{name.rpartition('.')[2]}{number or ''}"
                 fields = {
                     each: re.sub(r"k8s\.io[\w.]+", lambda found: keep(found[0]), field)
@@ -85,7 +88,9 @@ def main(version: str) -> None:
 
 
 def _messages(module: str, version: str) -> Iterator[tuple[str, str, Fields]]:
-    """Find a module's messages: the API version, the full name and the fields of each."""
+    """Downloads a Go module, and yields the API version, full name and fields of each of its
+    messages.
+    """
     command = ("go", "mod", "download", "-json", f"{module}@{version}")
     folder = json.loads(subprocess.check_output(command, cwd="/"))["Dir"]
     for path in sorted(Path(folder).rglob("generated.proto")):
@@ -100,7 +105,9 @@ def _messages(module: str, version: str) -> Iterator[tuple[str, str, Fields]]:
 
 
 def _fields(package: str, body: str, struct: str) -> Iterator[tuple[str, str]]:
-    """Find the fields of a message; a list in a type of its own has no struct, and no name."""
+    """Yields (number, "name type") for each field of a message. A named list type has no struct,
+    and its field has no name.
+    """
     tags = {number: tag for *tag, number in _TAGS.findall(struct)}
     for label, written, name, number in _FIELD.findall(body):
         kind = written[1:] if written[0] == "." else written

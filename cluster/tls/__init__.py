@@ -1,10 +1,12 @@
-"""Certificates for labs and tests: a certificate authority, and one certificate of each kind."""
+"""Test certificates: a certificate authority (CA), and one certificate of each kind."""
 
 from pathlib import Path
 
 
 def member_flags(folder: Path) -> tuple[str, ...]:
-    """Flags for a member that wants a certificate of this folder from clients and from members."""
+    """Returns the flags for a member that uses the certificates in `directory`, and requires mutual
+    TLS from clients and peers.
+    """
     return (
         *("--cert-file", f"{folder}/server.crt", "--key-file", f"{folder}/server.key"),
         *("--client-cert-auth", "--trusted-ca-file", f"{folder}/ca.crt"),

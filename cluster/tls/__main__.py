@@ -1,4 +1,4 @@
-"""Makes all certificates that a lab needs, with one command: `python -m cluster.tls --help`."""
+"""Generates a complete set of test certificates: `python -m cluster.tls --help`."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ _NAME = "rusd lab CA"
 
 
 def write_all(folder: Path, hosts: tuple[str, ...] = (), users: tuple[str, ...] = ()) -> None:
-    """Write a new authority, and all certificates that it signs, into `folder`."""
+    """Creates a CA, and writes it and all the certificates listed in README.md into `directory`."""
     folder.mkdir(parents=True, exist_ok=True)
     everywhere = tuple(dict.fromkeys((*LOCAL, *hosts)))
     authority = Authority.create(_NAME)
@@ -38,22 +38,22 @@ def write_all(folder: Path, hosts: tuple[str, ...] = (), users: tuple[str, ...] 
     type=click.Path(file_okay=False, path_type=Path),
     default="certs",
     show_default=True,
-    help="Folder to write to. What is there under the same names is replaced.",
+    help="Output directory. Existing files with the same names are overwritten.",
 )
 @click.option(
     "--host",
     "hosts",
     multiple=True,
-    help="A name or address of a member, beside localhost, 127.0.0.1 and ::1. Repeatable.",
+    help="A member's host name or IP address, besides localhost, 127.0.0.1 and ::1. Repeatable.",
 )
 @click.option(
     "--user",
     "users",
     multiple=True,
-    help="A user, beside root, to make a client certificate for. Repeatable.",
+    help="A user to create a client certificate for, besides root. Repeatable.",
 )
 def main(out: Path, hosts: tuple[str, ...], users: tuple[str, ...]) -> None:
-    """Make a lab's certificates: authority, server, peer, clients, and the bad ones."""
+    """Generate test certificates: CA, server, peer, clients, and invalid ones."""
     write_all(out, hosts, users)
     click.echo(f"certificates and keys are in {out}")
 

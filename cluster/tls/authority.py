@@ -1,6 +1,6 @@
-"""A certificate authority in memory, for labs and tests: it issues, revokes, and writes PEM files.
+"""An in-memory certificate authority (CA) for tests, which issues and revokes certificates.
 
-Keys are ECDSA P-256, because signing is quick. Only the owner can read the files of private keys.
+Keys are ECDSA P-256, because signing is fast. Private key files are readable only by their owner.
 """
 
 import datetime
@@ -27,19 +27,19 @@ LOCAL = ("localhost", "127.0.0.1", "::1")
 
 _DAY = datetime.timedelta(days=1)
 _SKEW = datetime.timedelta(minutes=5)
-"""Certificates are valid from this long before now, because clocks differ."""
+"""Certificates are backdated by this much, to tolerate clock skew."""
 
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """A certificate with its key."""
+    """A certificate with its private key."""
 
     certificate: x509.Certificate
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
     def read(cls, folder: Path, name: str) -> Self:
-        """What `write` has written."""
+        """Loads `name`.crt and `name`.key from `directory`."""
         certificate = x509.load_pem_x509_certificate((folder / f"{name}.crt").read_bytes())
         key = load_pem_private_key((folder / f"{name}.key").read_bytes(), None)
         assert isinstance(key, ec.EllipticCurvePrivateKey)
@@ -47,18 +47,18 @@ class Credential:
 
     @property
     def certificate_pem(self) -> bytes:
-        """The certificate as a file's content."""
+        """The certificate in PEM format."""
         return self.certificate.public_bytes(Encoding.PEM)
 
     @property
     def key_pem(self) -> bytes:
-        """The private key as a file's content, not encrypted."""
+        """The unencrypted private key in PEM format."""
         return self.key.private_bytes(
             Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()
         )
 
     def write(self, folder: Path, name: str) -> tuple[Path, Path]:
-        """Write `name`.crt and `name`.key into `folder`; return both paths."""
+        """Writes `name`.crt and `name`.key into `directory`, and returns both paths."""
         certificate, key = folder / f"{name}.crt", folder / f"{name}.key"
         certificate.write_bytes(self.certificate_pem)
         descriptor = os.open(key, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
@@ -70,7 +70,7 @@ class Credential:
 
 @dataclass(slots=True)
 class Authority:
-    """Signs and revokes certificates."""
+    """A certificate authority that issues and revokes certificates."""
 
     credential: Credential
     revoked: list[int] = field(default_factory=list)
@@ -78,13 +78,13 @@ class Authority:
 
     @classmethod
     def create(cls, name: str, days: float = 3650) -> Self:
-        """Make an authority with a self-signed certificate."""
+        """Creates a root CA with a self-signed certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
         subject = _name(name)
         return cls(Credential(_authority(subject, subject, key, key, days), key))
 
     def delegate(self, name: str, days: float = 3650) -> "Authority":
-        """Make an intermediate authority, whose certificate this one signs."""
+        """Creates an intermediate CA, signed by this one."""
         key, own = ec.generate_private_key(ec.SECP256R1()), self.credential
         subject = own.certificate.subject
         return Authority(Credential(_authority(_name(name), subject, key, own.key, days), key))
@@ -99,8 +99,10 @@ class Authority:
         client: bool = True,
         any_usage: bool = False,
     ) -> Credential:
-        """Sign a certificate for `hosts` (names and addresses), valid for `days` from now. With
-        negative `days` it has expired so long ago, and was valid for a day before.
+        """Issues a certificate for `hosts` (DNS names and IP addresses) that is valid for `days`.
+
+        With negative `days`, it expired that long ago, after being valid for one day. `server`,
+        `client` and `any_usage` select its extended key usages.
         """
         key = ec.generate_private_key(ec.SECP256R1())
         usages = [ExtendedKeyUsageOID.SERVER_AUTH] * server
@@ -123,11 +125,11 @@ class Authority:
         return Credential(builder.sign(authority.key, SHA256()), key)
 
     def revoke(self, credential: Credential) -> None:
-        """Add a certificate to the revoked ones."""
+        """Adds a certificate to the revocation list."""
         self.revoked.append(credential.certificate.serial_number)
 
     def revocations(self, encoding: Encoding = Encoding.PEM) -> bytes:
-        """The list (CRL) of the certificates revoked so far, valid for 30 days."""
+        """Returns a signed certificate revocation list (CRL) that is valid for 30 days."""
         now = datetime.datetime.now(datetime.UTC)
         builder = (
             x509.CertificateRevocationListBuilder()

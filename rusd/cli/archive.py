@@ -39,7 +39,7 @@ even if another cluster writes to the archive meanwhile."""
 _STATUS_RETRY_S: Final = 10.0
 _RESTORE_RETRY_S: Final = 120.0
 _KEY_VARIABLE: Final = "ETCD_ARCHIVE_KEY_FILE"
-_KEY_HELP: Final = "The key of an encrypted archive."
+_KEY_HELP: Final = "Key file of an encrypted archive."
 _TIMELINE_HELP: Final = "One of the timelines that `status URL` lists."
 
 _URL: Final = click.argument("url", envvar="ETCD_ARCHIVE_URL")
@@ -51,7 +51,7 @@ _TIMELINE: Final = click.option("--timeline", default="", help=_TIMELINE_HELP)
 
 @click.group()
 def archive() -> None:
-    """Check the archive that --archive-url names, and restore any point in time from it."""
+    """Inspect continuous backups (--archive-url), and restore to a point in time."""
 
 
 @command(
@@ -63,7 +63,7 @@ def archive() -> None:
 def status(session: Session, args: tuple[str, ...], archive_key_file: str, timeline: str) -> None:
     """Show the age of the archive's newest restorable point. Exit with 1 if archiving is failing.
 
-    With a URL, read the object store. Without one, show what the members have found there.
+    With a URL, read the object store. Without one, show the status that the members report.
     """
     form = session.printer.name
     if form not in ("simple", "json"):
@@ -167,12 +167,14 @@ def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, obj
     help="If the point is behind a gap, restore the last point before the gap.",
 )
 @click.option(
-    "--output", type=click.Path(dir_okay=False, path_type=Path), help="Make a backup file instead."
+    "--output",
+    type=click.Path(dir_okay=False, path_type=Path),
+    help="Write a snapshot file instead.",
 )
 @click.option(
     "--bump-revision",
     type=click.IntRange(0, 2**62),
-    help="How much to raise the latest revision.  [default: above all that clients have seen]",
+    help="Amount to add to the restored revision.  [default: above all that clients have seen]",
 )
 def restore(
     url: str,
@@ -211,7 +213,8 @@ def restore(
                 )
                 chain, point = recovery.chain, recovery.point
                 bump = _bump(catalog, point.revision, bump_revision, is_default=output is None)
-                # The others reject a member that was restored to another point.
+                # Members restored to different points get different cluster IDs, and reject each
+                # other.
                 state = f"{chain.timeline.name} {point.index} {point.revision} {bump.least}"
                 salt = int.from_bytes(sha256(state.encode()).digest()[:8], "big")
                 identity = identity._replace(cluster_id=cluster_id([identity.cluster_id, salt]))
@@ -234,6 +237,7 @@ def restore(
 
 
 def _target(at: str | None, at_index: int | None) -> "Target":
+    """Returns the recovery target that --at or --at-index selects; the newest point by default."""
     from rusd.backup.archive.restore import Target
 
     if at is None:
@@ -279,8 +283,8 @@ def verify(url: str, key_file: str, timeline: str) -> None:
 @_URL
 @_KEY
 @click.option("--timeline", required=True, help=_TIMELINE_HELP)
-@click.option("--force", is_flag=True, help="Even if it is in use, or the last usable one.")
-@click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
+@click.option("--force", is_flag=True, help="Delete even a live or the last usable timeline.")
+@click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> None:
     """Delete a timeline that is no longer needed. Retention never does that."""
     with _catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
@@ -305,7 +309,9 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
 def _catalog(
     url: str, key_file: str, retry_s: float, needs_key: bool = True
 ) -> Iterator["Catalog"]:
-    """Lists an archive. Any error in reading it, also within the block, ends the command."""
+    """Opens an archive and yields its catalog. Any read error, also inside the block, fails the
+    command.
+    """
     try:
         from rusd.backup.archive.catalog import Catalog
         from rusd.backup.archive.codec import Keyring
@@ -325,7 +331,7 @@ def _catalog(
 
 @contextmanager
 def _scratch(parent: Path) -> Iterator[Path]:
-    """Provides a temporary directory on the disk that the result goes to."""
+    """Yields a temporary directory in `parent`, which is on the same disk as the result."""
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".archive-", dir=parent) as path:
         yield Path(path)

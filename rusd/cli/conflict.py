@@ -63,6 +63,7 @@ def resolve(data_dir: Path, yes: bool) -> None:
 
 
 def _show(response: control.Response) -> None:
+    """Prints the table of the members' histories."""
     click.echo(Table(_HEADER, [astuple(row) for row in response.histories]).drawn(), nl=False)
 
 

@@ -1,4 +1,6 @@
-"""`rusd demo`: three members with life in them, to look at in the console, and a leader to kill."""
+"""`rusd demo`: a three-member cluster with sample traffic, for trying the console and a
+failover.
+"""
 
 import base64
 import json
@@ -27,83 +29,84 @@ _NAMESPACES: Final = ("monitoring", "shop")
 _WORKERS: Final = ("ann", "ben", "eve")
 
 Life = Callable[[Gateway], Iterator[float]]
-"""Makes calls, and yields the seconds to wait between them."""
+"""A generator function that sends requests, and yields the seconds to sleep between them."""
 
 
 @click.command()
 def demo() -> None:
-    """Start three members with life in them, and a web page to watch them.
+    """Start a three-member cluster with sample traffic, and open its web console.
 
-    Everything is in a temporary folder, which is removed at the end.
+    Press k to kill the leader. All data is in a temporary directory, which is removed on exit.
     """
-    signal.signal(signal.SIGTERM, signal.default_int_handler)  # the end is the same as by Ctrl-C
+    signal.signal(signal.SIGTERM, signal.default_int_handler)  # shut down as for Ctrl-C
     click.echo("starting three members")
     ended = threading.Event()
     lives = [_services, _registry, *(partial(_report, name) for name in _WORKERS)]
-    # As in production: or the console would begin with what is wrong with the members.
+    # Production settings, so that the console does not open with warnings.
     with cluster(3, "--auto-compaction-retention=1h", fsync=True) as members:
         for place, life in enumerate(lives):
             alive = (members, place, life, ended)
             threading.Thread(target=_live, args=alive, daemon=True).start()
         shown = _show_console(members)
         endpoints = ",".join(members.endpoints)
-        click.echo(f"or a client:  {called()} ctl --endpoints {endpoints} endpoint status")
+        click.echo(f"client:       {called()} ctl --endpoints {endpoints} endpoint status")
         try:
             _obey(members, shown)
         except KeyboardInterrupt:
             click.echo()
         ended.set()
-    click.echo("The members have ended, and their data is removed.")
+    click.echo("Stopped all members and removed their data.")
 
 
 def _show_console(members: Cluster) -> Member:
-    """Opens the console of a follower, so that the page stays when the leader is killed."""
+    """Opens a follower's console, which survives when the leader is killed. Returns that member."""
     leader = members.leader()
     running = [member for member in members.members if member.is_running]
     shown = next((member for member in running if member is not leader), leader)
     url = f"{shown.client_url}/console"
-    click.echo(f"the console:  {click.style(url, bold=True)}")
+    click.echo(f"web console:  {click.style(url, bold=True)}")
     if os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
         webbrowser.open(url)
     return shown
 
 
 def _obey(members: Cluster, shown: Member) -> None:
-    """Does what the keys say until the end is wanted."""
+    """Handles key presses until the user quits."""
     if not sys.stdin.isatty():
         signal.pause()
     before = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
-        click.echo("\nk: kill the leader    s: start it again    q: end")
+        click.echo("\nk: kill the leader    s: restart it    q: quit")
         while (key := sys.stdin.read(1)) not in ("q", ""):
             down = [member for member in members.members if not member.is_running]
             if key == "k" and down:
-                click.echo(f"{down[0].name} is still down, and the others need each other; press s")
+                click.echo(f"{down[0].name} is down: another kill would lose quorum. Press s")
             elif key == "k":
                 _kill(members.leader(), members)
                 if not shown.is_running:
                     shown = _show_console(members)
             elif key == "s" and down:
                 members.start()
-                click.echo(f"{down[0].name} is back, and has caught up")
+                click.echo(f"{down[0].name} has restarted and caught up")
     finally:
         termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
 
 
 def _kill(leader: Member, members: Cluster) -> None:
+    """Kills the leader, and prints how long the failover took."""
     began = time.monotonic()
     leader.kill()
     successor = members.leader()
     took = time.monotonic() - began
-    click.echo(f"{leader.name} was killed; {successor.name} leads after {1000 * took:.0f} ms")
+    click.echo(f"killed {leader.name}; failover to {successor.name} took {1000 * took:.0f} ms")
 
 
-# --- the clients ---
+# Sample workloads.
 
 
 def _live(members: Cluster, place: int, life: Life, ended: threading.Event) -> None:
-    """Lives at the member of its place; when that fails, anew at another."""
+    """Runs a workload against the running member at `index`, and restarts it after any failure."""
     while not ended.wait(0.2):
         running = [member for member in members.members if member.is_running]
         if not running:
@@ -118,7 +121,7 @@ def _live(members: Cluster, place: int, life: Life, ended: threading.Event) -> N
 
 
 def _services(gateway: Gateway) -> Iterator[float]:
-    """Instances of services keep their addresses alive, or fall silent and lose them."""
+    """Simulates service discovery: instances register under leases, and some stop renewing them."""
     leases: dict[str, str] = {}
     while True:
         for number, name in enumerate(_INSTANCES, 1):
@@ -134,7 +137,7 @@ def _services(gateway: Gateway) -> Iterator[float]:
 
 
 def _report(worker: str, gateway: Gateway) -> Iterator[float]:
-    """Several workers want to write the same report; a lock lets one at a time."""
+    """Simulates a worker that takes a distributed lock to write a shared report."""
     for number in count(1):
         lease = gateway.call("lease/grant", TTL=30)["ID"]
         key = gateway.call("lock/lock", name=_coded("locks/report"), lease=lease)["key"]
@@ -147,7 +150,7 @@ def _report(worker: str, gateway: Gateway) -> Iterator[float]:
 
 
 def _registry(gateway: Gateway) -> Iterator[float]:
-    """Pods come, change and go, as in Kubernetes."""
+    """Simulates Kubernetes creating, updating and deleting pods."""
     while True:
         namespace, slot = random.choice(_NAMESPACES), random.randrange(20)
         key = f"/registry/pods/{namespace}/web-{slot:02}"

@@ -1,4 +1,4 @@
-"""How the user has called rusd, for the commands that it shows."""
+"""Finds the name under which rusd was invoked, for use in example commands."""
 
 import os
 import shutil
@@ -6,6 +6,6 @@ import sys
 
 
 def called() -> str:
-    """`rusd` if a shell finds this program under that name; else its path."""
+    """Returns `rusd` if that name finds this program on PATH, and otherwise the program's path."""
     program = sys.argv[0]
     return "rusd" if shutil.which("rusd") == os.path.abspath(program) else program

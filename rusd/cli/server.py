@@ -1,4 +1,4 @@
-"""The `rusd` command: the server, with etcd's flags, unless the first word is a subcommand."""
+"""The root `rusd` command: runs the server with etcd's flags, or dispatches to a subcommand."""
 
 from typing import Any
 
@@ -16,10 +16,12 @@ from rusd.config.loader import read_arguments
 
 
 class ServerCommand(LazyGroup):
-    """A command whose options are the flags of `FLAGS`, with commands below it."""
+    """The root click group. Unless a subcommand comes first, it parses etcd's flags with Go's
+    syntax.
+    """
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
-        """Answer --help and --version; keep all other arguments for the server."""
+        """Handles --help and --version, and leaves all other flags in `ctx.args` for the server."""
         if ctx.resilient_parsing or (args and args[0] in self.lazy_subcommands):
             return super().parse_args(ctx, args)
         if args and not args[0].startswith("-"):
@@ -38,7 +40,7 @@ class ServerCommand(LazyGroup):
         return []
 
     def get_params(self, ctx: click.Context) -> list[click.Parameter]:
-        """For completion, and only then, the flags are options that click reads."""
+        """Exposes the server's flags as click options, but only during shell completion."""
         if not ctx.resilient_parsing:
             return []
         general = (
@@ -48,7 +50,9 @@ class ServerCommand(LazyGroup):
         return [*general, *map(_option, FLAGS.values())]
 
     def _meant(self, word: str) -> str:
-        """A question for the command that is spelled most like `word`, or a way to find one."""
+        """Returns a suffix for an error: the command most similar to `word`, or a pointer to
+        --help.
+        """
         from difflib import get_close_matches
 
         from rusd.cli.ctl import ctl
@@ -74,8 +78,8 @@ class ServerCommand(LazyGroup):
             formatter.write_dl(
                 [
                     ("--config-file file", "read all settings from a YAML file"),
-                    ("--version", "show versions"),
-                    ("--help, -h", "show this"),
+                    ("--version", "print version information"),
+                    ("--help, -h", "show this help"),
                 ]
             )
         groups: dict[str, list[tuple[str, str]]] = {}
@@ -90,6 +94,7 @@ class ServerCommand(LazyGroup):
 
 
 def _option(flag: Flag) -> click.Option:
+    """Returns a click option that lets the shell complete a server flag."""
     kind: click.ParamType[Any] | None = None
     if "|" in flag.syntax.shown:
         kind = click.Choice(flag.syntax.shown.split("|"))
@@ -109,13 +114,13 @@ def _option(flag: Flag) -> click.Option:
 )
 @click.pass_context
 def serve(ctx: click.Context) -> None:
-    """Run a member, unless the line names a subcommand. The help text is `INTRODUCTION`."""
+    """Runs a member, unless a subcommand was given. The help text is `INTRODUCTION`."""
     if ctx.invoked_subcommand is None:
         start(ctx.args)
 
 
 def _version() -> str:
-    import importlib.metadata  # here, because it takes 30 ms and the server does not need it
+    import importlib.metadata  # takes 30 ms, and the server does not need it
     import platform
 
     return "\n".join(

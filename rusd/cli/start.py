@@ -11,7 +11,7 @@ from rusd.config.validate import check_bootstrap
 
 
 def start(args: Sequence[str]) -> NoReturn:
-    """Runs a member, and ends the process with it."""
+    """Runs a member with the given flags, and exits the process when it stops."""
     try:
         _run(args)
     except ConfigError as error:
@@ -19,24 +19,24 @@ def start(args: Sequence[str]) -> NoReturn:
 
 
 def refuse(error: ConfigError) -> NoReturn:
-    """Ends the process with one line that says why."""
+    """Prints a configuration error on one line, and exits with its exit code."""
     text = str(error).replace("\n", "\\n")
     print(f"rusd: {text}", file=sys.stderr)
     raise SystemExit(error.exit_code)
 
 
 def _run(args: Sequence[str]) -> NoReturn:
-    """Ends the process when the member has ended. Raises ConfigError."""
+    """Validates the flags, runs the member, and exits. Raises ConfigError."""
     config = load(args, os.environ)
     if not config.uses_discovery and not _has_data(config):
         check_bootstrap(config)
     if config.uses_tls:
-        from rusd.tls.config import check  # here, because it is slow to import
+        from rusd.tls.config import check  # slow to import
 
         check(config)
-    # Imported objects are never freed; checking them took the collector a tenth of the start.
+    # Imported objects are never freed, and scanning them took a tenth of the startup time.
     gc.disable()
-    # Imported after the checks, so that errors are quick.
+    # Imported after validation, so that invalid flags fail fast.
     from rusd.auth.token_provider import provider
 
     provider(config.auth_token, config.auth_token_ttl)
@@ -49,11 +49,11 @@ def _run(args: Sequence[str]) -> NoReturn:
 
 
 def _greet(config: Config) -> None:
-    """Shows the first command, and the console, to a person at a terminal."""
+    """Prints an example command and the console's URL, if stderr is an interactive terminal."""
     url = config.listen_client_urls[0]
     if config.log_format == "json" or url.is_secure or not sys.stderr.isatty():
         return
-    # Here, because a server without a terminal does not need them.
+    # Only needed on a terminal.
     from rusd.cli.prog_name import called
     from rusd.wire.address import host_port
 

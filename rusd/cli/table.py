@@ -1,22 +1,25 @@
-"""Rows of cells, printed as etcd's tools do: as lines with commas, or as a table in a frame."""
+"""Formats tables and sizes as etcdctl does."""
 
 from collections.abc import Sequence
 
 
 class Table:
-    """Titles and rows; each row has one cell for each title."""
+    """Column titles and rows of text. Each row has one cell per title."""
 
     def __init__(self, titles: Sequence[str], rows: Sequence[Sequence[str]] = ()) -> None:
         self.titles = titles
         self.rows = list(rows)
         self.fields: list[str] = []
-        """The lines of the format `fields`, with the same data."""
+        """The same data as lines of the `fields` output format."""
 
     def lines(self) -> str:
+        """Returns the rows as comma-separated lines, without titles: the `simple` output format."""
         return "".join(f"{', '.join(each)}\n" for each in self.rows)
 
     def drawn(self) -> str:
-        """Return the table in a frame, with centred titles and right-aligned cells."""
+        """Returns the table with borders, centered titles and right-aligned cells: the `table`
+        output format.
+        """
         cells = [[each.upper() for each in self.titles], *self.rows]
         widths = [max(map(len, column)) for column in zip(*cells, strict=True)]
         bars = ["─" * (width + 2) for width in widths]
@@ -38,12 +41,12 @@ class Table:
 
 
 def human(size: int) -> str:
-    """Bytes as etcdctl shows them: 53 kB, 1.2 GB."""
+    """Formats a size in bytes as etcdctl does: 53 kB, 1.2 GB."""
     if size < 10:
         return f"{size} B"
     value, units = float(size), iter(("B", "kB", "MB", "GB", "TB", "PB", "EB"))
     unit = next(units)
     while value >= 1000:
         value, unit = value / 1000, next(units)
-    value = int(value * 10 + 0.5) / 10  # etcdctl rounds twice: 364.54 kB are 364.5, and then 364
+    value = int(value * 10 + 0.5) / 10  # etcdctl rounds twice: 364.54, then 364.5, then 364
     return f"{value:.1f} {unit}" if value < 10 else f"{value:.0f} {unit}"

@@ -1,4 +1,4 @@
-"""Flags of etcd 3.4 and 3.5 that later versions renamed or dropped. Old scripts still pass them."""
+"""Flags of etcd 3.4 and 3.5 that later versions renamed or removed. Old scripts still pass them."""
 
 from typing import Final
 
@@ -14,7 +14,7 @@ _GATES: Final = {
     "experimental-stop-grpc-service-on-defrag": "StopGRPCServiceOnDefrag",
     "experimental-txn-mode-write-with-shared-buffer": "TxnModeWriteWithSharedBuffer",
 }
-"""Flags that became feature gates."""
+"""Maps each flag that became a feature gate to the gate's name."""
 _NO_V2: Final = "there is no v2 API"
 _DROPPED: Final = {
     "debug": "use --log-level=debug",
@@ -29,17 +29,20 @@ _DROPPED: Final = {
     "proxy-refresh-interval": _NO_V2,
     "proxy-write-timeout": _NO_V2,
 }
+"""Maps each removed flag to the reason that is logged for it."""
 
 
 def is_former(name: str) -> bool:
-    """Whether earlier versions of etcd had this flag, and rusd has it under another name or not."""
+    """Returns whether `name` is a flag of an earlier etcd version that has been renamed or
+    removed.
+    """
     return name not in FLAGS and (
         name in _GATES or name in _DROPPED or name.removeprefix(_EXPERIMENTAL) in FLAGS
     )
 
 
 def is_switch(name: str) -> bool:
-    """Whether a former flag may stand without a value."""
+    """Returns whether a deprecated flag is boolean, and so may be given without a value."""
     if name in _GATES or name in ("debug", "enable-v2"):
         return True
     flag = FLAGS.get(name.removeprefix(_EXPERIMENTAL))
@@ -47,8 +50,10 @@ def is_switch(name: str) -> bool:
 
 
 def modernize(given: dict[str, str]) -> list[str]:
-    """Give the former flags in `given` their present names, or take them out. Returns a notice for
-    each. Raises ConfigError for one that would make the process something else than a member.
+    """Renames or removes the deprecated flags in `values`, in place, and returns a warning for
+    each.
+
+    Raises ConfigError for the v2 proxy mode, and if a flag is set under both its names.
     """
     notices = []
     for name in [*filter(is_former, given)]:
@@ -64,9 +69,9 @@ def modernize(given: dict[str, str]) -> list[str]:
         if name in _GATES:
             now, gate = "feature-gates", f"{_GATES[name]}={text}"
             text = f"{given.pop(now, '')},{gate}".strip(",")
-            notices.append(f"--{name} is --feature-gates={gate} now")
+            notices.append(f"--{name} is deprecated: use --feature-gates={gate}")
         else:
-            notices.append(f"--{name} is --{now} now")
+            notices.append(f"--{name} is deprecated: use --{now}")
         if now in given:
             raise ConfigError(f"--{name} and --{now} are the same flag: remove the first")
         given[now] = text

@@ -1,8 +1,10 @@
-"""The error of a configuration."""
+"""The exception for an invalid configuration."""
 
 
 class ConfigError(Exception):
-    """The configuration cannot be used; the text is the one line to show."""
+    """The configuration is invalid. The message is one line, and the process exits with
+    `exit_code`.
+    """
 
     def __init__(self, text: str, exit_code: int = 1) -> None:
         super().__init__(text)

@@ -1,4 +1,4 @@
-"""Reads `--feature-gates`, which turns etcd's experimental features on and off."""
+"""Parses `--feature-gates`, which turns etcd's experimental features on and off."""
 
 from typing import Final
 
@@ -9,6 +9,7 @@ COMPACT_HASH_CHECK: Final = "CompactHashCheck"
 SET_MEMBER_LOCAL_ADDR: Final = "SetMemberLocalAddr"
 
 MEANINGFUL: Final = frozenset((INITIAL_CORRUPT_CHECK, COMPACT_HASH_CHECK, SET_MEMBER_LOCAL_ADDR))
+"""The feature gates that rusd implements. The other known ones are accepted and ignored."""
 
 _ALL: Final = ("AllAlpha", "AllBeta")
 _KNOWN: Final = MEANINGFUL | {
@@ -24,8 +25,9 @@ _KNOWN: Final = MEANINGFUL | {
 
 
 def parse_feature_gates(text: str) -> frozenset[str]:
-    """The gates that are on in a text such as `Name=true,Other=false`. If a name repeats, its last
-    value counts. AllAlpha turns on all gates in `MEANINGFUL`. Raises ValueError.
+    """Returns the enabled gates of a value such as `Name=true,Other=false`.
+
+    The last value of a repeated name wins. AllAlpha enables `IMPLEMENTED_GATES`. Raises ValueError.
     """
     given: dict[str, bool] = {}
     for pair in filter(None, (each.strip() for each in text.split(","))):

@@ -1,4 +1,6 @@
-"""How the values of flags are written, on the command line, in the environment and in the file."""
+"""The value types of server flags: how each is parsed from the command line, the environment and
+YAML.
+"""
 
 import json
 from collections.abc import Callable, Sequence
@@ -12,19 +14,19 @@ from rusd.runtime.log.sinks import Rotation
 
 
 class Syntax(NamedTuple):
-    """The syntax of a flag. `parse` raises ValueError with etcd's text."""
+    """The value type of a server flag. `parse` raises ValueError with etcd's message."""
 
     shown: str
-    """Its name in `--help`."""
+    """The type's name in `--help`."""
     parse: Callable[[str], object]
     from_yaml: Callable[[str], str] = str
-    """Makes the flag's text from a plain value in the file."""
+    """Converts a YAML scalar to the flag's command-line syntax."""
     show: Callable[[Any], object] = lambda value: value
-    """Makes the value that the log shows."""
+    """Converts a parsed value to its form in the log."""
 
     @property
     def is_switch(self) -> bool:
-        """Whether the flag may stand without a value."""
+        """Whether the flag is boolean, and so may be given without a value."""
         return self.shown == "bool"
 
 
@@ -36,6 +38,8 @@ class InitialMember(NamedTuple):
 
 
 def choice(*choices: str) -> Syntax:
+    """Returns a flag type that accepts exactly the given values."""
+
     def parse(text: str) -> str:
         if text not in choices:
             raise ValueError(f'invalid value "{text}", must be one of {", ".join(choices)}')
@@ -45,7 +49,9 @@ def choice(*choices: str) -> Syntax:
 
 
 def _literal(parse: Callable[[str], Any]) -> Callable[[str], Any]:
-    """As Go's flag package, tell only whether a literal is invalid or out of range."""
+    """Wraps a parser so that it fails with the two messages of Go's flag package: "parse error" and
+    "value out of range".
+    """
 
     def parsed(text: str) -> Any:
         try:
@@ -73,7 +79,9 @@ def _not_negative(seconds: float) -> float:
 
 
 def parse_initial_cluster(text: str) -> tuple[InitialMember, ...]:
-    """Parse `name=url,...`; a member with several URLs is named with each of them."""
+    """Parses `name=url,...` into members sorted by name. A name is repeated for each of its URLs.
+    Raises ValueError.
+    """
     urls: dict[str, list[Url]] = {}
     for part in filter(None, text.split(",")):
         name, _, url = part.partition("=")
@@ -89,13 +97,14 @@ def _show_initial_cluster(members: Sequence[InitialMember]) -> str:
 
 
 def _rotation(text: str) -> Rotation:
+    """Parses `--log-rotation-config-json`. Raises ValueError."""
     try:
         given = json.loads(text)
     except ValueError as error:
         raise ValueError(f"improperly formatted log rotation config: {error}") from None
     if not isinstance(given, dict):
         raise ValueError("improperly formatted log rotation config: not a JSON object")
-    given = {name.lower(): value for name, value in given.items()}  # as Go reads JSON
+    given = {name.lower(): value for name, value in given.items()}  # Go ignores the case of keys
     known: dict[str, Any] = {}
     for field in fields(Rotation):
         value = known[field.name] = given.get(field.name, field.default)
@@ -106,13 +115,13 @@ def _rotation(text: str) -> Rotation:
 
 
 def switch_from_yaml(text: str) -> str:
-    """YAML has more words for true and false than Go."""
+    """Converts YAML's other boolean spellings (yes, no, on, off) to `true` and `false`."""
     word = text.lower()
     return "true" if word in ("y", "yes", "on") else "false" if word in ("n", "no", "off") else text
 
 
 def _number_from_yaml(text: str) -> str:
-    """Helm writes 8589934592 as 8.589934592e+09."""
+    """Converts an integral float to an integer: Helm writes 8589934592 as 8.589934592e+09."""
     try:
         return text if text.isdigit() or not float(text).is_integer() else str(int(float(text)))
     except ValueError:
@@ -120,7 +129,7 @@ def _number_from_yaml(text: str) -> str:
 
 
 def _seconds_from_yaml(text: str) -> str:
-    """A number is nanoseconds, as in etcd."""
+    """Converts a YAML duration. A bare number means nanoseconds, as in etcd."""
     number = _number_from_yaml(text)
     return f"{number}ns" if number.isdigit() else text
 

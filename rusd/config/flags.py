@@ -1,4 +1,6 @@
-"""The table of flags: each field of `Config` is a flag, with its syntax, default and help."""
+"""The server's flags. Each field of `Config` declares a flag with its type, default and
+help text.
+"""
 
 import ipaddress
 from collections.abc import Iterator
@@ -32,10 +34,12 @@ from rusd.runtime.log.sinks import Rotation
 
 
 class Support(Enum):
-    """How a flag takes effect. The values are titles of sections in `--help`."""
+    """Whether rusd implements a flag or only accepts it. The values are section titles in
+    `--help`.
+    """
 
     FULL = ""
-    IGNORED = "Without effect (accepted, so that etcd's settings can stay as they are)"
+    IGNORED = "Ignored flags (accepted so that existing etcd configurations keep working)"
 
 
 IGNORED = Support.IGNORED
@@ -43,11 +47,13 @@ SECURITY = "Security"
 
 
 class Flag(NamedTuple):
-    """One flag: `--name`, ETCD_NAME and the file's `name`; `field` is its place in `Config`."""
+    """A server flag, which is set as `--name`, ETCD_NAME, or `name` in the configuration file."""
 
     name: str
     field: str
+    """The name of the `Config` field that holds the value."""
     group: str
+    """The flag's section in `--help`."""
     syntax: Syntax
     default: str
     """The default as text; `load` replaces `${name}` and the like with other flags' values."""
@@ -56,11 +62,14 @@ class Flag(NamedTuple):
 
     @property
     def variable(self) -> str:
+        """The name of the flag's environment variable."""
         return "ETCD_" + self.name.upper().replace("-", "_")
 
 
 def _unchecked(syntax: Syntax) -> Syntax:
-    """The syntax of a flag without effect: no value is wrong. The log shows it as etcd does."""
+    """Returns a type that accepts any text, for an ignored flag. Valid values are logged as etcd
+    logs them.
+    """
 
     def show(text: str) -> object:
         try:
@@ -72,14 +81,16 @@ def _unchecked(syntax: Syntax) -> Syntax:
 
 
 _declared: Final[list[tuple[str, Syntax, str, str, Support]]] = []
-"""What `Flag` says of the first fields of Config, in their order."""
+"""The group, type, default, help and support of each flag, in the order of the fields of
+`Config`.
+"""
 
 
 def _flag(
     group: str, syntax: Syntax, default: str, text: str, support: Support = Support.FULL
 ) -> Any:
-    """Declare a field of Config that a flag sets, and return its default. `group` is its section in
-    `--help`.
+    """Declares a `Config` field as a flag, and returns its parsed default. `group` is its section
+    in `--help`.
     """
     plain = default.replace("${name}", "default")
     plain = plain.replace("${initial-advertise-peer-urls}", "http://localhost:2380")
@@ -102,184 +113,213 @@ _unsafe = partial(_flag, "Unsafe")
 
 
 class Config(NamedTuple):
-    """The configuration of one member. Durations are seconds, sizes are bytes."""
+    """The configuration of one member. Durations are in seconds, and sizes in bytes."""
 
-    name: str = _member(TEXT, "default", "this member's name in --initial-cluster")
-    data_dir: str = _member(TEXT, "${name}.etcd", "directory for all data")
-    wal_dir: str = _member(TEXT, "", "directory for the Raft log, if not in --data-dir")
-    snapshot_count: int = _member(UINT, "10000", "entries after which the log on disk is truncated")
-    heartbeat_interval: float = _member(MILLISECONDS, "100", "time between a leader's heartbeats")
+    name: str = _member(TEXT, "default", "name of this member, as it appears in --initial-cluster")
+    data_dir: str = _member(TEXT, "${name}.etcd", "path of the data directory")
+    wal_dir: str = _member(
+        TEXT, "", "directory for the write-ahead log (WAL), if it is not in --data-dir"
+    )
+    snapshot_count: int = _member(
+        UINT, "10000", "number of entries after which the Raft log on disk is truncated"
+    )
+    heartbeat_interval: float = _member(
+        MILLISECONDS, "100", "interval between the leader's heartbeats"
+    )
     election_timeout: float = _member(
-        MILLISECONDS, "1000", "time without a leader until an election starts"
+        MILLISECONDS,
+        "1000",
+        "how long a follower waits for the leader before it starts an election",
     )
     initial_election_tick_advance: bool = _member(
-        BOOL, "true", "wait only briefly before the first election"
+        BOOL, "true", "shorten the first election timeout after startup"
     )
     listen_peer_urls: tuple[Url, ...] = _member(
-        URLS, "http://localhost:2380", "where to listen for other members"
+        URLS, "http://localhost:2380", "URLs to listen on for peer traffic"
     )
     listen_client_urls: tuple[Url, ...] = _member(
-        URLS, "http://localhost:2379", "where to listen for clients"
+        URLS, "http://localhost:2379", "URLs to listen on for client traffic"
     )
     listen_client_http_urls: tuple[Url, ...] = _member(
-        URLS, "", "where to serve plain HTTP; --listen-client-urls then have only gRPC"
+        URLS,
+        "",
+        "URLs to listen on for client HTTP requests; --listen-client-urls then serve only gRPC",
     )
-    max_snapshots: str = _member(UINT, "5", "no snapshot files are kept", IGNORED)
-    max_wals: str = _member(
-        UINT, "5", "old log files are removed when no member needs them", IGNORED
-    )
-    memory_mlock: str = _member(BOOL, "false", "the database is not mapped into memory", IGNORED)
+    max_snapshots: str = _member(UINT, "5", "rusd keeps no snapshot files", IGNORED)
+    max_wals: str = _member(UINT, "5", "WAL files are deleted once no member needs them", IGNORED)
+    memory_mlock: str = _member(BOOL, "false", "the database is not memory-mapped", IGNORED)
     quota_backend_bytes: int = _member(
-        INT, "0", "database size at which writes are refused; 0 is 2 GiB, -1 no limit"
+        INT,
+        "0",
+        "database size above which writes are rejected (NOSPACE alarm); 0 means 2 GiB, -1 no limit",
     )
-    backend_bbolt_freelist_type: str = _member(TEXT, "map", "the database is RocksDB", IGNORED)
+    backend_bbolt_freelist_type: str = _member(
+        TEXT, "map", "the database is RocksDB, not bbolt", IGNORED
+    )
     backend_batch_interval: str = _member(
-        TEXT, "", "requests that arrive together are one batch", IGNORED
+        TEXT, "", "requests that arrive together are batched automatically", IGNORED
     )
     backend_batch_limit: str = _member(
-        INT, "0", "requests that arrive together are one batch", IGNORED
+        INT, "0", "requests that arrive together are batched automatically", IGNORED
     )
     reclaim_space: bool = _member(
         BOOL,
         "true",
-        "near the quota, compact and defragment without being told, and end the quota's alarm when "
-        "there is room again; false for etcd's way",
+        "compact and defragment automatically near the quota, and clear the NOSPACE alarm once "
+        "there is space; false leaves this to the operator, as in etcd",
     )
-    max_txn_ops: int = _member(UINT, "128", "how many operations a transaction may have")
+    max_txn_ops: int = _member(UINT, "128", "maximum number of operations in a transaction")
     max_request_bytes: int = _member(
-        UINT32, "1572864", "how many bytes a client's request may have"
+        UINT32, "1572864", "maximum size of a client request, in bytes"
     )
     max_concurrent_streams: int = _member(
-        UINT32, "4294967295", "how many streams a client connection may have open"
+        UINT32, "4294967295", "maximum number of open streams per client connection"
     )
     grpc_keepalive_min_time: float = _member(
-        SECONDS, "5s", "shortest time between a client's pings"
+        SECONDS, "5s", "minimum interval between a client's keepalive pings"
     )
     grpc_keepalive_interval: float = _member(
-        SECONDS, "2h", "silence after which a client is sent a ping; 0 for no pings"
+        SECONDS, "2h", "idle time after which the server pings a client; 0 disables pings"
     )
     grpc_keepalive_timeout: float = _member(
-        SECONDS, "20s", "time without an answer to a ping until the connection is closed"
+        SECONDS, "20s", "how long to wait for the response to a ping before closing the connection"
     )
-    socket_reuse_port: str = _member(BOOL, "false", "no two processes share a port", IGNORED)
-    socket_reuse_address: str = _member(BOOL, "false", "always on", IGNORED)
-    enable_grpc_gateway: bool = _member(BOOL, "true", "serve the JSON gateway, under /v3/")
+    socket_reuse_port: str = _member(
+        BOOL, "false", "SO_REUSEPORT is never set: no two processes share a port", IGNORED
+    )
+    socket_reuse_address: str = _member(BOOL, "false", "SO_REUSEADDR is always set", IGNORED)
+    enable_grpc_gateway: bool = _member(BOOL, "true", "serve the JSON gateway under /v3/")
     enable_console: bool = _member(
-        BOOL, "true", "serve a web page for people, at /console; it needs the JSON gateway"
+        BOOL, "true", "serve the web console at /console; requires the JSON gateway"
     )
     upgrade_finalize: float = _member(
         SECONDS,
         "1h",
-        "time after an upgrade of all members until the release before cannot be started again; 0 "
-        "for never by itself",
+        "delay between the upgrade of the last member and automatic finalization, after which "
+        "rollback is impossible; 0 disables automatic finalization",
     )
     raft_read_timeout: float = _member(
-        SECONDS, "5s", "close a connection with a member that sends nothing for this time"
+        SECONDS, "5s", "close a peer connection that has sent nothing for this long"
     )
     raft_write_timeout: float = _member(
-        SECONDS, "5s", "close a connection with a member that takes nothing for this time"
+        SECONDS, "5s", "close a peer connection that has accepted no data for this long"
     )
     feature_gates: frozenset[str] = _member(
         GATES,
         "",
-        "InitialCorruptCheck and CompactHashCheck compare members' data; SetMemberLocalAddr dials "
-        "members from the first IP address in --initial-advertise-peer-urls",
+        "etcd's feature gates: InitialCorruptCheck and CompactHashCheck compare the members' "
+        "data; SetMemberLocalAddr dials peers from the first IP address in "
+        "--initial-advertise-peer-urls",
     )
 
     initial_advertise_peer_urls: tuple[Url, ...] = _cluster(
-        URLS, "http://localhost:2380", "this member's URLs for the other members"
+        URLS, "http://localhost:2380", "peer URLs of this member to advertise to the cluster"
     )
     initial_cluster: tuple[InitialMember, ...] = _cluster(
         INITIAL_CLUSTER,
         "${name}=${initial-advertise-peer-urls}",
-        "all members of the new cluster, or of the one to join",
+        "names and peer URLs of all members of the cluster to bootstrap or join",
     )
     initial_cluster_state: str = _cluster(
-        choice("new", "existing"), "new", "whether to form a new cluster or to join an existing one"
+        choice("new", "existing"),
+        "new",
+        "whether to bootstrap a new cluster or to join an existing one",
     )
     initial_cluster_token: str = _cluster(
-        TEXT, "etcd-cluster", "any text; clusters with different ones never mix"
+        TEXT,
+        "etcd-cluster",
+        "unique token of a new cluster; members with different tokens never form one cluster",
     )
     initial_cluster_bootstrap: str = _cluster(
         choice("all", "quorum"),
         "all",
         "how many initial members must report an empty data directory, or the same restored "
-        "snapshot, before a new cluster starts; quorum is etcd's behaviour, and can start an empty "
-        "cluster while the only member with data is down",
+        "snapshot, before a new cluster starts; quorum is etcd's behavior, and can start an "
+        "empty cluster while the only member with data is down",
     )
     join: tuple[Url, ...] = _cluster(
         URLS,
         "",
-        "instead of --initial-cluster: URLs of members that run. This one is added, and gets its "
-        "vote by itself; it needs no flags for its name and URLs",
+        "URLs of running members whose cluster to join, instead of --initial-cluster; this "
+        "member is added and promoted automatically, and its name and URLs have defaults",
     )
     join_credentials_file: str = _cluster(
         TEXT,
         "",
         "file with user:password of a root user, for --join to a cluster with authentication; "
-        "without it, ETCDCTL_USER and ETCDCTL_PASSWORD are used",
+        "defaults to ETCDCTL_USER and ETCDCTL_PASSWORD",
     )
     auto_rejoin: bool = _cluster(
         BOOL,
         "true",
-        "let members whose data is lost, this one too, come back as new members at the same URLs; "
-        "false for etcd's way: a person replaces them",
+        "let any member that has lost its data rejoin with a new member ID at the same URLs; "
+        "false requires an operator to replace it, as in etcd",
     )
     advertise_client_urls: tuple[Url, ...] = _cluster(
-        URLS, "http://localhost:2379", "this member's URLs for clients"
+        URLS, "http://localhost:2379", "client URLs of this member to advertise to clients"
     )
     discovery: str = _cluster(
-        TEXT, "", "there is no v2 API: a new member needs another flag for discovery", IGNORED
+        TEXT, "", "there is no v2 discovery: use --discovery-token or --discovery-srv", IGNORED
     )
     discovery_srv: str = _cluster(
-        TEXT, "", "instead of --initial-cluster: DNS domain whose SRV records name all members"
+        TEXT, "", "DNS domain whose SRV records list all members, instead of --initial-cluster"
     )
-    discovery_srv_name: str = _cluster(TEXT, "", "suffix of the service name in these records")
+    discovery_srv_name: str = _cluster(TEXT, "", "suffix of the service name in the SRV records")
     discovery_token: str = _cluster(
-        TEXT, "", "instead of --initial-cluster: the cluster's token at a discovery service"
+        TEXT, "", "token of the cluster at a discovery service, instead of --initial-cluster"
     )
     discovery_endpoints: tuple[str, ...] = _cluster(
-        LIST, "", "members of that service, which is any etcd or rusd"
+        LIST, "", "endpoints of the discovery service, which is any etcd or rusd cluster"
     )
     discovery_dial_timeout: float = _cluster(
-        SECONDS, "2s", "time to wait for a connection with the discovery service"
+        SECONDS, "2s", "timeout for connecting to the discovery service"
     )
-    discovery_request_timeout: float = _cluster(SECONDS, "5s", "time to wait for its answer")
+    discovery_request_timeout: float = _cluster(
+        SECONDS, "5s", "timeout for each request to the discovery service"
+    )
     discovery_keepalive_time: float = _cluster(
-        SECONDS, "2s", "silence after which the discovery service is probed"
+        SECONDS, "2s", "idle time after which the discovery service is probed"
     )
     discovery_keepalive_timeout: float = _cluster(
-        SECONDS, "6s", "how long to wait for the response to that probe"
+        SECONDS, "6s", "timeout for a keepalive probe of the discovery service"
     )
     discovery_insecure_transport: bool = _cluster(
-        BOOL, "true", "no TLS with the discovery service, unless the endpoint is an https URL"
+        BOOL,
+        "true",
+        "connect to the discovery service without TLS, unless its endpoint is an https URL",
     )
     discovery_insecure_skip_tls_verify: bool = _cluster(
-        BOOL, "false", "accept any certificate of the discovery service; only for tests"
+        BOOL, "false", "do not verify the discovery service's certificate; for tests only"
     )
-    discovery_cert: str = _cluster(TEXT, "", "certificate to show to the discovery service")
+    discovery_cert: str = _cluster(TEXT, "", "client certificate for the discovery service")
     discovery_key: str = _cluster(TEXT, "", "private key of --discovery-cert")
     discovery_cacert: str = _cluster(
-        TEXT, "", "authority that signed the discovery service's certificates"
+        TEXT, "", "CA bundle that verifies the discovery service's certificate"
     )
-    discovery_user: str = _cluster(
-        TEXT, "", "name[:password] to log in with at the discovery service"
+    discovery_user: str = _cluster(TEXT, "", "username[:password] for the discovery service")
+    discovery_password: str = _cluster(
+        TEXT, "", "password for the discovery service, if --discovery-user has none"
     )
-    discovery_password: str = _cluster(TEXT, "", "password, if --discovery-user has none")
     discovery_fallback: str = _cluster(
-        choice("exit"), "exit", "a member whose discovery fails ends: there is no v2 proxy", IGNORED
+        choice("exit"),
+        "exit",
+        "a member always exits if discovery fails: there is no v2 proxy",
+        IGNORED,
     )
     strict_reconfig_check: bool = _cluster(
-        BOOL, "true", "refuse changes of members that would lose the quorum"
+        BOOL, "true", "reject membership changes that would cause quorum loss"
     )
     pre_vote: bool = _cluster(
-        BOOL, "true", "start an election only if other members would vote for this one"
+        BOOL, "true", "use Raft's pre-vote phase: start an election only if it can be won"
     )
     auto_compaction_retention: str = _cluster(
-        TEXT, "0", "history to keep: hours or a duration, or revisions; 0 for all"
+        TEXT,
+        "0",
+        "history that automatic compaction keeps: hours or a duration, or a number of "
+        "revisions; 0 disables it",
     )
     auto_compaction_mode: str = _cluster(
-        TEXT, "periodic", "what --auto-compaction-retention counts: periodic (time) or revision"
+        TEXT, "periodic", "unit of --auto-compaction-retention: periodic (time) or revision"
     )
     v2_deprecation: str = _cluster(
         choice("write-only", "write-only-drop-data", "gone"),
@@ -288,117 +328,146 @@ class Config(NamedTuple):
         IGNORED,
     )
 
-    cert_file: str = _security(TEXT, "", "certificate to show to clients")
+    cert_file: str = _security(TEXT, "", "server certificate for client connections")
     key_file: str = _security(TEXT, "", "private key of --cert-file")
-    client_cert_auth: bool = _security(BOOL, "false", "accept only clients that show a certificate")
+    client_cert_auth: bool = _security(
+        BOOL, "false", "require a valid certificate from every client"
+    )
     client_cert_file: str = _security(
-        TEXT, "", "only checked: a member makes no calls to itself", IGNORED
+        TEXT, "", "validated but unused: a member does not connect to itself", IGNORED
     )
     client_key_file: str = _security(TEXT, "", "private key of --client-cert-file", IGNORED)
-    client_crl_file: str = _security(TEXT, "", "list of revoked client certificates")
+    client_crl_file: str = _security(
+        TEXT, "", "certificate revocation list (CRL) for client certificates"
+    )
     client_cert_allowed_hostname: tuple[str, ...] = _security(
-        LIST, "", "accept only client certificates for one of these host names"
+        LIST, "", "accept only client certificates that are valid for one of these host names"
     )
     trusted_ca_file: str = _security(
-        TEXT, "", "authorities that sign client certificates; turns on --client-cert-auth"
+        TEXT, "", "CA bundle that verifies client certificates; implies --client-cert-auth"
     )
-    auto_tls: bool = _security(BOOL, "false", "make a certificate to show to clients")
-    peer_cert_file: str = _security(TEXT, "", "certificate to show to other members")
+    auto_tls: bool = _security(
+        BOOL, "false", "generate a self-signed certificate for client connections"
+    )
+    peer_cert_file: str = _security(TEXT, "", "certificate for peer connections")
     peer_key_file: str = _security(TEXT, "", "private key of --peer-cert-file")
     peer_client_cert_auth: bool = _security(
-        BOOL, "false", "accept only members that show a certificate"
+        BOOL, "false", "require a valid certificate from every peer"
     )
     peer_client_cert_file: str = _security(
-        TEXT, "", "certificate for calls to other members, if not --peer-cert-file"
+        TEXT, "", "certificate for outgoing peer connections; defaults to --peer-cert-file"
     )
     peer_client_key_file: str = _security(TEXT, "", "private key of --peer-client-cert-file")
     peer_trusted_ca_file: str = _security(
-        TEXT, "", "authorities that sign member certificates; turns on --peer-client-cert-auth"
+        TEXT, "", "CA bundle that verifies peer certificates; implies --peer-client-cert-auth"
     )
     peer_cert_allowed_cn: tuple[str, ...] = _security(
-        LIST, "", "accept only member certificates with one of these common names"
+        LIST, "", "accept only peer certificates with one of these common names"
     )
     peer_cert_allowed_hostname: tuple[str, ...] = _security(
-        LIST, "", "accept only member certificates for one of these host names"
+        LIST, "", "accept only peer certificates that are valid for one of these host names"
     )
-    peer_auto_tls: bool = _security(BOOL, "false", "make a certificate to show to other members")
+    peer_auto_tls: bool = _security(
+        BOOL, "false", "generate a self-signed certificate for peer connections"
+    )
     self_signed_cert_validity: int = _security(
-        UINT, "1", "years that a certificate made by --auto-tls or --peer-auto-tls is valid"
+        UINT, "1", "validity, in years, of certificates generated by --auto-tls and --peer-auto-tls"
     )
-    peer_crl_file: str = _security(TEXT, "", "list of revoked member certificates")
-    cipher_suites: tuple[str, ...] = _security(LIST, "", "cipher suites to allow in TLS 1.2")
+    peer_crl_file: str = _security(
+        TEXT, "", "certificate revocation list (CRL) for peer certificates"
+    )
+    cipher_suites: tuple[str, ...] = _security(LIST, "", "allowed TLS 1.2 cipher suites")
     cors: tuple[str, ...] = _security(
-        ORIGINS, "", "origins of other web pages that may call this member; * for all"
+        ORIGINS, "", "origins allowed to make cross-origin (CORS) requests; * allows all"
     )
     host_whitelist: tuple[str, ...] = _security(
-        LIST, "*", "host names by which plain HTTP requests may call this member"
+        LIST, "*", "Host header values accepted in HTTP requests without TLS"
     )
-    tls_min_version: str = _security(TEXT, "TLS1.2", "oldest TLS to allow: TLS1.2 or TLS1.3")
+    tls_min_version: str = _security(TEXT, "TLS1.2", "minimum TLS version: TLS1.2 or TLS1.3")
     tls_max_version: str = _security(
-        TEXT, "", "newest TLS to allow: TLS1.2 or TLS1.3; empty for the newest"
+        TEXT, "", "maximum TLS version: TLS1.2 or TLS1.3; empty means the newest"
     )
     peer_skip_client_san_verification: bool = _security(
-        BOOL, "false", "accept a member's certificate from any address"
+        BOOL, "false", "do not check that a peer's address matches the SANs of its certificate"
     )
 
-    auth_token: str = _auth(TEXT, "simple", "kind of login tokens: simple, or jwt,sign-method=...")
-    bcrypt_cost: int = _auth(UINT, "10", "effort to hash a password; 1 more doubles the time")
-    auth_token_ttl: int = _auth(UINT, "300", "seconds after which an unused simple token expires")
+    auth_token: str = _auth(
+        TEXT, "simple", "type of authentication tokens: simple, or jwt,sign-method=..."
+    )
+    bcrypt_cost: int = _auth(
+        UINT, "10", "bcrypt cost for password hashes; each increment doubles the CPU time"
+    )
+    auth_token_ttl: int = _auth(
+        UINT, "300", "idle time, in seconds, after which a simple token expires"
+    )
 
     archive_url: str = _archive(
         TEXT,
         "",
-        "continuous backup of the cluster: file:///..., s3://..., gs://... or az://...; members "
-        "without it inherit the cluster's archive flags; `none` on all members turns it off",
+        "destination of continuous backups, for point-in-time recovery: file:///..., s3://..., "
+        "gs://... or az://...; members without it inherit the cluster's archive flags; `none` "
+        "on all members disables archiving",
     )
     archive_key_file: str = _archive(
-        TEXT, "", "age-keygen key that encrypts and authenticates the archive; not inherited"
+        TEXT, "", "key from age-keygen that encrypts and authenticates the archive; not inherited"
     )
-    archive_keep: float = _archive(DAYS, "30d", "the archive's recovery window; 0 keeps everything")
-    archive_base_interval: float = _archive(DAYS, "1d", "time between two base backups")
+    archive_keep: float = _archive(
+        DAYS, "30d", "retention of the archive, which is its recovery window; 0 keeps everything"
+    )
+    archive_base_interval: float = _archive(DAYS, "1d", "interval between base backups")
     archive_verify: bool = _archive(
-        BOOL, "false", "run `rusd archive verify` before each base backup"
+        BOOL, "false", "test-restore the archive (`rusd archive verify`) before each base backup"
     )
     archive_spool: int = _archive(
-        INT, "1073741824", "bytes that may wait on this disk while the object store is unavailable"
+        INT, "1073741824", "maximum local buffer, in bytes, while the object store is unavailable"
     )
 
-    enable_pprof: str = _monitoring(BOOL, "false", "py-spy profiles a running member", IGNORED)
-    metrics: str = _monitoring(TEXT, "basic", "extensive also measures how long calls take")
+    enable_pprof: str = _monitoring(
+        BOOL, "false", "use py-spy to profile a running member", IGNORED
+    )
+    metrics: str = _monitoring(
+        TEXT,
+        "basic",
+        "level of detail of the metrics: basic, or extensive to add gRPC latency histograms",
+    )
     listen_metrics_urls: tuple[Url, ...] = _monitoring(
-        URLS, "", "more URLs that serve /metrics and /health"
+        URLS, "", "additional URLs that serve /metrics and /health"
     )
 
-    logger: str = _logging(TEXT, "zap", "only zap, the name of etcd's logger")
+    logger: str = _logging(TEXT, "zap", "only zap, etcd's logger name, is accepted")
     log_outputs: tuple[str, ...] = _logging(
-        LIST, "default", "stderr (the default), stdout, systemd/journal, or files"
+        LIST,
+        "default",
+        "log destinations: stderr (the default), stdout, systemd/journal, or file paths",
     )
     log_level: str = _logging(
         choice("debug", "info", "warn", "error", "panic", "fatal"),
         "info",
-        "the least severe level to log",
+        "minimum severity to log",
     )
-    log_format: str = _logging(choice("json", "console"), "json", "how a log line is written")
+    log_format: str = _logging(choice("json", "console"), "json", "format of log lines")
     enable_log_rotation: bool = _logging(
-        BOOL, "false", "begin a new log file when the old one is full"
+        BOOL, "false", "rotate the log file when it reaches its maximum size"
     )
     log_rotation_config_json: Rotation = _logging(
         ROTATION,
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
-        "size of a full log file (MiB), and which old ones to keep (days, files)",
+        "log rotation: maximum file size (MiB), and retention of old files (days, count)",
     )
     warning_unary_request_duration: float = _logging(
-        SECONDS, "300ms", "log requests that take longer"
+        SECONDS, "300ms", "log a warning for requests that take longer than this"
     )
     warning_apply_duration: float = _logging(
-        SECONDS, "100ms", "log entries that take longer to apply"
+        SECONDS, "100ms", "log a warning for entries that take longer than this to apply"
     )
 
     enable_distributed_tracing: bool = _tracing(
-        BOOL, "false", "send a trace of each sampled call (needs rusd[tracing])"
+        BOOL,
+        "false",
+        "export an OpenTelemetry trace of each sampled request; requires rusd[tracing]",
     )
     distributed_tracing_address: str = _tracing(
-        TEXT, "localhost:4317", "the collector, for OTLP over gRPC without TLS"
+        TEXT, "localhost:4317", "address of the collector (OTLP over gRPC, without TLS)"
     )
     distributed_tracing_service_name: str = _tracing(
         TEXT, "etcd", "service.name in traces, the same for all members"
@@ -407,65 +476,69 @@ class Config(NamedTuple):
         TEXT, "", "service.instance.id in traces, different for each member"
     )
     distributed_tracing_sampling_rate: int = _tracing(
-        INT, "0", "how many of a million calls to trace, if the caller does not decide"
+        INT, "0", "requests to trace per million, unless the caller has made a sampling decision"
     )
 
     corrupt_check_time: float = _tuning(
-        SECONDS, "0s", "time between comparisons of all members' data; 0 for none"
+        SECONDS,
+        "0s",
+        "interval between corruption checks, which compare all members' data; 0 disables them",
     )
     compact_hash_check_time: float = _tuning(
-        SECONDS, "1m", "time between comparisons by the feature gate CompactHashCheck"
+        SECONDS, "1m", "interval between the checks of the feature gate CompactHashCheck"
     )
     scrub_interval: float = _tuning(
-        SECONDS, "24h", "longest time between verifications of the database's checksums; 0 for none"
+        SECONDS,
+        "24h",
+        "maximum interval between verifications of the database's checksums; 0 disables them",
     )
     watch_progress_notify_interval: float = _tuning(
-        SECONDS, "10m", "time between progress notifications to a watcher without events"
+        SECONDS, "10m", "interval between progress notifications to idle watchers"
     )
     bootstrap_defrag_threshold_megabytes: str = _tuning(
-        UINT, "0", "RocksDB compacts itself", IGNORED
+        UINT, "0", "RocksDB reclaims space automatically", IGNORED
     )
-    max_learners: int = _tuning(UINT32, "1", "how many learners the cluster may have")
+    max_learners: int = _tuning(UINT32, "1", "maximum number of learners in the cluster")
     compaction_batch_limit: int = _tuning(
-        UINT32, "1000", "revisions that a compaction removes at a time"
+        UINT32, "1000", "maximum number of revisions removed in each compaction batch"
     )
-    compaction_sleep_interval: float = _tuning(
-        SECONDS, "10ms", "pause after each batch of a compaction"
-    )
-    downgrade_check_time: str = _tuning(SECONDS, "5s", "there is nothing to downgrade", IGNORED)
+    compaction_sleep_interval: float = _tuning(SECONDS, "10ms", "pause between compaction batches")
+    downgrade_check_time: str = _tuning(SECONDS, "5s", "rusd has no downgrade to monitor", IGNORED)
     snapshot_catchup_entries: str = _tuning(
-        UINT, "5000", "the log keeps what slow followers may need", IGNORED
+        UINT, "5000", "the Raft log keeps the entries that slow followers may need", IGNORED
     )
 
     force_new_cluster: bool = _unsafe(
-        BOOL, "false", "keep this member's data, and remove all other members from the cluster"
+        BOOL,
+        "false",
+        "start a one-member cluster from this member's data, removing all other members",
     )
     unsafe_no_fsync: bool = _unsafe(
-        BOOL, "false", "do not wait for the disk: a power cut loses acknowledged writes"
+        BOOL, "false", "disable fsync; a power failure then loses acknowledged writes"
     )
 
     auto_compaction_period: float = 0.0
-    """Seconds of history to keep; 0.0 when compaction is off or counts revisions."""
+    """Seconds of history to keep; 0.0 when automatic compaction is off or by revision."""
     auto_compaction_revisions: int = 0
-    """Revisions of history to keep; 0 when compaction is off or goes by time."""
+    """Revisions of history to keep; 0 when automatic compaction is off or periodic."""
     ignored: tuple[str, ...] = ()
-    """Flags without effect in rusd that are set to another value than their default."""
+    """The names of ignored flags that are set to a value other than their default."""
     notices: tuple[str, ...] = ()
-    """Notes for the log about the sources of the configuration, such as unknown variables."""
+    """Warnings to log at startup, such as unknown environment variables."""
 
     @property
     def uses_discovery(self) -> bool:
-        """Whether a new member finds the others in DNS or at a discovery service."""
+        """Whether a new member finds its peers through DNS or a discovery service."""
         return bool(self.discovery_srv or self.discovery_token)
 
     @property
     def urls_for_clients(self) -> tuple[Url, ...]:
-        """The URLs that serve clients and monitoring, not other members."""
+        """All listen URLs for clients and monitoring, which excludes the peer URLs."""
         return (*self.listen_client_urls, *self.listen_client_http_urls, *self.listen_metrics_urls)
 
     @property
     def source(self) -> str:
-        """The IP address from which other members are dialed; empty for the system's choice."""
+        """The local IP address for outgoing peer connections, or "" to let the system choose."""
         if SET_MEMBER_LOCAL_ADDR in self.feature_gates:
             for url in self.initial_advertise_peer_urls:
                 with suppress(ValueError):
@@ -476,7 +549,7 @@ class Config(NamedTuple):
 
     @property
     def uses_tls(self) -> bool:
-        """Whether any flag of TLS is set, or any URL has https."""
+        """Whether any security flag is set, or any listen or peer URL uses TLS."""
         urls = [*self.urls_for_clients, *self.listen_peer_urls]
         urls += [url for member in self.initial_cluster for url in member.peer_urls]
         return any(url.is_secure for url in urls) or any(
@@ -484,7 +557,9 @@ class Config(NamedTuple):
         )
 
     def settings(self) -> dict[str, object]:
-        """For the log: without passwords, and for people without what is the default."""
+        """Returns the flag values to log at startup, without credentials. The console log format
+        gets only the values that differ from their defaults.
+        """
         flags = FLAGS.values() if self.log_format == "json" else self.changed()
         return {
             flag.name: flag.syntax.show(getattr(self, flag.field))
@@ -493,6 +568,7 @@ class Config(NamedTuple):
         }
 
     def changed(self) -> Iterator[Flag]:
+        """Yields the flags whose values differ from their defaults."""
         for flag in FLAGS.values():
             if getattr(self, flag.field) != getattr(DEFAULTS, flag.field):
                 yield flag

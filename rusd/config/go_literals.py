@@ -1,4 +1,7 @@
-"""Go's literals, as in etcd's flags, files, outputs and errors. ValueError has Go's text."""
+"""Parses and formats Go's literals, as used in etcd's flags, files and output.
+
+Invalid input raises ValueError with Go's message.
+"""
 
 import re
 from typing import Final
@@ -16,14 +19,14 @@ _SECONDS: Final = {
 _UNIT: Final = "|".join(sorted(_SECONDS, key=len, reverse=True))
 _PART: Final = rf"([0-9]+\.?[0-9]*|\.[0-9]+)({_UNIT})"
 _WHOLE: Final = rf"[-+]?(?:(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:{_UNIT}))+"
-"""Patterns are compiled at their first use: `rusd ctl` seldom needs them."""
+"""A complete duration. Patterns are compiled on first use, because `rusd ctl` seldom needs them."""
 
 LONGEST_DURATION: Final = (2**63 - 1) / 1e9
 """The longest duration, in seconds, that etcd can hold (nanoseconds in 64 bits, 292 years)."""
 
 
 def parse_duration(text: str) -> float:
-    """The seconds of a duration such as `1h30m`, as Go's ParseDuration reads it."""
+    """Parses a duration such as `1h30m` into seconds, as Go's ParseDuration does."""
     if text in ("0", "+0", "-0"):
         return 0.0
     if not re.fullmatch(_WHOLE, text):
@@ -35,13 +38,13 @@ def parse_duration(text: str) -> float:
 
 
 def parse_days(text: str) -> float:
-    """The seconds of a number of days such as `30d`, or of what `parse_duration` reads."""
+    """Parses a number of days such as `30d`, or a Go duration, into seconds."""
     days = text.removesuffix("d")
     return 86400.0 * int(days) if days != text and days.isdecimal() else parse_duration(text)
 
 
 def format_duration(seconds: float) -> str:
-    """A duration as Go's Duration.String writes it: `1.5s`, `2h0m0s`, `30.25ms`, `0s`."""
+    """Formats seconds as Go's Duration.String does: `1.5s`, `2h0m0s`, `30.25ms`, `0s`."""
     nanoseconds = round(abs(seconds) * 1e9)
     sign = "-" if seconds < 0 and nanoseconds else ""
     if not nanoseconds:
@@ -58,7 +61,7 @@ def format_duration(seconds: float) -> str:
 
 
 def _decimal(count: int, size: int) -> str:
-    """The text of count / size, exact, without trailing zeros; `size` is a power of ten."""
+    """Formats `count / size` exactly, without trailing zeros. `size` is a power of ten."""
     whole, rest = divmod(count, size)
     if not rest:
         return str(whole)
@@ -67,7 +70,7 @@ def _decimal(count: int, size: int) -> str:
 
 
 class OutOfRangeError(ValueError):
-    """The text is a number, but a larger or smaller one than its type can hold."""
+    """A number is well-formed, but outside the range of its type."""
 
 
 _INTEGER: Final = r"[-+]?[0-9a-zA-Z_]+"
@@ -75,10 +78,12 @@ _OCTAL: Final = r"[-+]?0[0-7_]+"
 
 
 def parse_int(text: str, base: int = 0, bits: int = 64, signed: bool = True) -> int:
-    """An integer of `bits` bits, as Go's ParseInt reads it, or ParseUint if it is not `signed`."""
+    """Parses an integer of `bits` bits as Go's ParseInt does, or ParseUint if it is not
+    `signed`.
+    """
     function = "ParseInt" if signed else "ParseUint"
     try:
-        # Python also reads spaces and other scripts' digits, and a prefix where the base is given.
+        # Unlike Go, `int` accepts spaces, non-ASCII digits, and a prefix with an explicit base.
         if not re.fullmatch(_INTEGER, text) or (base and re.search("[_xX]", text)):
             raise ValueError
         if not signed and text[0] in "+-":
@@ -99,13 +104,14 @@ _BOOLEANS: Final = {
 
 
 def parse_bool(text: str) -> bool:
-    """A boolean, as Go's ParseBool reads it."""
+    """Parses a boolean as Go's ParseBool does."""
     if text not in _BOOLEANS:
         raise ValueError(f"strconv.ParseBool: parsing {quote(text)}: invalid syntax")
     return _BOOLEANS[text]
 
 
 def format_bool(value: bool) -> str:
+    """Formats a boolean as Go does: `true` or `false`."""
     return "true" if value else "false"
 
 
@@ -118,7 +124,7 @@ _ESCAPE: Final = r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|(.))"
 
 
 def quote(text: str | bytes) -> str:
-    """A text in double quotes, as Go's `%q` writes it: what cannot be printed is escaped."""
+    """Returns `text` in double quotes with unprintable characters escaped, like Go's `%q`."""
     if isinstance(text, bytes):
         text = text.decode(errors="surrogateescape")
     return f'"{"".join(map(_escaped, text))}"'
@@ -138,7 +144,7 @@ def _escaped(character: str) -> str:
 
 
 def unquote(text: str) -> bytes:
-    """The bytes that `text` means between Go's double quotes."""
+    """Decodes the content of a double-quoted Go string, given without its quotes."""
 
     def meant(found: re.Match[str]) -> str:
         hexadecimal, octal, point, letter = found.groups()

@@ -1,5 +1,6 @@
-"""The defaults of a member with `--join`: its name is the host's, and its URLs have the address
-from which this host reaches the cluster.
+"""Defaults for a member started with `--join`.
+
+Its name is the host name, and its URLs use the local address through which it reaches the cluster.
 """
 
 import socket
@@ -13,12 +14,16 @@ _PORTS: Final = (
     ("listen-peer-urls", "initial-advertise-peer-urls", 2380, ("peer-cert-file", "peer-auto-tls")),
     ("listen-client-urls", "advertise-client-urls", 2379, ("cert-file", "auto-tls")),
 )
-"""Flags for the URLs to listen at and to advertise, the usual port, and flags that ask for TLS."""
+"""For peers and for clients: the listen flag, the advertise flag, the default port, and the flags
+that imply TLS.
+"""
 _ANY: Final = ("0.0.0.0", "::")
 
 
 def add_defaults(values: dict[str, Any]) -> None:
-    """Adds what is missing to the values of flags. Raises ConfigError."""
+    """Fills in the missing name, listen URLs and advertised URLs in `values`. Raises
+    ConfigError.
+    """
     values.setdefault("name", socket.gethostname())
     for listen, advertise, port, tls in _PORTS:
         if listen in values and advertise in values:
@@ -37,7 +42,7 @@ def _url(scheme: str, address: str, port: int) -> Url:
 
 
 def _own_address(urls: Iterable[Url]) -> str:
-    """The address from which the system would send to the first of these URLs that it can reach."""
+    """Returns the local IP address that routes to the first routable URL. Raises ConfigError."""
     reason = ""
     for url in urls:
         try:

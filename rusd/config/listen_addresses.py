@@ -1,4 +1,4 @@
-"""Finds the sockets to listen on for a member's URLs, with the rules of Go."""
+"""Resolves listen URLs to socket addresses, by the rules of Go's net package."""
 
 import ipaddress
 import socket
@@ -10,22 +10,26 @@ from rusd.config.url import Url
 from rusd.wire.address import host_port
 
 _ANY: Final = ("0.0.0.0", "::")
-"""Either address in a URL means both."""
+"""Either wildcard address in a URL means both, as in Go."""
 
 
 class Place(NamedTuple):
+    """A socket address to listen on, with the schemes that it serves."""
+
     host: str
-    """An IP address, or the path of a Unix socket, with the port 0."""
+    """An IP address, or the path of a Unix socket, whose port is 0."""
     port: int
     schemes: frozenset[str]
-    """http, https, or both; then the first byte of a connection tells which it uses."""
+    """http, https, or both. With both, a connection's first byte decides."""
 
     @property
     def is_plain(self) -> bool:
+        """Whether the socket accepts connections without TLS."""
         return "http" in self.schemes
 
     @property
     def is_secure(self) -> bool:
+        """Whether the socket accepts TLS connections."""
         return "https" in self.schemes
 
     def __str__(self) -> str:
@@ -33,7 +37,7 @@ class Place(NamedTuple):
 
 
 def places(urls: Iterable[Url]) -> list[Place]:
-    """The sockets to open for these URLs; each address and port appears once."""
+    """Returns the sockets to open for `urls`. Each address and port appears once."""
     schemes: dict[tuple[str, int], set[str]] = {}
     for url in urls:
         for host in [url.host] if url.is_unix else _addresses(url.host):
@@ -54,7 +58,7 @@ def _addresses(host: str) -> list[str]:
 
 
 def _had(addresses: Iterable[str]) -> list[str]:
-    """The addresses that this machine has; it may lack IPv6 or IPv4."""
+    """Returns the addresses that this machine can bind. It may lack IPv4 or IPv6."""
     had = []
     for address in addresses:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET

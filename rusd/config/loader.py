@@ -1,4 +1,4 @@
-"""Reads a member's settings: from the command line and the environment, or from a YAML file."""
+"""Loads a member's configuration from the command line and the environment, or from a YAML file."""
 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
@@ -11,7 +11,7 @@ from rusd.config.flags import DEFAULTS, FLAGS, Config, Flag, Support
 from rusd.config.join_defaults import add_defaults
 from rusd.config.validate import check, retention
 
-# If these are set to an empty text, they have their defaults.
+# An empty value of these flags means the default.
 _NEVER_EMPTY: Final = (
     "data-dir",
     "listen-peer-urls",
@@ -20,9 +20,9 @@ _NEVER_EMPTY: Final = (
     "advertise-client-urls",
 )
 _DISCOVERY: Final = ("discovery_srv", "discovery_token", "discovery_endpoints")
-# Flags that are not part of `Config`, and whether they take no value.
+# Flags that are not fields of `Config`, and whether each is boolean.
 _COMMANDS: Final = {"config-file": False, "version": True, "help": True, "h": True}
-# Variables that are not flags.
+# ETCD_* variables that do not correspond to a field of `Config`.
 _VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH")
 
 _DEPRECATED: Final = {
@@ -30,12 +30,13 @@ _DEPRECATED: Final = {
     "v2-deprecation": "--v2-deprecation is deprecated and scheduled for removal in v3.8. "
     "The default value is enforced, ignoring user input.",
 }
-"""What etcd logs for flags that it will drop."""
+"""etcd's warnings for the flags that it is going to remove."""
 
 
 def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
-    """Build the Config from the file that the flags or variables name, or else from them. Raises
-    ConfigError, also for a flag that is both in the command line and the environment.
+    """Builds and validates a `Config`. If a configuration file is named, it is the only source.
+
+    Raises ConfigError, also for a flag that is set both on the command line and in the environment.
     """
     given = read_arguments(args)
     path = given.pop("config-file", "") or environ.get("ETCD_CONFIG_FILE", "")
@@ -63,7 +64,7 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
     alone = (InitialMember(own_name, urls),)
     fields.setdefault("initial_cluster", () if any(map(fields.get, _DISCOVERY)) else alone)
     for gate in sorted(fields.get("feature_gates", DEFAULTS.feature_gates) - MEANINGFUL):
-        notices.append(f"the feature gate {gate} has no meaning here")
+        notices.append(f"the feature gate {gate} has no effect in rusd")
     config = Config(**fields, notices=tuple(notices))
     check(config)
     seconds, revisions = retention(config.auto_compaction_mode, config.auto_compaction_retention)
@@ -75,8 +76,10 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
 
 
 def read_arguments(args: Sequence[str]) -> dict[str, str]:
-    """Split the command line as Go's flag package does; the last of equal flags counts. Also has
-    `config-file`, `version`, `help` and `h`. Raises ConfigError.
+    """Parses a command line as Go's flag package does, into unparsed values by flag name.
+
+    The last value of a repeated flag wins. The result may include `config-file`, `version`, `help`
+    and `h`. Raises ConfigError.
     """
     given: dict[str, str] = {}
     rest = list(reversed(args))
@@ -109,8 +112,8 @@ def _is_switch(name: str) -> bool:
 
 
 def _meant(name: str) -> str:
-    """A question for the flag that is spelled most like `name`, if there is one."""
-    from difflib import get_close_matches  # here, because only an error needs it
+    """Returns a "did you mean" suffix with the flag most similar to `name`, or ""."""
+    from difflib import get_close_matches  # only needed for an error
 
     near = get_close_matches(name, FLAGS, 1)
     return f"; did you mean --{near[0]}?" if near else ""
@@ -124,6 +127,7 @@ def _parse(flag: Flag, text: str) -> object:
 
 
 def _add_environment(values: dict[str, object], environ: Mapping[str, str]) -> list[str]:
+    """Adds the ETCD_* variables to `values`, and returns warnings. Raises ConfigError."""
     given = {
         variable.removeprefix("ETCD_").lower().replace("_", "-"): text
         for variable, text in sorted(environ.items())
@@ -151,6 +155,7 @@ def _add_environment(values: dict[str, object], environ: Mapping[str, str]) -> l
 
 
 def _read_file(path: str) -> tuple[dict[str, object], list[str]]:
+    """Returns the parsed flag values of a configuration file, and warnings. Raises ConfigError."""
     given: dict[str, str] = {}
     notices = [f"loaded {path}; other flags and environment variables are not used"]
     for key, name, text in _texts(path, _load_yaml(path)):
@@ -172,8 +177,10 @@ def _read_file(path: str) -> tuple[dict[str, object], list[str]]:
 
 
 def _load_yaml(path: str) -> object:
-    """The file's content; its values are texts, as they are written."""
-    import yaml  # only a start with a file pays for it
+    """Loads a YAML file, keeping every scalar as the string that was written. Raises
+    ConfigError.
+    """
+    import yaml  # only needed with --config-file
 
     class Loader(yaml.SafeLoader):
         yaml_implicit_resolvers = {"<": yaml.SafeLoader.yaml_implicit_resolvers["<"]}
@@ -216,25 +223,27 @@ _SECTIONS: Final = {
     },
     "socket-options": {"reuse-port": "socket-reuse-port", "reuse-address": "socket-reuse-address"},
 }
-"""The file's sections: the flag that each of their keys sets."""
+"""For each section of the configuration file, the flag that each of its keys sets."""
 
 
 def _texts(path: str, content: object, section: str = "") -> Iterator[tuple[str, str, str]]:
-    """Key, flag and text of each value in the file. The flag is empty where there is none."""
+    """Yields (key, flag name, value) for each entry of the file. Unknown keys in a section have the
+    flag name "".
+    """
     if content in _NULL:
         return
     if not isinstance(content, dict):
-        raise ConfigError(f"--config-file: {path}{section and f': {section}'} has no keys")
+        raise ConfigError(f"--config-file: {path}{section and f': {section}'} is not a mapping")
     for key, value in content.items():
-        name = str(key).lower()  # as Go reads JSON
-        if section and isinstance(value, dict):  # discovery-config has parts
+        name = str(key).lower()  # Go ignores the case of keys
+        if section and isinstance(value, dict):  # discovery-config has subsections
             yield from _texts(path, value, section)
         elif section:
             yield f"{section}.{key}", _SECTIONS[section].get(name, ""), _text(value)
         elif name in _SECTIONS:
             yield from _texts(path, value, name)
         elif name in FLAGS and isinstance(value, dict):
-            raise ConfigError(f"--config-file: {path}: {key} is no section")
+            raise ConfigError(f"--config-file: {path}: {key} must not be a mapping")
         else:
             yield str(key), name, _text(value)
 

@@ -1,4 +1,4 @@
-"""The members that a domain names in DNS: the SRV records behind `--discovery-srv`."""
+"""Looks up the DNS SRV records behind `--discovery-srv`."""
 
 from typing import Final
 
@@ -6,10 +6,12 @@ _SCHEMES: Final = (("-ssl", "https"), ("", "http"))
 
 
 def look_up(service: str, name: str, domain: str, seconds: float) -> tuple[str, ...]:
-    """Return the URLs of `etcd-server` or `etcd-client` with the suffix `name`, those with TLS
-    first, the others in RFC 2782's order. Raises LookupError if the domain has neither service.
+    """Returns the URLs in the SRV records of `service`, which is `etcd-server` or `etcd-client`.
+
+    `name` is the optional suffix of the service name. URLs with TLS come first, and each kind is in
+    RFC 2782 order. Raises LookupError if both lookups fail.
     """
-    from dns.exception import DNSException  # here, because a plain start does not need it
+    from dns.exception import DNSException  # only needed with --discovery-srv
     from dns.rdtypes.IN.SRV import SRV
     from dns.resolver import resolve
 

@@ -1,4 +1,4 @@
-"""URLs to listen on or to advertise, read and compared as etcd does."""
+"""Listen and advertise URLs, parsed and compared as in etcd."""
 
 import os
 import re
@@ -10,16 +10,16 @@ from dataclasses import dataclass
 from typing import Final
 
 _LONGEST_PATH: Final = 103
-"""Bytes of the path of a Unix socket that all systems allow."""
+"""The longest Unix socket path that all supported systems allow."""
 
 
 @dataclass(frozen=True, slots=True)
 class Url:
-    """A URL; `text` is its normal form, from which ids are made."""
+    """A peer or client URL. `text` is its canonical form, from which member IDs are derived."""
 
     scheme: str
     host: str
-    """For a Unix socket, its path, with a slash."""
+    """The host name or IP address. For a Unix socket, its path, which always contains a slash."""
     port: int
     text: str
 
@@ -28,15 +28,17 @@ class Url:
 
     @property
     def is_secure(self) -> bool:
+        """Whether the scheme implies TLS."""
         return self.scheme in ("https", "unixs")
 
     @property
     def is_unix(self) -> bool:
+        """Whether the URL names a Unix socket."""
         return self.scheme in ("unix", "unixs")
 
 
 def parse_url(text: str) -> Url:
-    """Parse one peer or client URL; ValueError has etcd's text."""
+    """Parses one peer or client URL. Raises ValueError with etcd's message."""
     text = text.strip()
     try:
         parts = urllib.parse.urlsplit(text)
@@ -47,8 +49,8 @@ def parse_url(text: str) -> Url:
     if parts.scheme in ("unix", "unixs"):
         path = parts.netloc + parts.path
         if not path or len(os.fsencode(path)) > _LONGEST_PATH:
-            raise ValueError(f"the path of a Unix socket has 1 to {_LONGEST_PATH} bytes: {text}")
-        # A relative path stays one: the absolute path can be too long for a socket.
+            raise ValueError(f"a Unix socket path must have 1 to {_LONGEST_PATH} bytes: {text}")
+        # Keep a relative path relative: the absolute path may be too long for a socket.
         host = path if "/" in path else f"./{path}"
         return Url(parts.scheme, host, 0, f"{parts.scheme}://{path}")
     if parts.path:
@@ -63,17 +65,17 @@ def parse_url(text: str) -> Url:
 
 
 def parse_urls(text: str) -> tuple[Url, ...]:
-    """Parse URLs separated by commas; return them sorted."""
+    """Parses comma-separated URLs, and returns them sorted. Raises ValueError."""
     return in_order(map(parse_url, text.split(","))) if text else ()
 
 
 def in_order(urls: Iterable[Url]) -> tuple[Url, ...]:
-    """Sort URLs by their texts, as etcd does before it makes an id of them."""
+    """Sorts URLs by their text, as etcd does before it derives a member ID from them."""
     return tuple(sorted(urls, key=str))
 
 
 def same_urls(one: Sequence[str], other: Sequence[str]) -> bool:
-    """Whether two lists of peer URLs mean the same addresses, after their hosts are resolved."""
+    """Returns whether two lists of peer URLs are equal after resolving their hosts."""
     if sorted(one) == sorted(other):
         return True
     try:
@@ -83,7 +85,9 @@ def same_urls(one: Sequence[str], other: Sequence[str]) -> bool:
 
 
 def difference(one: Sequence[Url], other: Sequence[Url]) -> str:
-    """The first difference between two lists of URLs with resolved hosts, in etcd's words."""
+    """Describes the first difference between two URL lists in etcd's words, after resolving their
+    hosts. Returns "" if they are equal.
+    """
     if len(one) != len(other):
         texts = (" ".join(f'"{url}"' for url in urls) for urls in (one, other))
         return " != ".join(f"len([{text}])" for text in texts)
@@ -96,13 +100,15 @@ def difference(one: Sequence[Url], other: Sequence[Url]) -> str:
 
 
 def same_address(one: Url, other: Url) -> bool:
-    """Whether two URLs lead to the same host and port, with the same scheme or not."""
+    """Returns whether two URLs resolve to the same host and port, whatever their schemes."""
     places = (_resolved(url).partition("://")[2] for url in (one, other))
     return next(places) == next(places)
 
 
 def _resolved(url: Url) -> str:
-    """The URL with its host's address; as in etcd, `localhost` stays a name."""
+    """Returns the URL with its host replaced by its IP address. As in etcd, `localhost` is not
+    resolved.
+    """
     if url.is_unix:
         return f"{url.scheme}://{url.host}"
     address = url.host

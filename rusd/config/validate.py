@@ -1,4 +1,4 @@
-"""Rules between settings. The first setting that breaks one is named in a ConfigError."""
+"""Validates combinations of flags. The first violation raises a ConfigError that names the flag."""
 
 import ipaddress
 import re
@@ -18,7 +18,9 @@ _MILLION: Final = 1_000_000
 
 
 def check(config: Config) -> None:
-    """Check all but the flags about the cluster that a member starts with."""
+    """Validates everything except the bootstrap flags (see `check_bootstrap`). Raises
+    ConfigError.
+    """
     _check_logging(config)
     _check_discovery(config)
     for flag in FLAGS.values():
@@ -38,7 +40,7 @@ def _check_logging(config: Config) -> None:
     if not outputs or "" in outputs:
         raise ConfigError("--log-outputs must name at least one output, and none may be empty")
     if "systemd/journal" in outputs and len(outputs) > 1:
-        raise ConfigError('--log-outputs: with "systemd/journal" there can be no other')
+        raise ConfigError('--log-outputs: "systemd/journal" must be the only output')
     if "default" in outputs and len(outputs) > 1:
         raise ConfigError('--log-outputs: multi logoutput for "default" is not supported yet')
     files = [name for name in outputs if name not in _LOG_STREAMS]
@@ -61,7 +63,7 @@ def _check_urls(flag: Flag, urls: Iterable[Url]) -> None:
     for url in urls:
         if flag.name.startswith("listen-") and url.host != "localhost" and not url.is_unix:
             try:
-                # An IPv6 zone is refused, as in etcd.
+                # An IPv6 zone is rejected, as in etcd.
                 ipaddress.ip_address(url.host.replace("%", " "))
             except ValueError:
                 message = f"--{flag.name}: expected IP in URL for binding ({url})"
@@ -112,12 +114,14 @@ def _check_tracing(config: Config) -> None:
 
 
 def retention(mode: str, text: str) -> tuple[float, int]:
-    """The history that compactions keep, as (seconds, revisions); at least one of them is 0."""
+    """Parses the auto-compaction flags into (seconds, revisions) of history to keep. At least one
+    is 0. Raises ConfigError.
+    """
     text = text or "0"
     plain = int(text) if re.fullmatch(r"\+?[0-9]{1,18}", text) else None
     if mode == "revision":
         if plain is None:
-            raise ConfigError(f'--auto-compaction-retention: "{text}" is no number of revisions')
+            raise ConfigError(f'--auto-compaction-retention: "{text}" is not a revision count')
         return 0.0, plain
     if mode != "periodic":
         raise ConfigError(f'--auto-compaction-mode: unknown auto-compaction-mode "{mode}"')
@@ -131,7 +135,9 @@ def retention(mode: str, text: str) -> tuple[float, int]:
 
 
 def check_bootstrap(config: Config) -> None:
-    """Check that a new member can start with this configuration."""
+    """Validates the flags that a member without data needs to bootstrap or join. Raises
+    ConfigError.
+    """
     if config.discovery:
         raise ConfigError(
             f"--discovery={config.discovery}: there is no v2 API; use --discovery-token and "
@@ -153,6 +159,9 @@ def check_bootstrap(config: Config) -> None:
 
 
 def _check_advertised(name: str, own: Sequence[Url], advertised: Sequence[Url]) -> None:
+    """Raises ConfigError if the advertised peer URLs differ from the member's URLs in
+    --initial-cluster.
+    """
     found = difference(advertised, own)
     if not found:
         return

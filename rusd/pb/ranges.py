@@ -1,4 +1,4 @@
-"""Ranges of keys, as requests name them: all keys from `key` to before `range_end`."""
+"""Key ranges as requests encode them: from `key` up to, but excluding, `range_end`."""
 
 from typing import NamedTuple
 
@@ -34,6 +34,6 @@ def prefix_range(prefix: bytes) -> KeyRange:
 
 
 def prefix_end(prefix: bytes) -> bytes:
-    r"""The range end, as in a request, of all keys that begin with a prefix: `\0` for no end."""
+    r"""Returns the `range_end` that selects all keys with `prefix`. `\0` means no upper bound."""
     head = prefix.rstrip(b"\xff")
     return head[:-1] + bytes([head[-1] + 1]) if head else b"\x00"

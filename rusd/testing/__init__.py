@@ -1,11 +1,12 @@
-"""Starts real members for other programs' tests: `server()` and `cluster()`, with any test runner.
-The pytest plugin (`rusd.testing.plugin`) has them as fixtures.
+"""Starts real rusd members for your tests: `server()` and `cluster()` work with any test runner.
+
+The pytest plugin (`rusd.testing.plugin`) provides them as fixtures.
 
     with rusd.testing.server() as member, member.client() as db:
         db.put("key", "value")
 
-Members listen on free ports of 127.0.0.1, without TLS, and do not sync to disk. They end with the
-process that started them, even if it is killed. Linux only.
+Members listen on free ports of 127.0.0.1, without TLS or fsync. They exit with the process that
+started them, even if it is killed. Linux only.
 """
 
 import shutil
@@ -31,8 +32,10 @@ __all__ = [
 
 @contextmanager
 def server(*flags: str, fsync: bool = False) -> Iterator[Member]:
-    """One member, ready inside the `with` block, and removed with its data afterwards. `flags` are
-    etcd's; `fsync=True` syncs each write, as in production. Raises NotReadyError.
+    """Starts one member, yields it once it is ready, and removes it and its data afterwards.
+
+    `flags` are etcd's flags. `fsync=True` syncs every write, as in production. Raises
+    NotReadyError.
     """
     folder = fork_server().make_folder("server")
     member = Member(folder, flags, fsync=fsync)
@@ -45,7 +48,10 @@ def server(*flags: str, fsync: bool = False) -> Iterator[Member]:
 
 @contextmanager
 def cluster(size: int = 3, *flags: str, fsync: bool = False) -> Iterator[Cluster]:
-    """Like `server`, but starts a cluster of `size` members."""
+    """Starts a cluster of `size` members, yields it once all are ready, and removes it afterwards.
+
+    `flags` and `fsync` are as for `server`. Raises NotReadyError.
+    """
     folder = fork_server().make_folder("cluster")
     members = Cluster(folder, size, flags, fsync=fsync)
     try:

@@ -1,4 +1,4 @@
-"""A cluster of members for tests."""
+"""A local cluster for tests."""
 
 import time
 from collections.abc import Sequence
@@ -14,12 +14,14 @@ if TYPE_CHECKING:
     from rusd.client import Client, ClientOptions
 
 _TIMING: Final = ("--heartbeat-interval=50", "--election-timeout=500")
-"""Half of the defaults, so that a new leader is elected sooner after the old one was killed."""
+"""Half of the default timeouts, for faster failover."""
 _POLL_SECONDS: Final = 0.02
 
 
 class Cluster:
-    """`members` are named m1, m2 and so on, each with its own folder. Tests may change it."""
+    """A local cluster for tests. Its `members` are named m1, m2 and so on, and tests may modify the
+    list.
+    """
 
     def __init__(
         self, folder: Path, size: int = 3, flags: Sequence[str] = (), *, fsync: bool = False
@@ -45,11 +47,13 @@ class Cluster:
 
     @property
     def log(self) -> str:
-        """The logs of all members, one after the other."""
+        """The logs of all members, concatenated."""
         return "".join(member.log for member in self.members)
 
     def start(self, seconds: float = START_SECONDS) -> Self:
-        """Starts the members that do not run; returns when all serve. Raises NotReadyError."""
+        """Starts the members that are not running, and waits until they are ready. Raises
+        NotReadyError.
+        """
         waiting = [member for member in self.members if not member.is_running]
         for member in waiting:
             member.launch()
@@ -58,7 +62,7 @@ class Cluster:
         return self
 
     def leader(self, seconds: float = START_SECONDS) -> Member:
-        """The leader; waits until there is one. Raises TimeoutError."""
+        """Waits for a leader, and returns it. Raises TimeoutError."""
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             for member in self.members:
@@ -72,11 +76,11 @@ class Cluster:
 
     def client(self, **options: "Unpack[ClientOptions]") -> "Client":
         """Returns a new `rusd.client.Client` of all members, for a `with` statement."""
-        from rusd.client import Client  # here, because pytest loads this module in every session
+        from rusd.client import Client  # pytest loads this module in every session
 
         return Client(self.client_urls, **options)
 
     def close(self) -> None:
-        """Ends all members."""
+        """Kills all members, and releases their ports."""
         for member in self.members:
             member.close()

@@ -1,14 +1,14 @@
-"""The fork server: a process that has loaded rusd and forks members, which start in 0.1 s.
+"""The fork server: a process that has imported rusd and forks members, which then start in 0.1 s.
 
-Its client, the process that started it, talks to it on stdin and stdout, with one JSON list a line:
+Its client is the process that started it. They exchange one JSON list per line on stdin and stdout:
 
-* `["folder"]` makes a temporary folder, which the fork server removes at its end; the answer is
-  `[folder]`.
-* `["start", arguments, folder, notify address]` starts a member; the answer is `[pid]`.
-* `["reap", pid]` asks for a member's exit status, once; the answer is `[exit status]`, as in
-  subprocess, or `[null]` while the member runs.
+* `["mkdtemp"]` creates a temporary directory, which the fork server removes when it exits. The
+  response is `[directory]`.
+* `["start", arguments, directory, notify address]` starts a member. The response is `[pid]`.
+* `["reap", pid]` collects a member's exit status, once. The response is `[exit status]`, as in
+  subprocess, or `[null]` while the member is running.
 
-The fork server ends with its client, even if that is killed, and no member outlives it.
+The fork server exits with its client, even if that is killed, and no member outlives it.
 """
 
 import ctypes
@@ -27,16 +27,16 @@ from contextlib import suppress
 from typing import Final
 
 LOG: Final = "log"
-"""The name of the log file in a member's folder."""
+"""The name of the log file in a member's directory."""
 _PR_SET_PDEATHSIG: Final = 1  # <linux/prctl.h>
 _LOOK_SECONDS: Final = 0.3
 
 
 def main(client: int) -> None:
-    """Serves the process with the id `client`, which must be the parent."""
+    """Serves requests from the parent process, whose ID is `client_pid`, then kills all members."""
     if os.getppid() != client:
         return
-    # These imports take long; forked members do not repeat them.
+    # These imports are slow, and forked members inherit them.
     import rusd.cli.server
     import rusd.server.run  # noqa: F401
     from rusd.server.preload import preload
@@ -47,7 +47,7 @@ def main(client: int) -> None:
     folders: list[str] = []
     members: set[int] = set()
     try:
-        with suppress(BrokenPipeError):  # the client has ended before it read an answer
+        with suppress(BrokenPipeError):  # the client exited before it read a response
             _serve(client, folders, members)
     finally:
         for pid in members:
@@ -58,12 +58,12 @@ def main(client: int) -> None:
 
 
 def _serve(client: int, folders: list[str], members: set[int]) -> None:
-    """Answers requests until the client ends or closes stdin."""
+    """Handles requests until the client exits or closes stdin."""
     events = select.poll()
     events.register(0, select.POLLIN)
     received = b""
     while True:
-        # Another process may keep stdin open when the client has ended.
+        # Another process may keep stdin open after the client has exited.
         while not events.poll(_LOOK_SECONDS * 1000):
             if os.getppid() != client:
                 return
@@ -73,7 +73,7 @@ def _serve(client: int, folders: list[str], members: set[int]) -> None:
         *lines, received = (received + piece).split(b"\n")
         for line in lines:
             name, *arguments = json.loads(line)
-            if name == "folder":
+            if name == "mkdtemp":
                 folders.append(folder := tempfile.mkdtemp(prefix="rusd-testing-"))
                 _answer([folder])
             elif name == "start":
@@ -92,6 +92,7 @@ def _answer(values: list[object]) -> None:
 
 
 def _fork(arguments: list[str], folder: str, notify: str) -> int:
+    """Forks a member, and returns its process ID."""
     server = os.getpid()
     pid = os.fork()
     if pid:
@@ -106,7 +107,7 @@ def _fork(arguments: list[str], folder: str, notify: str) -> int:
 
 
 def end_with(parent: int) -> None:
-    """Has this process killed when its parent ends; `parent` is the parent's id."""
+    """Arranges for this process to be killed when its parent, whose ID is `parent_pid`, exits."""
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGKILL)
     else:
@@ -122,7 +123,7 @@ def _watch(parent: int) -> None:
 
 
 def _enter(folder: str, notify: str) -> None:
-    """Gives the forked process its own session, folder, log and environment."""
+    """Gives the forked process its own session, working directory, log and environment."""
     os.setsid()
     os.chdir(folder)
     log = os.open(LOG, os.O_WRONLY | os.O_APPEND | os.O_CREAT, 0o644)
@@ -136,7 +137,7 @@ def _enter(folder: str, notify: str) -> None:
 
 
 def _run(arguments: list[str]) -> int:
-    """Runs the command `rusd` with these arguments; returns its exit code."""
+    """Runs the `rusd` command with these arguments, and returns its exit code."""
     from rusd.cli import main as command
 
     sys.argv = sys.orig_argv = ["rusd", *arguments]

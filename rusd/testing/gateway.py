@@ -1,18 +1,18 @@
-"""Calls a member for `rusd.testing`, over the JSON gateway, so that no client library is needed."""
+"""A minimal client of the JSON gateway, so that `rusd.testing` needs no client library."""
 
 import json
 from typing import Any, Self
 
 
 class CallFailedError(Exception):
-    """A member answered with an error."""
+    """A request to the JSON gateway returned an error or an invalid HTTP response."""
 
 
 class Gateway:
-    """A connection to one member, for a `with` block."""
+    """A connection to one member's JSON gateway, for use in a `with` statement."""
 
     def __init__(self, host: str, port: int, seconds: float) -> None:
-        import http.client  # here, because the plugin is loaded in sessions that do not need it
+        import http.client  # the plugin is also loaded in sessions that do not need it
 
         self._broken = http.client.HTTPException
         self._connection = http.client.HTTPConnection(host, port, timeout=seconds)
@@ -24,7 +24,9 @@ class Gateway:
         self._connection.close()
 
     def call(self, path: str, **request: object) -> dict[str, Any]:
-        """One call of `/v3/<path>`. Raises CallFailedError and OSError."""
+        """Posts `request` as JSON to `/v3/<path>`, and returns the response. Raises CallFailedError
+        and OSError.
+        """
         try:
             self._connection.request("POST", f"/v3/{path}", json.dumps(request))
             response = self._connection.getresponse()
@@ -38,7 +40,7 @@ class Gateway:
         return answer
 
     def empty(self) -> bool:
-        """Deletes all keys and leases. Returns False if there are users, roles or alarms."""
+        """Deletes all keys and leases. Returns False if users, roles or alarms remain."""
         self.call("kv/deleterange", key="AA==", range_end="AA==")  # all keys from b"\0" on
         for lease in self.call("lease/leases").get("leases", ()):
             self.call("lease/revoke", ID=lease["ID"])
@@ -49,6 +51,6 @@ class Gateway:
         )
 
     def leads(self) -> bool:
-        """Whether the member is the leader."""
+        """Returns whether the member is the leader."""
         status = self.call("maintenance/status")
         return bool(status.get("leader") == status["header"]["member_id"])

@@ -1,4 +1,4 @@
-"""A member for tests: its addresses and files, and methods to start, stop, kill and pause it."""
+"""A member for tests, which can be started, stopped, killed and paused."""
 
 import shutil
 import socket
@@ -17,8 +17,9 @@ if TYPE_CHECKING:
 
 
 class Member(Launched):
-    """A member with its own ports and data directory, which it keeps over restarts. `flags` are
-    etcd's. Without `fsync`, a power cut may lose acknowledged writes.
+    """A rusd member for tests. It keeps its ports and data directory across restarts.
+
+    `flags` are etcd's flags. Without `fsync`, a power failure may lose acknowledged writes.
     """
 
     def __init__(
@@ -27,7 +28,7 @@ class Member(Launched):
         """Reserves the ports, but does not start the member."""
         self.name = name
         self.flags = list(flags)
-        """Changes have an effect at the next start."""
+        """Extra command-line flags. Changes take effect at the next start."""
         self.fsync = fsync
         self.folder = folder
         folder.mkdir(parents=True, exist_ok=True)
@@ -48,7 +49,7 @@ class Member(Launched):
         return [self.client_url]
 
     def launch(self) -> None:
-        """Starts the process; returns at once."""
+        """Starts the process without waiting for it to be ready."""
         if not self.is_running:
             super().close()
         super().launch()
@@ -60,8 +61,10 @@ class Member(Launched):
         return self.start()
 
     def reset(self) -> None:
-        """Makes the member empty, and starts it if it does not run; anew without data if it has
-        users, roles or alarms.
+        """Leaves the member running and empty.
+
+        Keys and leases are deleted. If it is stopped, or has users, roles or alarms, it is
+        restarted with a new data directory.
         """
         if self.is_running:
             with suppress(OSError, CallFailedError), self.gateway(5) as gateway:
@@ -72,23 +75,23 @@ class Member(Launched):
         self.start()
 
     def close(self) -> None:
-        """Ends the process and frees the ports. The member cannot be started again."""
+        """Kills the process, and releases its ports. The member cannot be started again."""
         super().close()
         for port in self._reserved:
             port.release()
 
     def client(self, **options: "Unpack[ClientOptions]") -> "Client":
         """Returns a new `rusd.client.Client` of this member, for a `with` statement."""
-        from rusd.client import Client  # here, because pytest loads this module in every session
+        from rusd.client import Client  # pytest loads this module in every session
 
         return Client(self.client_urls, **options)
 
     def gateway(self, seconds: float = STOP_SECONDS) -> Gateway:
-        """A connection to the member's JSON gateway."""
+        """Returns a connection to the member's JSON gateway, with a timeout of `seconds`."""
         return Gateway(HOST, self.port, seconds)
 
     def arguments(self) -> list[str]:
-        """The arguments with which the command `rusd` starts the member."""
+        """Returns the arguments of the `rusd` command that starts this member."""
         return [
             *self._place(),
             *("--initial-cluster-state", self.initial_cluster_state),
@@ -103,13 +106,14 @@ class Member(Launched):
 
     def _end(self, number: int, seconds: float) -> None:
         if self._running().has_ended:
-            raise RuntimeError(f"{self.name} ended by itself, with status {self.wait_exit()}")
+            raise RuntimeError(f"{self.name} exited unexpectedly with status {self.wait_exit()}")
         super()._end(number, seconds)
 
 
 class _Port:
-    """A port that is reserved for a member, also while it does not run: a socket is bound to it and
-    does not listen, and SO_REUSEADDR lets the member bind it too.
+    """Reserves a port for a member, even while it is stopped.
+
+    A socket is bound to the port without listening, and SO_REUSEADDR lets the member bind it too.
     """
 
     def __init__(self) -> None:

@@ -1,4 +1,4 @@
-"""A member as a process of its own: the flags that it starts with, its start and its end.
+"""The base class for a member that runs as a separate process.
 
 The members of `rusd.testing`, of `cluster.local` and of rusd's own tests are subclasses.
 """
@@ -18,7 +18,7 @@ STOP_SECONDS: Final = 30.0
 
 
 class Launched:
-    """The addresses and files of a member, and its process. Subclasses say how it starts."""
+    """A member's addresses, files and process. Subclasses define how the process is started."""
 
     name: str
     data_dir: Path
@@ -27,12 +27,12 @@ class Launched:
     host: str = HOST
     """The IP address that the member listens on."""
     port: int
-    """The port for clients."""
+    """The client port."""
     peer_port: int
-    """The port for other members."""
+    """The peer port."""
     _scheme: str = "http"
     initial_cluster: str = ""
-    """As the flag has it. If empty, the member is alone in its cluster."""
+    """The value of --initial-cluster. Empty means a single-member cluster."""
     _process: Process | Program | None = None
 
     @property
@@ -52,14 +52,14 @@ class Launched:
 
     @property
     def log(self) -> str:
-        """The member's log since its first start: one JSON object a line."""
+        """The member's log since its first start, with one JSON object per line."""
         with suppress(FileNotFoundError):
             return self.log_file.read_text(errors="replace")
         return ""
 
     @property
     def pid(self) -> int:
-        """The id of the member's process."""
+        """The process ID. Raises RuntimeError if the member is not running."""
         return self._running().pid
 
     @property
@@ -68,13 +68,13 @@ class Launched:
         return self._process is not None and not self._process.has_ended
 
     def launch(self) -> None:
-        """Starts the process; returns at once."""
+        """Starts the process without waiting for it to be ready."""
         if self._process is not None:
             raise RuntimeError(f"{self.name} is running")
         self._process = self._start_process()
 
     def wait_ready(self, seconds: float = START_SECONDS) -> Self:
-        """Waits until the launched member serves. Raises NotReadyError."""
+        """Waits until the launched member serves clients. Raises NotReadyError."""
         try:
             self._running().wait_ready(seconds)
         except NotReadyError:
@@ -83,43 +83,47 @@ class Launched:
         return self
 
     def start(self, seconds: float = START_SECONDS) -> Self:
-        """Starts the member; returns when it serves. Raises NotReadyError."""
+        """Starts the member, and waits until it serves clients. Raises NotReadyError."""
         self.launch()
         return self.wait_ready(seconds)
 
     def stop(self, seconds: float = STOP_SECONDS) -> None:
-        """Stops the member in order (SIGTERM): it answers open requests and hands over the lead."""
+        """Stops the member gracefully (SIGTERM): it finishes in-flight requests and transfers
+        leadership.
+        """
         self._end(signal.SIGTERM, seconds)
 
     def kill(self) -> None:
-        """Kills the member at once (SIGKILL)."""
+        """Kills the member (SIGKILL), and waits for it to exit."""
         self._end(signal.SIGKILL, STOP_SECONDS)
 
     def wait_exit(self, seconds: float = STOP_SECONDS) -> int:
-        """Waits for the end; returns the exit status as subprocess has it. Raises TimeoutError."""
+        """Waits for the process to exit, and returns its status, which is negative for a signal.
+        Raises TimeoutError.
+        """
         try:
             status = self._running().wait(seconds)
         except subprocess.TimeoutExpired:
-            raise TimeoutError(f"{self.name} did not end within {seconds} s") from None
+            raise TimeoutError(f"{self.name} did not exit within {seconds} s") from None
         self._process = None
         return status
 
     def pause(self) -> None:
-        """Freezes the process (SIGSTOP), as on a machine that hangs."""
+        """Freezes the process (SIGSTOP), to simulate a hung machine."""
         self._running().send_signal(signal.SIGSTOP)
 
     def resume(self) -> None:
-        """Lets a paused process continue (SIGCONT)."""
+        """Resumes a paused process (SIGCONT)."""
         self._running().send_signal(signal.SIGCONT)
 
     def close(self) -> None:
-        """Ends the process, if there is one."""
+        """Kills the process, if there is one."""
         if self._process is not None:
-            self._process.send_signal(signal.SIGKILL)  # harmless if it has ended: not reaped yet
+            self._process.send_signal(signal.SIGKILL)  # harmless if it has exited: not reaped yet
             self.wait_exit()
 
     def _place(self) -> list[str]:
-        """The flags for the member's name, data directory, addresses and cluster."""
+        """Returns the flags for the member's name, data directory, URLs and initial cluster."""
         return [
             *("--name", self.name, "--data-dir", str(self.data_dir)),
             *("--listen-client-urls", self.client_url, "--advertise-client-urls", self.client_url),
@@ -144,5 +148,5 @@ class Launched:
 
 
 def initial_cluster(members: Iterable[Launched]) -> str:
-    """Names and peer URLs, as the flag --initial-cluster takes them."""
+    """Returns the value of --initial-cluster for these members."""
     return ",".join(f"{member.name}={member.peer_url}" for member in members)

@@ -1,10 +1,10 @@
-"""The pytest plugin: the fixtures `rusd_server`, `rusd_shared_server`, `rusd_cluster` and
+"""The pytest plugin, with the fixtures `rusd_server`, `rusd_shared_server`, `rusd_cluster` and
 `rusd_client`.
 
     @pytest.mark.rusd("--max-txn-ops=10", size=5, fsync=True)
 
-sets etcd's flags, and the size of a cluster, for the members of one test. If a test fails, its
-report shows what its members have logged since it began.
+sets etcd's flags and the cluster size for the members of one test. The report of a failed test
+shows what its members logged during the test.
 """
 
 from collections.abc import Iterator
@@ -19,9 +19,9 @@ if TYPE_CHECKING:
 
 _FIXTURES: Final = frozenset(("rusd_server", "rusd_shared_server", "rusd_cluster"))
 _SHOWN: Final = 4000
-"""Characters of a log that the report of a failed test shows."""
+"""How much of each log the report of a failed test shows."""
 _BEGINNINGS = pytest.StashKey[dict[str, int]]()
-"""By the title in the report: how long each member's log was when the test began."""
+"""The length of each member's log at the start of the test, by its section title in the report."""
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -29,12 +29,12 @@ def pytest_configure(config: pytest.Config) -> None:
     config.addinivalue_line(
         "markers",
         "rusd(*flags, size=3, fsync=False): etcd's flags for the members of rusd_server and "
-        "rusd_cluster, and how many a cluster has",
+        "rusd_cluster, and the size of the cluster",
     )
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
-    """Loads rusd while other tests run, if any test of this session uses a member."""
+    """Starts the fork server in the background, if any collected test uses a member."""
     if session.config.option.collectonly:
         return
     names = _FIXTURES | {"rusd_client"}
@@ -44,9 +44,9 @@ def pytest_collection_finish(session: pytest.Session) -> None:
 
 @pytest.fixture
 def rusd_server(request: pytest.FixtureRequest) -> Iterator[Member]:
-    """One member for this test alone. It may be stopped, killed, restarted and filled."""
+    """A dedicated member for one test, which may stop, kill and restart it."""
     flags, wanted = _wanted(request)
-    wanted.pop("size", None)  # a module's marker may be for clusters too
+    wanted.pop("size", None)  # a module's marker may also apply to clusters
     with server(*flags, **wanted) as member:
         yield member
 
@@ -59,14 +59,16 @@ def _rusd_session_server() -> Iterator[Member]:
 
 @pytest.fixture
 def rusd_shared_server(_rusd_session_server: Member) -> Member:
-    """One member for all tests, emptied before each. Revisions go on from test to test."""
+    """A member shared by all tests, and emptied before each. Its revision is not reset."""
     _rusd_session_server.reset()
     return _rusd_session_server
 
 
 @pytest.fixture
 def rusd_cluster(request: pytest.FixtureRequest) -> Iterator[Cluster]:
-    """Three members, or as many as the marker says, for this test alone."""
+    """A dedicated cluster for one test. It has three members, unless the `rusd` marker sets
+    `size`.
+    """
     flags, wanted = _wanted(request)
     with cluster(wanted.pop("size", 3), *flags, **wanted) as members:
         yield members
@@ -86,7 +88,7 @@ def rusd_client(request: pytest.FixtureRequest) -> Iterator["Client"]:
 
 
 def _members(item: pytest.Item) -> Iterator[tuple[str, Member]]:
-    """The members that a test uses, each with its title in the report."""
+    """Yields the members that a test uses, each with its section title in the report."""
     used: dict[str, Any] = getattr(item, "funcargs", {})
     for name in sorted(_FIXTURES & used.keys()):
         found = used[name]
@@ -107,10 +109,11 @@ def pytest_runtest_makereport(item: pytest.Item) -> Any:
 
 
 def pytest_runtest_call(item: pytest.Item) -> None:
+    """Records the length of each member's log before the test runs."""
     item.stash[_BEGINNINGS] = {title: len(member.log) for title, member in _members(item)}
 
 
 def _wanted(request: pytest.FixtureRequest) -> tuple[tuple[Any, ...], dict[str, Any]]:
-    """The flags and the keywords of the marker that is closest to the test."""
+    """Returns the flags and the keyword arguments of the test's closest `rusd` marker."""
     marker = request.node.get_closest_marker("rusd")
     return (marker.args, dict(marker.kwargs)) if marker else ((), {})

@@ -1,4 +1,6 @@
-"""The processes of members: `Process` is forked by the fork server, `Program` runs any command."""
+"""Member processes: `ForkedProcess` comes from the fork server, and `ExternalProcess` runs any
+command.
+"""
 
 import atexit
 import json
@@ -25,14 +27,16 @@ _SERVE: Final = "from rusd.testing.forkserver import main; main({})"
 
 
 class NotReadyError(RuntimeError):
-    """A member ended, or did not serve in time; the text has the end of its log."""
+    """A member exited or timed out before it was ready. The message includes the tail of
+    its log.
+    """
 
 
 class Process:
-    """One run of a member, from its start to its end."""
+    """A member process that the fork server has forked."""
 
     def __init__(self, arguments: Sequence[str], folder: Path) -> None:
-        """Starts the command `rusd` with `arguments`; its log is written into `folder`."""
+        """Starts `rusd` with `arguments`. Its log is written into `directory`."""
         self._server = fork_server()
         self._notified = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM)
         address = _notify_address(folder)
@@ -44,13 +48,16 @@ class Process:
         self._status: int | None = None
         """The exit status, once the process is reaped."""
         self._descriptor: int | None = None
-        """Has an event when the process has ended. Only Linux has such a descriptor; elsewhere the
-        fork server is asked, again and again."""
+        """A pidfd, which becomes readable when the process exits. Without pidfds (outside Linux),
+        the fork server is polled instead.
+        """
         if hasattr(os, "pidfd_open"):
-            self._descriptor = os.pidfd_open(self.pid)  # safe: reaped only when `wait` asks
+            self._descriptor = os.pidfd_open(self.pid)  # safe: the PID is not reaped before `wait`
 
     def wait_ready(self, seconds: float) -> None:
-        """Waits until the member serves; ends it and raises NotReadyError if that fails."""
+        """Waits until the member is ready. Raises NotReadyError if it exits, or after killing it on
+        timeout.
+        """
         deadline = time.monotonic() + seconds
         events = select.poll()
         events.register(self._notified, select.POLLIN)
@@ -59,38 +66,43 @@ class Process:
                 self._has_served = self._notified.recv(4096) == b"READY=1"
             if self.has_ended:
                 status = self.wait(0)
-                raise _not_ready(f"ended with status {status}", self.log)
+                raise _not_ready(f"exited with status {status}", self.log)
             if self._has_served:
                 return
         self.send_signal(9)
         self.wait(_KILL_SECONDS)
-        raise _not_ready(f"did not serve within {seconds} s", self.log)
+        raise _not_ready(f"was not ready within {seconds} s", self.log)
 
     def send_signal(self, number: int) -> None:
-        """Sends a signal, unless the process has ended."""
+        """Sends a signal, unless the process has exited."""
         if not self.has_ended:
             os.kill(self.pid, number)
 
     @property
     def has_ended(self) -> bool:
+        """Whether the process has exited."""
         if self._descriptor is not None:
             return self._ends_within(0)
         return self._reap() is not None
 
     def _ends_within(self, seconds: float) -> bool:
-        """Waits for the event of the end. Each wait has a poll object: threads cannot share one."""
+        """Waits for the pidfd to signal the exit. Each call has its own poll object, because
+        threads cannot share one.
+        """
         events = select.poll()
         if self._descriptor is not None:
             events.register(self._descriptor, select.POLLIN)
         return bool(events.poll(seconds * 1000))
 
     def wait(self, seconds: float) -> int:
-        """Waits for the end, once; returns the exit status. Raises TimeoutError."""
+        """Waits for the process to exit, and returns its status. It may return only once. Raises
+        TimeoutError.
+        """
         deadline = time.monotonic() + seconds
         while not self.has_ended:
             left = deadline - time.monotonic()
             if left <= 0:
-                raise TimeoutError(f"the member (pid {self.pid}) did not end within {seconds} s")
+                raise TimeoutError(f"the member (pid {self.pid}) did not exit within {seconds} s")
             self._ends_within(min(left, _POLL_SECONDS))
         status = self._reap()
         assert status is not None
@@ -100,15 +112,17 @@ class Process:
         return status
 
     def _reap(self) -> int | None:
-        """The exit status; None while the process runs."""
+        """Returns the exit status, or None while the process is running."""
         if self._status is None:
             (self._status,) = self._server.ask("reap", self.pid)
         return self._status
 
 
 def _notify_address(folder: Path) -> str:
-    """Where a member tells that it serves: an abstract name on Linux, elsewhere a path."""
-    if hasattr(os, "pidfd_open"):  # as only Linux has
+    """Returns a NOTIFY_SOCKET address for a member: an abstract name on Linux, and a path
+    elsewhere.
+    """
+    if hasattr(os, "pidfd_open"):  # Linux
         return f"@rusd-testing-{os.getpid()}-{secrets.token_hex(8)}"
     path = folder / "notify"
     path.unlink(missing_ok=True)
@@ -116,12 +130,14 @@ def _notify_address(folder: Path) -> str:
 
 
 class Program(subprocess.Popen[bytes]):
-    """One run of any command that takes etcd's flags and logs as etcd does."""
+    """A process of any command that accepts etcd's flags and logs as etcd does."""
 
     def __init__(
         self, command: Sequence[str], log: Path, environment: Mapping[str, str], **options: Any
     ) -> None:
-        """Starts the command without the ETCD_ variables of this process; appends to `log`."""
+        """Starts the command without this process's ETCD_* variables, appending its output to
+        `log`.
+        """
         inherited = {
             name: text for name, text in os.environ.items() if not name.startswith("ETCD_")
         }
@@ -138,7 +154,9 @@ class Program(subprocess.Popen[bytes]):
             )
 
     def wait_ready(self, seconds: float) -> None:
-        """Like `Process.wait_ready`; the log says when the member serves."""
+        """Waits for etcd's readiness line in the log. Raises NotReadyError if the process exits, or
+        after killing it on timeout.
+        """
         deadline = time.monotonic() + seconds
         while time.monotonic() < deadline:
             has_ended = self.has_ended
@@ -147,14 +165,15 @@ class Program(subprocess.Popen[bytes]):
                 if _READY_LINE in log.read():
                     return
             if has_ended:
-                raise _not_ready(f"ended with status {self.returncode}", self.log)
+                raise _not_ready(f"exited with status {self.returncode}", self.log)
             time.sleep(_POLL_SECONDS)
         self.kill()
         self.wait()
-        raise _not_ready(f"did not serve within {seconds} s", self.log)
+        raise _not_ready(f"was not ready within {seconds} s", self.log)
 
     @property
     def has_ended(self) -> bool:
+        """Whether the process has exited."""
         return self.poll() is not None
 
 
@@ -165,7 +184,7 @@ def _not_ready(what: str, log: Path) -> NotReadyError:
 
 
 class ForkServer:
-    """Starts and calls the process of `rusd.testing.forkserver`. Any thread may use it."""
+    """Starts the process of `rusd.testing.forkserver`, and sends requests to it. Thread-safe."""
 
     def __init__(self) -> None:
         """Starts the fork server, which loads rusd while the caller continues."""
@@ -175,29 +194,29 @@ class ForkServer:
             [sys.executable, "-P", "-c", _SERVE.format(self.client)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
-            start_new_session=True,  # Ctrl-C must only reach the tests, which end their members
+            start_new_session=True,  # Ctrl-C must reach only the tests, which stop their members
         )
         self._folder: Path | None = None
         self._asked = False
         atexit.register(self._close)
 
     def make_folder(self, name: str) -> Path:
-        """A new temporary folder, which the fork server removes at its end."""
+        """Creates a temporary directory, which the fork server removes when it exits."""
         with self._lock:
             if self._folder is None:
-                self._folder = Path(self._ask("folder")[0])
+                self._folder = Path(self._ask("mkdtemp")[0])
             return Path(tempfile.mkdtemp(prefix=f"{name}-", dir=self._folder))
 
     def ask(self, *request: object) -> list[Any]:
-        """Sends one request; returns the answer."""
+        """Sends one request to the fork server, and returns its response."""
         with self._lock:
             return self._ask(*request)
 
     def _close(self) -> None:
         if self.client == os.getpid():
-            with self._lock, self._process:  # closes stdin, which ends the server, and waits for it
+            with self._lock, self._process:  # closes stdin, so the server exits, and waits for it
                 if not self._asked:
-                    self._process.terminate()  # it may still load rusd, and has nothing to clean up
+                    self._process.terminate()  # may still be importing; nothing to clean up
 
     def _ask(self, *request: object) -> list[Any]:
         assert self._process.stdin is not None
@@ -207,7 +226,7 @@ class ForkServer:
         self._process.stdin.flush()
         line = self._process.stdout.readline()
         if not line:
-            raise NotReadyError(f"the fork server ended with status {self._process.wait()}")
+            raise NotReadyError(f"the fork server exited with status {self._process.wait()}")
         answer = json.loads(line)
         assert isinstance(answer, list)
         return answer
@@ -218,10 +237,10 @@ _starting = threading.Lock()
 
 
 def fork_server() -> ForkServer:
-    """This process's fork server; the first call starts it."""
+    """Returns this process's fork server, starting it on the first call."""
     global _current
     with _starting:
-        # If the tests' process was forked without exec, the known server belongs to its parent.
+        # After a fork without exec, the existing server belongs to the parent process.
         if _current is None or _current.client != os.getpid():
             _current = ForkServer()
         return _current

@@ -191,9 +191,9 @@ def test_changes_of_the_members_are_told_and_none_outlives_a_launcher_that_is_ki
 
     members = launcher.members()
     os.kill(members[1], signal.SIGKILL)
-    wait_for(lambda: "infra2 ended (killed by SIGKILL)" in launcher.text, _SECONDS, "the report")
+    wait_for(lambda: "infra2 exited (killed by SIGKILL)" in launcher.text, _SECONDS, "the report")
     launcher.wait_for_members(2)
-    assert launcher.latest()["infra2"][2:4] == ["-", "ended: killed by SIGKILL"]
+    assert launcher.latest()["infra2"][2:4] == ["-", "exited: killed by SIGKILL"]
     assert launcher.members() == [members[0], members[2]], "it is not started again"
 
     os.kill(members[0], signal.SIGSTOP)
@@ -216,7 +216,7 @@ def test_a_port_in_use_is_named_before_anything_starts(
         holder.listen()
         launcher = launch(ports)
         assert launcher.process.wait(_SECONDS) == 1
-    assert f"port {taken} of 127.0.0.1 cannot be had for infra{which // 2 + 1}" in launcher.text
+    assert f"port {taken} of 127.0.0.1 is unavailable for infra{which // 2 + 1}" in launcher.text
     assert not (tmp_path / "cluster").exists()
 
 
@@ -231,5 +231,5 @@ def test_flags_reach_every_member_and_a_refusal_is_shown(launch: Launch) -> None
     launcher = launch(free_pairs(3), "--", "--no-such-flag")
     assert launcher.process.wait(_SECONDS) == 1
     for member in ("infra1", "infra2", "infra3"):
-        assert f"{member} ended (status 2)" in launcher.text
+        assert f"{member} exited (status 2)" in launcher.text
     assert "no-such-flag" in launcher.text

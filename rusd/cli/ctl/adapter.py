@@ -1,5 +1,6 @@
-"""Adapts the transport of `rusd.client` to the commands: flags become its options, and its errors
-get etcdctl's texts. Commands print etcd's messages as they are, so they use this layer.
+"""Adapts the transport of `rusd.client` for the commands, which print etcd's raw messages.
+
+Global flags become transport options, and errors get etcdctl's messages.
 """
 
 from collections.abc import Iterator
@@ -22,12 +23,15 @@ _SERVER_PREFIXES: Final = ("etcdserver: ", "auth: ", "election: ", "session: ", 
 
 
 class Client:
-    """Calls the members of a cluster, with the retry rules of `rusd.client`."""
+    """Sends requests to a cluster with the retry rules of `rusd.client`, and etcdctl's error
+    messages.
+    """
 
     def __init__(self, settings: Settings, *, retry: bool = True) -> None:
-        """Connects with the first call. Raises OSError and ValueError for the TLS files.
+        """Connects on the first request. Raises OSError or ValueError for unusable TLS files.
 
-        Without `retry`, a unary call to an unavailable member fails at once, with the reason.
+        Without `retry`, a unary request to an unavailable member fails immediately, with the
+        reason.
         """
         self.settings, self._retry = settings, retry
         options = settings.client_options()
@@ -39,17 +43,21 @@ class Client:
         return Transport(options, ThreadRuntime(), self._warn_if_all_unreachable)
 
     def close(self) -> None:
+        """Closes all connections."""
         run(self.transport.close())
 
     def only(self, endpoint: str, *, retry: bool = True) -> "Client":
-        """Returns a client of one member, with the same login. The caller closes it."""
+        """Returns a client for a single endpoint, with the same credentials. The caller
+        closes it.
+        """
         client = Client(self.settings._replace(endpoints=(endpoint,)), retry=retry)
         client.transport = self.transport.only(endpoint, client._warn_if_all_unreachable)
         return client
 
     def log_in(self, user: str, password: str) -> None:
-        """Gets a token, unless auth is disabled. If that fails, later calls are anonymous. Raises
-        Failure.
+        """Obtains an auth token, unless authentication is disabled.
+
+        Raises `CtlRequestError`, after which requests are unauthenticated.
         """
         anonymous = self.transport
         self.transport = self._transport(anonymous.options._replace(user=user, password=password))
@@ -62,29 +70,33 @@ class Client:
         run(anonymous.close())
 
     def token(self) -> str:
-        """Returns the token that calls carry, which may be empty. Raises Failure."""
+        """Returns the auth token that requests carry, which may be empty. Raises
+        `CtlRequestError`.
+        """
         with self.translating():
             return run(self.transport.token(self.transport.deadline(None), self._retry))
 
     def call(
         self, method: Method[Request, Response], request: Request, seconds: float | None = None
     ) -> Response:
-        """Makes a unary call within `seconds`, or the command's timeout. Raises Failure."""
+        """Sends a unary request. `timeout_s` defaults to --command-timeout. Raises
+        `CtlRequestError`.
+        """
         with self.translating():
             return run(self.transport.call(method, request, seconds, retry=self._retry))
 
     def listen(
         self, method: Method[Request, Response], request: Request, seconds: float | None = None
     ) -> Iterator[Response]:
-        """Yields the responses of a streaming read, all within `seconds` if that is given. Raises
-        Failure.
+        """Yields the responses of a server-streaming read, all within `timeout_s` if it is given.
+        Raises `CtlRequestError`.
         """
         with self.translating():
             yield from iterate(self.transport.responses(method, request, seconds))
 
     @contextmanager
     def translating(self) -> Iterator[None]:
-        """Turns a ClientError into a Failure with etcdctl's text."""
+        """Converts a ClientError into a `CtlRequestError` with etcdctl's message."""
         try:
             yield
         except ClientError as error:
@@ -102,10 +114,13 @@ class Client:
         return f"rpc error: code = {name} desc = {error.details}"
 
     def _reason(self, endpoint: str) -> str:
-        """Connects to an endpoint to find out what is wrong, which gRPC does not say clearly."""
+        """Dials an endpoint to find out why it is unreachable, which gRPC does not report
+        clearly.
+        """
         return unreachable(*self.transport.options.address(endpoint), self.settings)
 
     def _describe_all(self) -> str:
+        """Returns the problem of each endpoint that has no leader or is unreachable."""
         lines = []
         for endpoint in sorted(self.settings.endpoints):
             if self.transport.failures.get(endpoint) == NO_LEADER:

@@ -1,4 +1,4 @@
-"""What the members report about their archive."""
+"""Formats the archive status that the members of a cluster report."""
 
 from collections.abc import Iterator
 from dataclasses import dataclass
@@ -27,7 +27,7 @@ class ClusterStatus:
 
     @property
     def findings(self) -> list[Finding]:
-        """The members' own problems with the archive."""
+        """The problems with the archive that individual members report."""
         reported = (each for member in self.view.members for each in member.report.findings)
         return [Finding.from_proto(each) for each in reported if each.check == Check.BACKUP]
 
@@ -38,14 +38,14 @@ class ClusterStatus:
         return not self.archive.failure and not unable
 
     def summary(self) -> str:
-        """Returns one line."""
+        """Returns the archive's URL, state and recovery point age on one line."""
         archive = self.archive
         state = "OK" if self.is_healthy else "AT RISK"
         state = f"FAILING: {archive.failure}" if archive.failure else state
         return f"{archive.url}: {state}; {describe_recovery_point(recovery_point_age(archive))}"
 
     def lines(self) -> Iterator[str]:
-        """Yields the summary and the details."""
+        """Yields the lines of `rusd archive status`: the summary, then the details."""
         archive = self.archive
         yield self.summary()
         if archive.timeline:
@@ -89,7 +89,7 @@ class ClusterStatus:
 
 
 def finite(seconds: float) -> float | None:
-    """Returns a duration for JSON, which has no infinity."""
+    """Rounds a duration for JSON. Returns None for infinity, which JSON lacks."""
     return None if seconds == inf else round(seconds, 3)
 
 

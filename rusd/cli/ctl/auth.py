@@ -1,4 +1,4 @@
-"""`auth`: enable, disable, status."""
+"""The `auth` commands: enable, disable and status."""
 
 import click
 
@@ -19,7 +19,7 @@ def _none(args: tuple[str, ...], subcommand: str) -> None:
 
 @command("enable", "")
 def enable(session: Session, args: tuple[str, ...]) -> None:
-    """Ask every client who it is; there has to be a user root."""
+    """Enable authentication. The user root must exist."""
     _none(args, "enable")
     try:
         session.call(methods.AUTH_ENABLE, rpc.AuthEnableRequest())
@@ -32,6 +32,7 @@ def enable(session: Session, args: tuple[str, ...]) -> None:
 
 
 def _make_root(session: Session) -> None:
+    """Creates the role root if it is missing, and grants it to the user root."""
     try:
         session.call(methods.ROLE_ADD, rpc.AuthRoleAddRequest(name="root"))
     except Failure as error:
@@ -42,7 +43,7 @@ def _make_root(session: Session) -> None:
 
 @command("disable", "")
 def disable(session: Session, args: tuple[str, ...]) -> None:
-    """Ask nobody any more who it is."""
+    """Disable authentication."""
     _none(args, "disable")
     session.call(methods.AUTH_DISABLE, rpc.AuthDisableRequest())
     click.echo("Authentication Disabled")
@@ -50,7 +51,7 @@ def disable(session: Session, args: tuple[str, ...]) -> None:
 
 @command("status", "")
 def status(session: Session, args: tuple[str, ...]) -> None:
-    """Show whether clients are asked who they are."""
+    """Show whether authentication is enabled."""
     _none(args, "status")
     answer = session.call(methods.AUTH_STATUS, rpc.AuthStatusRequest())
     session.printer.show(
@@ -62,4 +63,4 @@ def status(session: Session, args: tuple[str, ...]) -> None:
     )
 
 
-auth = group("auth", "Turn authentication on or off.", enable, disable, status)
+auth = group("auth", "Enable or disable authentication.", enable, disable, status)

@@ -1,4 +1,6 @@
-"""`check perf` and `check datascale`: load a cluster as many clients would, and rate the result."""
+"""The `check perf` and `check datascale` commands, which put a cluster under write load and rate
+it.
+"""
 
 import asyncio
 import itertools
@@ -39,9 +41,11 @@ _RESIDENT: Final = re.compile(rb"^process_resident_memory_bytes (\S+)", re.MULTI
 
 
 class _Load(NamedTuple):
+    """The size of a test: its number of concurrent clients and of writes."""
+
     clients: int
     amount: int
-    """Writes a second for `perf`, writes in total for `datascale`."""
+    """Writes per second for `perf`, and total writes for `datascale`."""
 
 
 _PERF: Final = {
@@ -66,7 +70,9 @@ _NAMES: Final = {
 
 @dataclass(slots=True)
 class _Seen:
-    """Results of a run: the duration of each write, in seconds, and the number of each error."""
+    """The results of a run: the latency of each write, the count of each error, and the total
+    duration.
+    """
 
     took: list[float] = field(default_factory=list)
     errors: dict[str, int] = field(default_factory=dict)
@@ -81,7 +87,9 @@ async def _write(
     until: float,
     advance: Callable[[int], None],
 ) -> _Seen:
-    """Send `requests` from `clients` clients, at most `rate` a second, until the time `until`."""
+    """Sends `requests` from `clients` concurrent clients, at most `rate` per second, until the
+    monotonic `deadline`.
+    """
     options, token = session.client.transport.options, session.client.token()
     metadata = [("token", token)] if token else []
     endpoints = itertools.cycle(session.settings.endpoints)
@@ -147,7 +155,9 @@ def _chosen(loads: dict[str, _Load], name: str) -> _Load:
 
 
 def _refuse_keys(session: Session, prefix: bytes) -> None:
-    """Raise Exit if there are keys with this prefix: they would be deleted at the end."""
+    """Raises `CommandError` if keys with this prefix exist, because the cleanup would
+    delete them.
+    """
     request = rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
     if session.call(RANGE, request).kvs:
         shown = os.fsdecode(prefix)
@@ -158,6 +168,7 @@ def _refuse_keys(session: Session, prefix: bytes) -> None:
 
 
 def _clean(session: Session, prefix: bytes, compact: bool, defrag: bool) -> None:
+    """Deletes the test's keys, then optionally compacts and defragments."""
     request = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
     revision = session.client.call(DELETE_RANGE, request, _LONG_SECONDS).header.revision
     if compact:
@@ -180,24 +191,27 @@ def _clean(session: Session, prefix: bytes, compact: bool, defrag: bool) -> None
 
 
 def _verdict(passes: bool, good: str, bad: str) -> bool:
+    """Prints a PASS or FAIL line, and returns `passes`."""
     word = click.style("PASS", fg="green") if passes else click.style("FAIL", fg="red")
     click.echo(f"{word}: {good if passes else bad}")
     return passes
 
 
 _AFTER: Final = (
-    switch("auto-compact", "Compact when it is done."),
-    switch("auto-defrag", "Defragment when it is done."),
+    switch("auto-compact", "Compact after the test."),
+    switch("auto-defrag", "Defragment after the test."),
 )
-_LOAD: Final = flag("load", TEXT, "s", "s(mall), m(edium), l(arge) or xl.", values=list(_PERF))
+_LOAD: Final = flag(
+    "load", TEXT, "s", "Workload size: s(mall), m(edium), l(arge) or xl.", values=list(_PERF)
+)
 
 
 @command(
     "perf",
     "[options]",
     _LOAD,
-    flag("prefix", TEXT, "/etcdctl-check-perf/", "Where to write."),
-    flag("seconds", INT, 60, "How long to write."),
+    flag("prefix", TEXT, "/etcdctl-check-perf/", "Prefix of the keys that the test writes."),
+    flag("seconds", INT, 60, "Duration of the test."),
     *_AFTER,
 )
 def perf(
@@ -209,10 +223,10 @@ def perf(
     auto_compact: bool,
     auto_defrag: bool,
 ) -> None:
-    """Write for a minute from many clients, and say whether that was fast enough.
+    """Write from many clients, by default for a minute, and check throughput and latency.
 
-    150, 1000, 8000 or 15000 writes a second from 50, 200, 500 or 1000 clients are asked for. The
-    clients are this one process: it may be slower than a cluster that is fast.
+    The four loads are 150, 1000, 8000 and 15000 writes per second, from 50, 200, 500 and 1000
+    clients. All clients run in this one process, which may be the bottleneck for a fast cluster.
     """
     clients, rate = _chosen(_PERF, load)
     below = os.fsencode(prefix)
@@ -262,7 +276,7 @@ def perf(
     "datascale",
     "[options]",
     _LOAD,
-    flag("prefix", TEXT, "/etcdctl-check-datascale/", "Where to write."),
+    flag("prefix", TEXT, "/etcdctl-check-datascale/", "Prefix of the keys that the test writes."),
     *_AFTER,
 )
 def datascale(
@@ -273,7 +287,7 @@ def datascale(
     auto_compact: bool,
     auto_defrag: bool,
 ) -> None:
-    """Write many keys to the first endpoint, and say how much memory the member took for them."""
+    """Write many keys, and report how much the first endpoint's memory usage grew."""
     clients, total = _chosen(_DATASCALE, load)
     below = os.fsencode(prefix)
     _refuse_keys(session, below)
@@ -299,7 +313,9 @@ def datascale(
 
 
 def _resident(session: Session) -> float:
-    """Resident memory of the first member's process, in bytes, from /metrics; raises Exit."""
+    """Returns the first endpoint's resident memory in bytes, from /metrics. Raises
+    `CommandError`.
+    """
     settings = session.settings
     endpoint = settings.endpoints[0]
     try:
@@ -308,5 +324,5 @@ def _resident(session: Session) -> float:
         raise Exit(f"{endpoint}: {error}") from None
     found = _RESIDENT.search(metrics)
     if found is None:
-        raise Exit(f"{endpoint}/metrics does not tell process_resident_memory_bytes")
+        raise Exit(f"{endpoint}/metrics does not report process_resident_memory_bytes")
     return float(found[1])

@@ -1,4 +1,4 @@
-"""`completion`: prints a script with which a shell completes `rusd`, its commands and flags."""
+"""The `completion` commands, which print shell completion scripts for `rusd`."""
 
 from typing import Final
 
@@ -16,21 +16,23 @@ _SHELLS: Final = {
     "powershell": "put `rusd ctl completion powershell | Out-String | iex` into $PROFILE",
     "zsh": "put `source <(rusd ctl completion zsh)` into ~/.zshrc, after `compinit`",
 }
-"""How to load the script of each shell. click has powershell since 8.5."""
+"""How to load each shell's script. click supports PowerShell since 8.5."""
 
 
 def _script(shell: str, loading: str, made: type[ShellComplete]) -> CtlCommand:
+    """Returns the command that prints the completion script of one shell."""
+
     @command(shell, "")
     def write(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
         click.echo(made(click.Group(), {}, _PROGRAM, COMPLETION).source())
 
-    write.help = f"Print the script for {shell}.\n\nTo complete in each new shell, {loading}."
+    write.help = f"Print the completion script for {shell}.\n\nTo enable it, {loading}."
     return write
 
 
 completion = group(
     "completion",
-    "Print a script with which a shell completes commands.",
+    "Print a shell completion script.",
     *(
         _script(shell, loading, made)
         for shell, loading in _SHELLS.items()

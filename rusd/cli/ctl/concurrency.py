@@ -1,4 +1,4 @@
-"""`lock` and `elect`: hold a lock or leadership of `rusd.client` while the command runs."""
+"""The `lock` and `elect` commands, which hold a `rusd.client` lock or leadership while they run."""
 
 import os
 import signal
@@ -22,18 +22,20 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import KeyValue
 
 _DEFAULT_TTL: Final = 60
-"""Of etcdctl's elections, and of its locks with a --ttl that is not positive."""
+"""etcdctl's session TTL for elections, and for locks whose --ttl is not positive."""
 _FOREVER_SECONDS: Final = 365 * 24 * 3600.0
 _SESSION_EXPIRED: Final = "session expired"
 
 
 class Interrupted(BaseException):
-    """A signal ends the command."""
+    """Raised by SIGINT or SIGTERM while a lock or leadership is awaited or held."""
 
 
 @contextmanager
 def _connected(session: Session) -> Iterator[Client]:
-    """Yields a client with the session's settings, and gives its errors etcdctl's texts."""
+    """Yields a `rusd.client.Client` with the session's flags, and gives its errors etcdctl's
+    messages.
+    """
     adapter = session.client
     options = adapter.transport.options._asdict()
     try:
@@ -86,13 +88,18 @@ def _holding(
 @command(
     "lock",
     "<lockname> [exec-command arg1 arg2 ...]",
-    flag("ttl", INT, 10, "Seconds that the lock outlives a lost holder."),
+    flag(
+        "ttl",
+        INT,
+        10,
+        "Session TTL in seconds: the lock is released this long after its holder is lost.",
+    ),
 )
 def lock(session: Session, args: tuple[str, ...], ttl: int) -> None:
-    """Wait for a lock, print its key, and hold it until this command is interrupted.
+    """Acquire a lock, print its key, and hold it until interrupted.
 
-    Or hold it while another command runs, which finds ETCD_LOCK_KEY and ETCD_LOCK_REV in its
-    environment.
+    If a program is given, hold the lock while it runs instead. It gets ETCD_LOCK_KEY and
+    ETCD_LOCK_REV in its environment.
     """
     if not args:
         raise bad_arguments("lock takes a lock name argument and an optional command to execute")
@@ -108,6 +115,7 @@ def lock(session: Session, args: tuple[str, ...], ttl: int) -> None:
 
 
 def _execute(args: list[str], held: rpc.RangeResponse) -> None:
+    """Runs a program under the lock. Raises `CommandError` with its exit status if it fails."""
     variables = {
         "ETCD_LOCK_KEY": os.fsdecode(held.kvs[0].key),
         "ETCD_LOCK_REV": str(held.header.revision),
@@ -124,10 +132,10 @@ def _execute(args: list[str], held: rpc.RangeResponse) -> None:
 @command(
     "elect",
     "<election-name> [proposal]",
-    switch("listen", "See who leads, and do not stand.", short="l"),
+    switch("listen", "Observe the leader without campaigning.", short="l"),
 )
 def elect(session: Session, args: tuple[str, ...], listen: bool) -> None:
-    """Take part in an election with a proposal, or show the leader."""
+    """Campaign in an election with a proposal, or observe its leader."""
     if not 1 <= len(args) <= 2:
         raise bad_arguments(
             "elect takes one election name argument and an optional proposal argument"

@@ -1,4 +1,4 @@
-"""Finds out why a member cannot be reached, and fetches its HTTP pages. This needs no grpcio."""
+"""Diagnoses why an endpoint is unreachable, and fetches its HTTP pages, without grpcio."""
 
 import socket
 from contextlib import closing
@@ -8,7 +8,7 @@ from rusd.cli.ctl.global_flags import Settings
 from rusd.tls.trust import trust
 
 _NO_TLS: Final = ("WRONG_VERSION_NUMBER", "RECORD_LAYER_FAILURE", "PACKET_LENGTH_TOO_LONG")
-"""OpenSSL's reasons when the other side answers without TLS."""
+"""OpenSSL's error reasons when the server responds without TLS."""
 _GREETING: Final = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + b"\0\0\0\4\0\0\0\0\0"
 """A client's connection preface, with an empty SETTINGS frame (RFC 9113, section 3.4)."""
 _SETTINGS_TYPE: Final = b"\4"
@@ -16,19 +16,21 @@ _MOST_SECONDS: Final = 1.0
 
 
 class Unreachable(Exception):  # noqa: N818
-    """No connection to a member; the text is the reason."""
+    """A connection to an endpoint failed. The message is the reason."""
 
 
 def dial(
     target: str, secure: bool, settings: Settings, seconds: float, protocol: str
 ) -> socket.socket:
-    """Connect to a host and port, or to the socket after "unix:". Raises Unreachable."""
+    """Connects to `host:port` or `unix:path`, offering `protocol` through ALPN if `secure`. Raises
+    `EndpointUnreachableError`.
+    """
     path = target.removeprefix("unix:") if target.startswith("unix:") else ""
-    doing, stream = "attempt to connect", socket.socket(socket.AF_UNIX) if path else None
+    doing, stream = "connection attempt", socket.socket(socket.AF_UNIX) if path else None
     try:
         host, port = ("localhost", 0) if path else _parted(target, 443 if secure else 80)
         if stream is None:
-            # As bytes, because Python loads its table of all characters to encode a text.
+            # As bytes, because encoding a host name loads Python's Unicode tables for IDNA.
             name: Any = host.encode() if host.isascii() else host
             stream = socket.create_connection((name, port), seconds)
             stream.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
@@ -43,14 +45,16 @@ def dial(
             context.set_alpn_protocols([protocol])
             stream = context.wrap_socket(stream, server_hostname=host)
         return stream
-    except (OSError, OverflowError, ValueError) as error:  # a port, or a host, that cannot be
+    except (OSError, OverflowError, ValueError) as error:  # also an invalid port or host
         if stream is not None:
             stream.close()
         raise Unreachable(_reason(error, doing, target, secure)) from None
 
 
 def page(target: str, secure: bool, settings: Settings, path: str) -> tuple[int, bytes]:
-    """Return status and content of a page that `target` serves; raises Unreachable."""
+    """Returns the HTTP status and body of a GET request for `path`. Raises
+    `EndpointUnreachableError`.
+    """
     from http.client import HTTPConnection, HTTPException
 
     stream = dial(target, secure, settings, settings.command_timeout, "http/1.1")
@@ -66,7 +70,7 @@ def page(target: str, secure: bool, settings: Settings, path: str) -> tuple[int,
 
 
 def unreachable(target: str, secure: bool, settings: Settings) -> str:
-    """Connect to `target` once; return the reason if that fails, else ""."""
+    """Attempts one HTTP/2 connection to `target`. Returns why it failed, or "" if it succeeded."""
     try:
         stream = dial(target, secure, settings, min(settings.dial_timeout, _MOST_SECONDS), "h2")
     except Unreachable as error:
@@ -75,14 +79,14 @@ def unreachable(target: str, secure: bool, settings: Settings) -> str:
         with stream, stream.makefile("rb") as received:
             stream.sendall(_GREETING)
             if received.read(4)[3:] != _SETTINGS_TYPE:
-                raise ConnectionResetError("no HTTP/2 there")
+                raise ConnectionResetError("the server does not speak HTTP/2")
     except OSError as error:
-        return _reason(error, "greeting", target, secure)
+        return _reason(error, "HTTP/2 preface", target, secure)
     return ""
 
 
 def _parted(target: str, port: int) -> tuple[str, int]:
-    """Return host and port of `host:port`, `[::1]:port`, `:port` or `host`."""
+    """Splits `host:port`, `[::1]:port`, `:port` or `host`. `port` is the default."""
     host, _, number = target.rpartition(":")
     if not number.isdecimal():
         host, number = target, str(port)
@@ -90,22 +94,24 @@ def _parted(target: str, port: int) -> tuple[str, int]:
 
 
 def _reason(error: Exception, doing: str, target: str, secure: bool) -> str:
-    """Say what `error` means for a connection that was `doing` something."""
+    """Describes `error` for the user, given the `phase` of the connection in which it occurred."""
     if isinstance(error, TimeoutError):
-        return f"no answer to the {doing}"
-    if doing == "greeting" and isinstance(error, ConnectionError):
+        return f"no response to the {doing}"
+    if doing == "HTTP/2 preface" and isinstance(error, ConnectionError):
         if secure:
-            # With TLS 1.3 the refusal of the client's certificate arrives after the handshake.
-            return "closed after the TLS handshake: is --cert missing, or not trusted there?"
-        return f"connection closed; with TLS the endpoint is https://{target}"
+            # In TLS 1.3, a client certificate is rejected after the handshake.
+            return (
+                "closed after the TLS handshake: is --cert missing, or not trusted by the member?"
+            )
+        return f"connection closed; if the member uses TLS, connect to https://{target}"
     if secure:
         import ssl
 
         if isinstance(error, ssl.SSLCertVerificationError):
-            return f"the member's certificate is refused: {error.verify_message}"
+            return f"the member's certificate was rejected: {error.verify_message}"
         if isinstance(error, ssl.SSLError):
             if error.reason in _NO_TLS:
-                return f"no TLS there; without it the endpoint is http://{target}"
+                return f"the member does not use TLS; connect to http://{target}"
             return f"TLS failed: {(error.reason or str(error)).lower().replace('_', ' ')}"
     reason = (getattr(error, "strerror", None) or str(error)).lower()
     file = getattr(error, "filename", None)

@@ -1,4 +1,4 @@
-"""Shows values and the differences between them, for people."""
+"""Formats keys, values and the differences between values for a terminal."""
 
 import difflib
 from collections.abc import Iterator
@@ -12,11 +12,11 @@ from rusd.console.kubernetes import as_yaml, decoded
 from rusd.pb import kv_pb2 as kv
 
 _QUOTED: Final = 200
-"""Bytes of a value that are shown when they are no text."""
+"""How much of a binary value is shown."""
 
 
 def name(key: bytes) -> str:
-    """Return a key as text, quoted if a terminal cannot show it."""
+    """Returns a key as text, quoted if it is not printable."""
     try:
         text = key.decode()
     except UnicodeDecodeError:
@@ -25,7 +25,9 @@ def name(key: bytes) -> str:
 
 
 def lines(value: bytes) -> list[str]:
-    """Return a value as lines: JSON and objects of Kubernetes as YAML, other bytes quoted."""
+    """Returns a value as lines: JSON and Kubernetes objects as YAML, text as it is, and binary data
+    quoted.
+    """
     data = decoded(value)
     try:
         found = (as_yaml(data) if data is not None else value.decode()).splitlines()
@@ -37,18 +39,20 @@ def lines(value: bytes) -> list[str]:
 
 
 def _summary(value: bytes) -> str:
-    """Return bytes that are no text in quotes; of many, the first ones and a checksum of all."""
+    """Quotes a binary value. A long one is truncated, and followed by its size and checksum."""
     if len(value) <= _QUOTED:
         return quote(value)
     return f"{quote(value[:_QUOTED])}... ({len(value)} bytes, CRC-32 {crc32(value):08x})"
 
 
 def difference(before: kv.KeyValue | None, after: kv.KeyValue | None) -> Iterator[str]:
-    """Yield the lines that were taken away and added, with those around them."""
+    """Yields a colored diff of two key-values, with two lines of context. None means an
+    absent key.
+    """
     old, new = (lines(each.value) if each is not None else [] for each in (before, after))
     if before is not None and after is not None and before.lease != after.lease:
         yield click.style(f"  lease {before.lease:x} is now {after.lease:x}", fg="yellow")
-    # Without the two lines that name files, and the first line with positions.
+    # Skip the two file name lines and the first hunk header.
     for line in list(difflib.unified_diff(old, new, lineterm="", n=2))[3:]:
         if line.startswith("@@"):
             yield click.style("  ...", dim=True)
@@ -58,7 +62,7 @@ def difference(before: kv.KeyValue | None, after: kv.KeyValue | None) -> Iterato
 
 
 def change(before: kv.KeyValue | None, after: kv.KeyValue | None) -> str:
-    """Return what has happened to a key, in a word."""
+    """Returns "added", "deleted" or "changed" for a key. None means an absent key."""
     if before is None:
         return "added"
     return "deleted" if after is None else "changed"

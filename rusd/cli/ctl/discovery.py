@@ -1,4 +1,4 @@
-"""`--discovery-srv`: finds the members' addresses in DNS, in the SRV records for etcd's clients."""
+"""Implements `--discovery-srv`, which finds the endpoints in etcd's client SRV records."""
 
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.global_flags import Settings
@@ -6,7 +6,9 @@ from rusd.config.srv import look_up
 
 
 def discovered(settings: Settings) -> tuple[str, ...]:
-    """Return the URLs in a domain's SRV records, ordered as by `look_up`; raise Exit if none."""
+    """Returns the client URLs in the domain's SRV records, those with TLS first. Raises
+    `CommandError` if there are none.
+    """
     domain, name = settings.discovery_srv, settings.discovery_srv_name
     try:
         found = look_up("etcd-client", name, domain, settings.command_timeout)
@@ -15,7 +17,7 @@ def discovered(settings: Settings) -> tuple[str, ...]:
     if not settings.insecure_discovery:
         found = tuple(each for each in found if each.startswith("https:"))
     if not found:
-        # Here etcdctl uses --endpoints, by default localhost, which the user did not ask for.
+        # etcdctl falls back to --endpoints here, by default localhost, which is surprising.
         secure = "" if settings.insecure_discovery else " with TLS"
         raise Exit(f"no member{secure} in the SRV records of {domain}")
     return found

@@ -36,8 +36,10 @@ _CATCH_UP_POLL_S: Final = 0.05
 
 @command("doctor", "")
 def doctor(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """Diagnose a running cluster and list problems by severity. Queries all --endpoints, and shows
-    which checks passed, failed or could not run. The exit status is 1 if there is any finding.
+    """Diagnose a running cluster and list problems by severity.
+
+    Queries all --endpoints, and shows which checks passed, failed or could not run. The exit status
+    is 1 if there is any finding.
     """
     if session.printer.name not in ("simple", "json"):
         raise unsupported(session.printer.name)
@@ -145,7 +147,7 @@ def _hash(client: Client, revision: int) -> HashKVResponse:
 
 
 def _notes(view: MembersResponse) -> Iterator[str]:
-    """Yields what is worth knowing, but not a finding."""
+    """Yields informational notes, which do not count as problems."""
     if (archive := cluster_archive(view)) is not None and not archive.failure:
         yield f"archive {archive.url}: {describe_recovery_point(recovery_point_age(archive))}"
     if names := [each.member.name for each in view.members if each.report.interpreted]:

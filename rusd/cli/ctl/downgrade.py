@@ -1,4 +1,4 @@
-"""`downgrade`: lowers the cluster's version, or cancels that. etcdctl has it since 3.6."""
+"""The `downgrade` commands, which etcdctl has had since 3.6."""
 
 from rusd.cli.ctl.base import command, group
 from rusd.cli.ctl.errors import bad_arguments
@@ -26,24 +26,24 @@ def _target(args: tuple[str, ...]) -> str:
 
 @command("validate", "<TARGET_VERSION>")
 def validate(session: Session, args: tuple[str, ...]) -> None:
-    """See whether the cluster can go to a version."""
+    """Check whether the cluster can be downgraded to a version."""
     request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.VALIDATE, version=_target(args))
     _done(session, request)
 
 
 @command("enable", "<TARGET_VERSION>")
 def enable(session: Session, args: tuple[str, ...]) -> None:
-    """Lower the cluster's version."""
+    """Start a downgrade of the cluster version."""
     request = rpc.DowngradeRequest(action=rpc.DowngradeRequest.ENABLE, version=_target(args))
     _done(session, request)
 
 
 @command("cancel", "")
 def cancel(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """Raise it again."""
+    """Cancel the downgrade in progress."""
     _done(session, rpc.DowngradeRequest(action=rpc.DowngradeRequest.CANCEL))
 
 
 downgrade = group(
-    "downgrade", "Prepare the cluster for an older version.", validate, enable, cancel
+    "downgrade", "Manage a downgrade of the cluster version.", validate, enable, cancel
 )

@@ -1,4 +1,4 @@
-"""`endpoint`: health, status and hashkv of each member."""
+"""The `endpoint` commands: health, status and hashkv."""
 
 import time
 from collections.abc import Callable
@@ -26,11 +26,14 @@ T = TypeVar("T")
 
 
 def cluster_flag() -> Flag:
-    return switch("cluster", "All members that the cluster knows.")
+    """Returns the `--cluster` flag."""
+    return switch("cluster", "Use the endpoints of all members in the member list.")
 
 
 def named_endpoints(session: Session, cluster: bool) -> list[str]:
-    """Return the endpoints to ask; raise Exit if --cluster is set and no member lists them."""
+    """Returns --endpoints or, with `cluster`, the client URLs of all members. Raises `CommandError`
+    if the member list is unavailable.
+    """
     if not cluster:
         return list(session.settings.endpoints)
     try:
@@ -45,7 +48,9 @@ def named_endpoints(session: Session, cluster: bool) -> list[str]:
 def ask_each(
     session: Session, endpoints: list[str], ask: Callable[[Client], T]
 ) -> list[T | Failure]:
-    """Ask all members at the same time; return their answers or failures in the same order."""
+    """Calls `send` concurrently with a client for each endpoint. Returns the results or errors, in
+    order.
+    """
 
     def asked(endpoint: str) -> T | Failure:
         client = session.client.only(endpoint)
@@ -67,7 +72,7 @@ def ask_each(
 
 @command("health", "", cluster_flag())
 def health(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
-    """See whether each member can commit."""
+    """Check that each endpoint can serve a linearizable read and has no alarms."""
     endpoints = named_endpoints(session, cluster)
     table = Table(("Endpoint", "Health", "Took", "Error"))
     rows: list[dict[str, Any]] = []
@@ -98,7 +103,7 @@ def health(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # n
     if session.printer.name == "table":
         from rusd.cli.ctl.archive_status import cluster_status
 
-        with suppress(Failure):  # etcd has none
+        with suppress(Failure):  # etcd has no archive
             if (archive := cluster_status(session)) is not None:
                 click.echo(f"archive {archive.summary()}\n", nl=False)
     if any("error" in row for row in rows):
@@ -106,7 +111,9 @@ def health(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # n
 
 
 def _examined(client: Client) -> tuple[float, str]:
-    """Return the seconds that a linearizable read took, and the error text, if any."""
+    """Returns the latency of a linearizable read in seconds, and the error or active alarms, if
+    any.
+    """
     began = time.monotonic()
     try:
         client.call(RANGE, rpc.RangeRequest(key=b"health"))
@@ -124,7 +131,7 @@ def _examined(client: Client) -> tuple[float, str]:
 
 @command("status", "", cluster_flag())
 def status(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
-    """Show version, size, leader and Raft's indexes of each member."""
+    """Show the version, database size, role and Raft indexes of each endpoint."""
     endpoints = named_endpoints(session, cluster)
     table = Table(
         (
@@ -177,11 +184,11 @@ def status(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # n
 @command(
     "hashkv",
     "",
-    flag("rev", INT, 0, "The last revision to hash; all of them by default."),
+    flag("rev", INT, 0, "Last revision to hash; the latest by default."),
     cluster_flag(),
 )
 def hashkv(session: Session, args: tuple[str, ...], rev: int, cluster: bool) -> None:  # noqa: ARG001
-    """Hash the history of keys at each member."""
+    """Print the hash of the key history of each endpoint."""
     endpoints = named_endpoints(session, cluster)
     table = Table(("Endpoint", "Hash"))
     rows = []

@@ -1,4 +1,4 @@
-"""Errors that end a command of `rusd ctl`, with etcdctl's texts and exit codes."""
+"""Errors of `rusd ctl` commands, with etcdctl's messages and exit codes."""
 
 from enum import IntEnum
 from typing import IO, Any
@@ -19,10 +19,11 @@ class Code(IntEnum):
 
 
 class Exit(click.ClickException):
-    """The command ends with a code and, if there is a text, `Error: text`."""
+    """Makes a command exit with `exit_code`, after printing `Error: message` if there is a
+    message.
+    """
 
     def __init__(self, message: str = "", code: int = Code.ERROR) -> None:
-        """Without a `message`, nothing is printed."""
         super().__init__(message)
         self.exit_code = int(code)  # type: ignore[misc]  # click reads it from the instance
 
@@ -32,7 +33,7 @@ class Exit(click.ClickException):
 
 
 class Failure(Exception):  # noqa: N818
-    """A call failed, or got no response; `text` is etcdctl's error text."""
+    """A request failed or timed out. `text` is etcdctl's error message."""
 
     def __init__(self, text: str) -> None:
         super().__init__(text)
@@ -40,8 +41,10 @@ class Failure(Exception):  # noqa: N818
 
 
 def bad_arguments(text: str) -> Exit:
+    """Returns the error for invalid command-line arguments (exit code 128)."""
     return Exit(text, Code.BAD_ARGUMENTS)
 
 
 def unsupported(form: str) -> Exit:
+    """Returns the error for an output format that the command does not support."""
     return Exit(f"{form} not supported as output format", Code.BAD_FEATURE)

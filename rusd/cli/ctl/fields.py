@@ -1,4 +1,4 @@
-"""The output format `fields`: a line `"Name" : value` for each field of an answer."""
+"""etcdctl's `fields` output format: one `"Name" : value` line for each field of a response."""
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Final
@@ -13,7 +13,9 @@ from rusd.pb import rpc_pb2 as rpc
 
 
 def lines(answer: Message) -> str:
-    """Return the fields of an answer; raise Exit if etcdctl does not print it in this format."""
+    """Formats a response. Raises `CommandError` if etcdctl does not support this format for its
+    type.
+    """
     if type(answer) in _BODIES:
         body = _BODIES[type(answer)](answer)
     elif type(answer) in _HEADERS_ONLY:
@@ -24,6 +26,7 @@ def lines(answer: Message) -> str:
 
 
 def header(answer: Any) -> Iterator[str]:
+    """Yields the lines for a response's header."""
     yield f'"ClusterID" : {answer.header.cluster_id}'
     yield f'"MemberID" : {answer.header.member_id}'
     yield f'"Revision" : {answer.header.revision}'

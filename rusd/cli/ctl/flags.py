@@ -1,5 +1,5 @@
-"""Reads flags as etcdctl does: anywhere in the line, `--name value` or `--name=value`, with Go's
-error texts.
+"""Parses flags as etcdctl does: `--name value` or `--name=value`, anywhere on the command line,
+with Go's error messages.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -13,11 +13,11 @@ from rusd.config.go_literals import parse_bool, parse_duration, parse_int, quote
 
 
 class Kind(NamedTuple):
-    """What a flag's value may be, in Go's syntax."""
+    """The value type of a `rusd ctl` flag: its name in the help, and its parser."""
 
     name: str
     parse: Callable[[str], Any]
-    """Raises ValueError with Go's text."""
+    """Raises ValueError with Go's message."""
 
 
 INT: Final = Kind("int", parse_int)
@@ -27,11 +27,10 @@ SECONDS: Final = Kind("duration", parse_duration)
 TEXT: Final = Kind("string", str)
 
 MOMENT: Final = (
-    "a revision, a time (14:32, yesterday 14:32, 12-31T14:32, 2026-12-31T14:32), or how long ago "
+    "a revision, a time (14:32, yesterday 14:32, 12-31T14:32, 2026-12-31T14:32), or an age "
     "(10m, 7d)"
 )
-"""What `rusd.cli.ctl.time_spec` reads. It is here because the help of `get` has it, and `put` is
-loaded with `get`, but needs no moments."""
+"""Describes the syntax that `rusd.cli.ctl.time_spec` parses, for help texts and errors."""
 
 
 class Flag(click.Option):
@@ -48,7 +47,7 @@ class Flag(click.Option):
         values: Sequence[str] = (),
         is_switch: bool = False,
     ) -> None:
-        """`names` include their dashes, `text` is the help, and `values` are shell completions.
+        """`names` include their dashes, and `completions` are offered by the shell.
 
         A switch is true when it is given without a value.
         """
@@ -82,28 +81,30 @@ def _names(name: str, short: str) -> tuple[str, ...]:
 
 
 def switch(name: str, text: str, default: bool = False, *, short: str = "") -> Flag:
-    """`--name`, `--name=true` or `--name=false`."""
+    """Returns a boolean flag, given as `--name`, `--name=true` or `--name=false`."""
     return Flag(_names(name, short), BOOL, default, text, is_switch=True)
 
 
 def flag(
     name: str, kind: Kind, default: Any, text: str, *, short: str = "", values: Sequence[str] = ()
 ) -> Flag:
-    """`--name value`; completion offers `values`."""
+    """Returns a flag that takes a value. The shell completes it from `completions`."""
     return Flag(_names(name, short), kind, default, text, values)
 
 
 HELP: Final = switch("help", "Show this message and exit.", short="h")
 
 Given = list[tuple[Flag, str]]
-"""The flags of a line, with their values."""
+"""The flags found on a command line, in order, with their unparsed values."""
 
 
 def read(
     args: Sequence[str], flags: Iterable[Flag], *, interspersed: bool
 ) -> tuple[Given, list[str]]:
-    """Split `args` into flags and words; raise Exit with Go's errors.
-    Flags end at `--`, which stays, and at the first word if they are not `interspersed`.
+    """Splits `args` into flags and positional arguments. Raises `CommandError` with Go's messages.
+
+    Flags end at `--`, which is kept. Unless `interspersed`, they also end at the first positional
+    argument.
     """
     known = {name: flag for flag in flags for name in flag.opts}
     given: Given = []
@@ -124,6 +125,7 @@ def read(
 
 
 def _long(word: str, known: dict[str, Flag], waiting: Iterator[str]) -> tuple[Flag, str]:
+    """Parses one `--name` argument, taking its value from `remaining` if necessary."""
     name, equals, value = word.partition("=")
     flag = known.get(name)
     if flag is None:
@@ -132,6 +134,7 @@ def _long(word: str, known: dict[str, Flag], waiting: Iterator[str]) -> tuple[Fl
 
 
 def _short(word: str, known: dict[str, Flag], waiting: Iterator[str]) -> Iterator[tuple[Flag, str]]:
+    """Parses one argument of combined short flags, such as `-iw json`."""
     rest = word[1:]
     while rest:
         letter, rest = rest[0], rest[1:]

@@ -1,4 +1,4 @@
-"""The global flags of `rusd ctl`: endpoints, timeouts, TLS, login, and output format."""
+"""The global flags of `rusd ctl`: endpoints, timeouts, TLS, credentials and output format."""
 
 import os
 from collections.abc import Mapping
@@ -17,38 +17,43 @@ GLOBAL_FLAGS: Final = (
         "endpoints",
         Kind("list", lambda text: tuple(filter(None, text.split(",")))),
         ("127.0.0.1:2379",),
-        "Members to call: host:port or URLs, separated by commas.",
+        "Members to connect to: comma-separated host:port pairs or URLs.",
     ),
-    flag("discovery-srv", TEXT, "", "DNS domain whose SRV records name the members.", short="d"),
-    flag("discovery-srv-name", TEXT, "", "Suffix of the service name in these records."),
-    switch("insecure-discovery", "Accept members without TLS from SRV records.", True),
-    flag("dial-timeout", SECONDS, 2.0, "How long to wait for a connection."),
-    flag("command-timeout", SECONDS, 5.0, "How long to wait for an answer."),
-    flag("keepalive-time", SECONDS, 2.0, "Silence after which a member is sent a ping."),
-    flag("keepalive-timeout", SECONDS, 6.0, "How long to wait for the answer to a ping."),
-    flag("max-request-bytes", INT, 0, "Largest request to send; 0 for no limit."),
-    flag("max-recv-bytes", INT, 0, "Largest answer to accept; 0 for no limit."),
-    flag("cacert", TEXT, "", "Authority that signed the members' certificates."),
-    flag("cert", TEXT, "", "Certificate to show to the members."),
+    flag("discovery-srv", TEXT, "", "DNS domain whose SRV records list the endpoints.", short="d"),
+    flag("discovery-srv-name", TEXT, "", "Suffix of the service name in the SRV records."),
+    switch("insecure-discovery", "Accept endpoints without TLS from SRV records.", True),
+    flag("dial-timeout", SECONDS, 2.0, "Timeout for establishing a connection."),
+    flag("command-timeout", SECONDS, 5.0, "Timeout for each request."),
+    flag("keepalive-time", SECONDS, 2.0, "Idle time after which a keepalive ping is sent."),
+    flag("keepalive-timeout", SECONDS, 6.0, "Timeout for the response to a keepalive ping."),
+    flag("max-request-bytes", INT, 0, "Maximum request size in bytes; 0 for no limit."),
+    flag("max-recv-bytes", INT, 0, "Maximum response size in bytes; 0 for no limit."),
+    flag("cacert", TEXT, "", "CA bundle that verifies the members' certificates."),
+    flag("cert", TEXT, "", "Client certificate."),
     flag("key", TEXT, "", "Private key of --cert."),
     switch("insecure-transport", "Connect without TLS, unless the endpoint is an https URL.", True),
     switch(
         "insecure-skip-tls-verify",
-        "Trust the member's certificate if it has a name and is not expired; only for tests.",
+        "Trust any unexpired server certificate that has a name. For tests only.",
     ),
-    flag("user", TEXT, "", "NAME[:PASSWORD]; asks for the password if it is not given."),
+    flag("user", TEXT, "", "NAME[:PASSWORD] to authenticate as. Prompts for a missing password."),
     flag("password", TEXT, "", "Password, if --user has none."),
-    flag("auth-jwt-token", TEXT, "", "Token to log in with, instead of a name and a password."),
+    flag(
+        "auth-jwt-token",
+        TEXT,
+        "",
+        "Token to authenticate with, instead of a user name and password.",
+    ),
     flag(
         "write-out",
         TEXT,
         "simple",
-        f"How to print answers: {', '.join(FORMATS)}.",
+        f"Output format: {', '.join(FORMATS)}.",
         short="w",
         values=FORMATS,
     ),
     switch("hex", "Print keys and values in hexadecimal."),
-    switch("debug", "Print the settings."),
+    switch("debug", "Print the values of the global flags."),
 )
 GLOBAL_NAMES: Final = frozenset(each.name for each in GLOBAL_FLAGS)
 
@@ -58,7 +63,7 @@ _OTHER_VARIABLES: Final = ("ETCDCTL_API", WATCH_KEY, WATCH_RANGE_END)
 
 
 class Settings(NamedTuple):
-    """The values of the global flags; times in seconds."""
+    """The values of the global flags. Durations are in seconds."""
 
     endpoints: tuple[str, ...]
     discovery_srv: str
@@ -85,7 +90,10 @@ class Settings(NamedTuple):
 
     @classmethod
     def of(cls, line: Mapping[str, Any]) -> "Settings":
-        """Take each value from the command line, the environment or the defaults; raise Exit."""
+        """Takes each value from the command line, the environment or its default.
+
+        Raises `CommandError` if a variable is invalid, or is set together with its flag.
+        """
         values: dict[str, Any] = {}
         for each in GLOBAL_FLAGS:
             name = each.name
@@ -93,7 +101,7 @@ class Settings(NamedTuple):
             text = os.environ.get(variable)
             if text and name in line:
                 both = f"{variable} and --{name.replace('_', '-')} are both set"
-                raise Exit(f"{both}: unset the variable, or leave out the flag")
+                raise Exit(f"{both}: unset the variable, or remove the flag")
             if text:
                 values[name] = each.value(text)
             elif name in line:
@@ -102,6 +110,7 @@ class Settings(NamedTuple):
 
     @classmethod
     def with_defaults(cls, **given: Any) -> "Settings":
+        """Returns the default values, overridden by the keyword arguments."""
         defaults = {each.name: each.default for each in GLOBAL_FLAGS}
         return cls(**{**defaults, "command_timeout_given": "command_timeout" in given, **given})
 
@@ -125,10 +134,11 @@ class Settings(NamedTuple):
         )
 
     def unknown_variables(self) -> list[str]:
-        """ETCDCTL_* variables in the environment that have no meaning."""
+        """Returns the names of the unrecognized ETCDCTL_* variables in the environment."""
         known = {variable_of(name) for name in GLOBAL_NAMES} | set(_OTHER_VARIABLES)
         return sorted(name for name in os.environ if name.startswith(_PREFIX) and name not in known)
 
 
 def variable_of(name: str) -> str:
+    """Returns the environment variable of a global flag, given its Python name."""
     return _PREFIX + name.upper()

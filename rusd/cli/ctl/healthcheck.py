@@ -1,4 +1,4 @@
-"""`rusd healthcheck`: whether a member serves, as an exit code for containers and supervisors."""
+"""`rusd healthcheck`: reports a member's health as an exit code, for containers and supervisors."""
 
 import json
 
@@ -14,8 +14,8 @@ from rusd.cli.ctl.session import Session
 @command(
     "healthcheck",
     "",
-    flag("endpoint", TEXT, "http://127.0.0.1:2379", "The member's client URL."),
-    flag("timeout", Kind("seconds", float), 5.0, "Seconds to wait for an answer."),
+    flag("endpoint", TEXT, "http://127.0.0.1:2379", "Client URL of the member."),
+    flag("timeout", Kind("seconds", float), 5.0, "Seconds to wait for a response."),
     switch("allow-learner", "Count a learner as healthy, although it rejects writes."),
 )
 def healthcheck(
@@ -25,7 +25,7 @@ def healthcheck(
     timeout: float,
     allow_learner: bool,
 ) -> None:
-    """Exit with 0 if the member serves reads and writes, else with 1."""
+    """Exit with 0 if the member serves reads and writes, and with 1 otherwise."""
     settings = session.settings._replace(command_timeout=timeout)
 
     def get(path: str) -> tuple[int, bytes]:

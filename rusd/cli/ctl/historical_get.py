@@ -1,4 +1,6 @@
-"""Keys as they were: from the cluster, and after a compaction from its archive."""
+"""Reads keys at a past point: from the cluster, or from its archive once that point is
+compacted.
+"""
 
 from collections.abc import Iterator
 from typing import Final
@@ -15,24 +17,29 @@ _SERVICE: Final = "/rusd.Insight"
 REVISION_AT: Final = Method(f"{_SERVICE}/RevisionAt", pb.Moment, pb.RevisionAtResponse, True)
 KEYS_AT: Final = Method(f"{_SERVICE}/KeysAt", pb.KeysAtRequest, pb.KeysAtResponse, True)
 PATIENCE: Final = 1800.0
-"""Seconds for an answer from the archive."""
+"""Timeout for a request that reads the archive."""
 _GONE: Final = "has been compacted", "knows the times of revisions since"
 _NO_ARCHIVE: Final = "has no archive"
 _ADVICE: Final = (
-    "An archive would have it (`rusd --archive-url`), or a backup of that time: start a second "
-    "server with it (`rusd snapshot restore`)"
+    "Reading compacted history needs an archive (`rusd --archive-url`). Alternatively, restore a "
+    "snapshot from that time to a second server (`rusd snapshot restore`)"
 )
 
 
 def is_gone(error: Failure) -> bool:
-    """Whether the cluster does not know the moment any more, so that the archive is to be asked."""
+    """Returns whether the error means that the point predates the cluster's history, so that only
+    the archive can have it.
+    """
     return any(text in error.text for text in _GONE)
 
 
 def from_archive(
     client: Client, method: Method[Request, Response], request: Request, reason: str = ""
 ) -> Response:
-    """Ask a member's archive. Raises Exit, with the `reason` for asking it, if there is none."""
+    """Sends a request that a member serves from the archive.
+
+    If there is no archive, raises `CommandError` with `reason`, which says why it was needed.
+    """
     try:
         return client.call(method, request, PATIENCE)
     except Failure as error:
@@ -42,7 +49,9 @@ def from_archive(
 
 
 def keys_at(client: Client, key: bytes, end: bytes, at: pb.Moment) -> rpc.RangeResponse:
-    """Return the keys of a range as they were; raise Exit if nobody knows."""
+    """Returns the keys of a range at a past point. Raises `CommandError` if it is compacted and
+    there is no archive.
+    """
     try:
         revision = client.call(REVISION_AT, at).revision
         return client.call(RANGE, rpc.RangeRequest(key=key, range_end=end, revision=revision))
@@ -66,7 +75,7 @@ def keys_at(client: Client, key: bytes, end: bytes, at: pb.Moment) -> rpc.RangeR
 def archived_changes(
     client: Client, prefix: bytes, before: pb.Moment, after: pb.Moment
 ) -> Iterator[pb.DiffResponse]:
-    """Yield the differences between two moments, of which the cluster does not know one."""
+    """Yields the differences between two points, at least one of which is only in the archive."""
     key, end = prefix or b"\0", prefix_end(prefix)
     one, other = (keys_at(client, key, end, moment) for moment in (before, after))
     answer = pb.DiffResponse(

@@ -1,4 +1,4 @@
-"""`du`, `top`, `history` and `diff`: what is stored, what uses it, and how it has changed."""
+"""The `du`, `top`, `history` and `diff` commands, which use rusd's Insight service."""
 
 from collections.abc import Iterable, Iterator, Sequence
 from functools import partial
@@ -37,24 +37,30 @@ def ask(
     request: Request,
     seconds: float | None = None,
 ) -> Response:
-    """Make a call of rusd's own service; raise Exit if the server does not have it."""
+    """Calls a method of the Insight service. Raises `CommandError` if the server does not implement
+    it.
+    """
     try:
         return client.call(method, request, seconds)
     except Failure as error:
         if "code = Unimplemented" in error.text:
-            raise Exit("the server has no rusd.Insight: it is etcd, or an older rusd") from None
+            raise Exit(
+                "this command needs rusd.Insight, which etcd and older rusd servers lack"
+            ) from None
         raise
 
 
 def only_prefix(args: tuple[str, ...]) -> bytes:
-    """Return the prefix that the line names, if any; raise Exit if there are more words."""
+    """Returns the optional prefix argument. Raises `CommandError` if there is more than one."""
     if len(args) > 1:
         raise bad_arguments("only one prefix can be given")
     return as_bytes(args)[0] if args else b""
 
 
 def columns(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return rows as lines, with numbers aligned to the right and the last column to the left."""
+    """Formats rows as aligned text. The last column is left-aligned, and the others
+    right-aligned.
+    """
     cells = [titles, *rows]
     widths = [max(map(len, column)) for column in zip(*cells, strict=True)][:-1]
     return "".join(
@@ -67,8 +73,8 @@ def columns(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
 
 
 _GROUPING: Final = (
-    flag("depth", UINT, 1, "How many levels below the prefix."),
-    flag("delimiter", TEXT, "/", "What ends a level in the keys."),
+    flag("depth", UINT, 1, "Number of key levels below the prefix to group by."),
+    flag("delimiter", TEXT, "/", "Separator between the levels of a key."),
 )
 
 
@@ -76,13 +82,13 @@ _GROUPING: Final = (
     "du",
     "[options] [prefix]",
     *_GROUPING,
-    flag("limit", UINT, 30, "How many prefixes at most."),
+    flag("limit", UINT, 30, "Maximum number of prefixes."),
 )
 def usage(session: Session, args: tuple[str, ...], depth: int, delimiter: str, limit: int) -> None:
-    """Show which prefixes take the space.
+    """Show storage usage by key prefix.
 
-    Old revisions are what keys were before: compaction frees their space. Sizes are estimated when
-    there are many keys.
+    Old revisions are previous values, which compaction frees. Sizes are estimates if there are many
+    keys.
     """
     (separator,) = as_bytes((delimiter,))
     grouping = pb.Grouping(prefix=only_prefix(args), depth=depth, delimiter=separator, limit=limit)
@@ -92,7 +98,7 @@ def usage(session: Session, args: tuple[str, ...], depth: int, delimiter: str, l
         rows = [(_numbers(each), name(each.prefix)) for each in answer.groups]
         if answer.count > len(rows):
             rows.append((("", "", "", ""), f"... and {answer.count - len(rows)} more"))
-        rows.append((_numbers(answer.total), "in all"))
+        rows.append((_numbers(answer.total), "total"))
         titles = ("SIZE", "KEYS", "OLD SIZE", "OLD REVISIONS", "PREFIX")
         return columns(titles, [(*numbers, prefix) for numbers, prefix in rows])
 
@@ -107,9 +113,9 @@ def _numbers(each: pb.Usage) -> tuple[str, str, str, str]:
     "top",
     "[options] [prefix]",
     *_GROUPING,
-    flag("interval", SECONDS, 2.0, "How long to count."),
-    flag("limit", UINT, 10, "How many lines in each list at most."),
-    switch("by-connection", "Show each connection of a client."),
+    flag("interval", SECONDS, 2.0, "Duration of the sample."),
+    flag("limit", UINT, 10, "Maximum number of rows in each list."),
+    switch("by-connection", "Show each connection of a client separately."),
     cluster_flag(),
 )
 def top(
@@ -122,10 +128,10 @@ def top(
     by_connection: bool,
     cluster: bool,
 ) -> None:
-    """Show which prefixes, clients and users are busy.
+    """Show the busiest key prefixes, clients and users.
 
-    Each member knows the requests of its own clients: --cluster asks all members. `watch -n0 -t`
-    shows it again and again.
+    Each member sees only its own clients' requests: use --cluster to include all members. To
+    refresh continuously, run it under `watch -n0 -t`.
     """
     (separator,) = as_bytes((delimiter,))
     request = pb.TopRequest(
@@ -141,13 +147,13 @@ def top(
         if isinstance(each, Failure):
             if not found:
                 raise each
-            click.echo(f"{endpoint} does not answer: {each.text}", err=True)
+            click.echo(f"{endpoint} did not respond: {each.text}", err=True)
     answer = _together(found)
     session.printer.show(answer, lambda: _picture(answer, limit))
 
 
 def _together(answers: Sequence[pb.TopResponse]) -> pb.TopResponse:
-    """Return the answers of several members as one."""
+    """Merges the responses of several members by adding up their loads."""
     if len(answers) == 1:
         return answers[0]
     joined = pb.TopResponse(milliseconds=max(each.milliseconds for each in answers))
@@ -173,6 +179,7 @@ def _sum(loads: Sequence[pb.Load]) -> pb.Load:
 
 
 def _picture(answer: pb.TopResponse, limit: int) -> str:
+    """Formats a TopResponse as tables of rates by prefix, client and user."""
     seconds = answer.milliseconds / 1000
 
     def row(load: pb.Load, shown: str) -> tuple[str, ...]:
@@ -190,14 +197,14 @@ def _picture(answer: pb.TopResponse, limit: int) -> str:
 
     titles = ("READS/S", "BYTES/S", "WRITES/S", "BYTES/S", "EVENTS/S", "BYTES/S", "WATCHERS")
     parts = [columns((*titles, "PREFIX"), [
-        row(answer.total, "in all"),
+        row(answer.total, "total"),
         *(row(each, name(each.name)) for each in answer.prefixes[:limit]),
     ])]  # fmt: skip
     if answer.clients:
         rows = [row(each, each.name.decode() or "(gateway)") for each in answer.clients[:limit]]
         parts.append(columns((*titles, "CLIENT"), rows))
     if any(each.name for each in answer.users):
-        rows = [row(each, each.name.decode() or "(no login)") for each in answer.users[:limit]]
+        rows = [row(each, each.name.decode() or "(anonymous)") for each in answer.users[:limit]]
         parts.append(columns((*titles, "USER"), rows))
     return "\n".join(parts)
 
@@ -205,14 +212,14 @@ def _picture(answer: pb.TopResponse, limit: int) -> str:
 @command(
     "history",
     "[options] <key>",
-    flag("limit", UINT, 20, "How many revisions at most; 0 for all."),
-    flag("since", TEXT, "", f"Look in the archive, too, back to this moment: {MOMENT}."),
+    flag("limit", UINT, 20, "Maximum number of revisions; 0 for all."),
+    flag("since", TEXT, "", f"Also search the archive, back to this point: {MOMENT}."),
 )
 def history(session: Session, args: tuple[str, ...], limit: int, since: str) -> None:
-    """Show what has happened to a key.
+    """Show the revisions of a key, newest first.
 
-    The newest revision comes first, and the last is the oldest that compaction has left. With
-    --since, the archive has all revisions.
+    The history ends at the oldest revision that has not been compacted. With --since, it continues
+    in the archive.
     """
     if len(args) != 1:
         raise bad_arguments("history command needs one argument as key")
@@ -229,23 +236,25 @@ def history(session: Session, args: tuple[str, ...], limit: int, since: str) -> 
     shown_until = 0
     for number, (each, before) in enumerate(_with_previous(found)):
         if number == limit != 0:
-            click.echo("... and older ones: see --limit")
+            click.echo("... older revisions omitted: raise --limit")
             return
         click.echo(_revision(each, before), nl=False)
         if not number and each.event.type == kv.Event.DELETE:
             revision = each.event.kv.mod_revision - 1
             click.echo(
-                f"  (`rusd ctl restore --at {revision} --deleted {name(key)}` brings it back)\n",
+                f"  (`rusd ctl restore --at {revision} --deleted {name(key)}` restores it)\n",
                 nl=False,
             )
         shown_until = each.event.kv.mod_revision
     if not shown_until:
-        hint = f"`rusd ctl diff --from 1h {name(key)}` lists what has changed below it"
-        raise Exit(f"no revision of the key {name(key)} is left\n{hint}")
+        hint = "it never existed, or was deleted and compacted; --since also searches the archive"
+        raise Exit(f"found no revision of the key {name(key)}\n{hint}")
 
 
 def _revisions(client: Client, key: bytes, since: pb.Moment | None) -> Iterator[pb.Revision]:
-    """Yield those that the cluster has, and then those of the archive."""
+    """Yields a key's revisions, newest first: from the cluster, then from the archive if `since` is
+    set.
+    """
     request = pb.HistoryRequest(key=key)
     while True:
         answer = ask(client, HISTORY, request)
@@ -255,7 +264,7 @@ def _revisions(client: Client, key: bytes, since: pb.Moment | None) -> Iterator[
         if not answer.more:
             break
     archived = pb.ArchivedHistoryRequest(key=key, since=since, before=request.before)
-    more = since is not None and answer.compact_revision > 0  # else the cluster has had them all
+    more = since is not None and answer.compact_revision > 0  # else nothing was compacted
     while more:
         answer = from_archive(client, ARCHIVED, archived)
         yield from answer.revisions
@@ -267,6 +276,7 @@ def _revisions(client: Client, key: bytes, since: pb.Moment | None) -> Iterator[
 def _with_previous(
     revisions: Iterator[pb.Revision],
 ) -> Iterator[tuple[pb.Revision, pb.Revision | None]]:
+    """Pairs each revision with the next older one, or with None for the oldest."""
     newer = next(revisions, None)
     while newer is not None:
         older = next(revisions, None)
@@ -275,6 +285,7 @@ def _with_previous(
 
 
 def _revision(each: pb.Revision, before: pb.Revision | None) -> str:
+    """Formats one revision of a key, with its difference from the revision `before` it."""
     pair, deleted = each.event.kv, each.event.type == kv.Event.DELETE
     was_there = before is not None and before.event.type == kv.Event.PUT
     done = "deleted" if deleted else f"version {pair.version}"
@@ -292,7 +303,9 @@ def _revision(each: pb.Revision, before: pb.Revision | None) -> str:
 def changes(
     client: Client, prefix: bytes, before: pb.Moment, after: pb.Moment
 ) -> Iterator[pb.DiffResponse]:
-    """Yield the pages of the differences between two moments."""
+    """Yields the pages of differences between two points in history, using the archive if one is
+    compacted.
+    """
     request = pb.DiffRequest(prefix=prefix, before=before, after=after)
     while True:
         try:
@@ -311,11 +324,12 @@ def changes(
 
 
 def key_of(each: pb.Change) -> bytes:
+    """Returns the key that a change applies to."""
     return each.before.key or each.after.key
 
 
 def sides(each: pb.Change) -> tuple[kv.KeyValue | None, kv.KeyValue | None]:
-    """Return the key as it was at both moments; None where it was not there."""
+    """Returns the key-value before and after a change. None means that the key did not exist."""
     return (
         each.before if each.HasField("before") else None,
         each.after if each.HasField("after") else None,
@@ -325,12 +339,12 @@ def sides(each: pb.Change) -> tuple[kv.KeyValue | None, kv.KeyValue | None]:
 @command(
     "diff",
     "[options] [prefix]",
-    flag("from", TEXT, "", f"The first moment: {MOMENT}."),
-    flag("to", TEXT, "", "The second moment, likewise; now by default."),
-    switch("keys-only", "The keys without their values."),
+    flag("from", TEXT, "", f"The first point to compare: {MOMENT}."),
+    flag("to", TEXT, "", "The second point, in the same syntax; now by default."),
+    switch("keys-only", "Print only the keys."),
 )
 def diff(session: Session, args: tuple[str, ...], to: str, keys_only: bool, **given: str) -> None:
-    """Show which keys differ between two moments, and how."""
+    """Show the keys that differ between two points in history."""
     if not given["from"]:
         raise bad_arguments(f"diff command needs --from: {MOMENT}")
     first, second = moment(given["from"]), moment(to) if to else pb.Moment()

@@ -1,4 +1,4 @@
-"""`get`, `put`, `del` and `compaction`."""
+"""The `get`, `put`, `del` and `compaction` commands."""
 
 import sys
 from typing import Any, Final
@@ -16,7 +16,7 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
 _FROM_HERE: Final = b"\0"
-"""As the end of a range: no end, so the range has all keys from its first one on."""
+"""As a `range_end`, selects all keys greater than or equal to the first."""
 
 _ORDERS: Final = {
     "": rpc.RangeRequest.NONE,
@@ -34,7 +34,9 @@ _TARGETS: Final = {
 
 
 def key_range(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
-    """Return key and end of the range that words and flags name; raise Exit if they conflict."""
+    """Returns the key and `range_end` that the arguments and flags select. Raises `CommandError` if
+    they conflict.
+    """
     if prefix and from_key:
         raise bad_arguments(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one"
@@ -67,6 +69,7 @@ def get_request(
     sort_by: str,
     **_: Any,
 ) -> rpc.RangeRequest:
+    """Builds the request for the arguments and flags of `get`. Raises `CommandError`."""
     if not args:
         raise bad_arguments(
             "get command needs one argument as key and an optional argument as range_end"
@@ -86,7 +89,7 @@ def get_request(
         raise Exit(f"bad sort target {sort_by}", Code.BAD_FEATURE)
     sorting, target = _ORDERS[order.upper()], _TARGETS[sort_by.upper()]
     if target == rpc.RangeRequest.KEY and sorting == rpc.RangeRequest.ASCEND:
-        sorting = rpc.RangeRequest.NONE  # a range is already in the order of its keys
+        sorting = rpc.RangeRequest.NONE  # ranges are already sorted by key
     return rpc.RangeRequest(
         key=key,
         range_end=end,
@@ -105,29 +108,35 @@ def get_request(
 
 
 def got(printer: Printer, answer: rpc.RangeResponse, value_only: bool = False) -> bytes:
-    """Return the text of an answer, for the format `simple`."""
+    """Formats a RangeResponse for the `simple` output format."""
     return b"".join(printer.pair(each, value_only) for each in answer.kvs)
 
 
 @command(
     "get",
     "[options] <key> [range_end]",
-    flag("at", TEXT, "", f"As it was then, also before a compaction: {MOMENT}."),
+    flag("at", TEXT, "", f"Read the keys at a past point, even a compacted one: {MOMENT}."),
     flag("consistency", TEXT, "l", "Linearizable (l) or serializable (s).", values=("l", "s")),
-    switch("count-only", "The number of keys alone, with -w fields."),
-    switch("from-key", "All keys from this one on."),
-    switch("keys-only", "The keys without their values."),
-    flag("limit", INT, 0, "How many keys at most."),
-    flag("max-create-rev", INT, 0, "Those created at this revision or before."),
-    flag("max-mod-rev", INT, 0, "Those changed last at this revision or before."),
-    flag("min-create-rev", INT, 0, "Those created at this revision or after."),
-    flag("min-mod-rev", INT, 0, "Those changed last at this revision or after."),
-    flag("order", TEXT, "", "ASCEND or DESCEND.", values=("ASCEND", "DESCEND")),
-    switch("prefix", "All keys that begin so."),
-    switch("print-value-only", "The values without their keys, with -w simple."),
-    flag("rev", INT, 0, "As it was at this revision."),
-    flag("sort-by", TEXT, "", "What to sort by.", values=[each for each in _TARGETS if each]),
-    switch("stream", "Let the answer come in parts, by RangeStream."),
+    switch("count-only", "Print only the number of keys; requires -w fields."),
+    switch("from-key", "Select all keys greater than or equal to the given key."),
+    switch("keys-only", "Print only the keys."),
+    flag("limit", INT, 0, "Maximum number of keys."),
+    flag("max-create-rev", INT, 0, "Only keys created at or before this revision."),
+    flag("max-mod-rev", INT, 0, "Only keys last modified at or before this revision."),
+    flag("min-create-rev", INT, 0, "Only keys created at or after this revision."),
+    flag("min-mod-rev", INT, 0, "Only keys last modified at or after this revision."),
+    flag("order", TEXT, "", "Sort order: ASCEND or DESCEND.", values=("ASCEND", "DESCEND")),
+    switch("prefix", "Select all keys with the given prefix."),
+    switch("print-value-only", "Print only the values; requires -w simple."),
+    flag("rev", INT, 0, "Read the keys at this revision."),
+    flag(
+        "sort-by",
+        TEXT,
+        "",
+        "Sort target: CREATE, KEY, MODIFY, VALUE or VERSION.",
+        values=[each for each in _TARGETS if each],
+    ),
+    switch("stream", "Receive the response in chunks, with RangeStream."),
 )
 def get(
     session: Session,
@@ -137,7 +146,7 @@ def get(
     stream: bool,
     **given: Any,
 ) -> None:
-    """Get a key, or the keys of a range."""
+    """Get a key or a range of keys."""
     request = get_request(args, **given)
     form = session.settings.write_out
     if given["count_only"] and form != "fields":
@@ -147,7 +156,7 @@ def get(
     printer = session.printer
     if at:
         from rusd.cli.ctl.historical_get import keys_at
-        from rusd.cli.ctl.time_spec import moment  # few calls need them, and they take time to load
+        from rusd.cli.ctl.time_spec import moment  # slow to import, and only --at needs them
 
         plain = rpc.RangeRequest(key=request.key, range_end=request.range_end)
         plain.keys_only = request.keys_only
@@ -165,7 +174,7 @@ def get(
 
 
 def _streamed(session: Session, request: rpc.RangeRequest) -> rpc.RangeResponse:
-    """Return the parts of a streamed answer, joined into one."""
+    """Sends a RangeStream request, and merges its chunks into one response."""
     answer = rpc.RangeResponse()
     for part in session.client.listen(RANGE_STREAM, request, session.settings.command_timeout):
         answer.MergeFrom(part.range_response)
@@ -180,7 +189,9 @@ def put_request(
     lease: str,
     prev_kv: bool,
 ) -> rpc.PutRequest:
-    """Return the request for the words and flags of `put`; the value may come from stdin."""
+    """Builds the request for the arguments and flags of `put`, reading a missing value from stdin.
+    Raises `CommandError`.
+    """
     key, *values = as_bytes(args) or [b""]
     if ignore_value and len(args) > 1:
         raise bad_arguments("put command needs only 1 argument when 'ignore-value' is set")
@@ -203,22 +214,22 @@ def put_request(
 
 
 def was_put(printer: Printer, answer: rpc.PutResponse) -> bytes:
-    """Return the text of an answer, for the format `simple`."""
+    """Formats a PutResponse for the `simple` output format."""
     return b"OK\n" + (printer.pair(answer.prev_kv) if answer.HasField("prev_kv") else b"")
 
 
 @command(
     "put",
     "[options] <key> <value>",
-    switch("ignore-lease", "Leave the key its lease."),
-    switch("ignore-value", "Leave the key its value."),
-    flag("lease", TEXT, "0", "The lease to attach the key to, in hexadecimal."),
-    switch("prev-kv", "Print the key as it was."),
+    switch("ignore-lease", "Keep the key's current lease."),
+    switch("ignore-value", "Keep the key's current value."),
+    flag("lease", TEXT, "0", "ID of the lease to attach the key to, in hexadecimal."),
+    switch("prev-kv", "Also print the previous keys and values."),
 )
 def put(session: Session, args: tuple[str, ...], **given: Any) -> None:
-    """Put a key. A value that is not in the line is read from standard input.
+    """Write a key. If the value is omitted, it is read from standard input.
 
-    A value that begins with '-' stands after '--'.
+    Put '--' before a value that begins with '-'.
     """
     answer = session.call(PUT, put_request(args, **given))
     session.printer.show(answer, lambda: was_put(session.printer, answer))
@@ -227,6 +238,7 @@ def put(session: Session, args: tuple[str, ...], **given: Any) -> None:
 def delete_request(
     args: tuple[str, ...], *, from_key: bool, prefix: bool, prev_kv: bool, **_: Any
 ) -> rpc.DeleteRangeRequest:
+    """Builds the request for the arguments and flags of `del`. Raises `CommandError`."""
     if not 1 <= len(args) <= 2:
         raise bad_arguments(
             "del command needs one argument as key and an optional argument as range_end"
@@ -236,20 +248,22 @@ def delete_request(
 
 
 def deleted(printer: Printer, answer: rpc.DeleteRangeResponse) -> bytes:
-    """Return the text of an answer, for the format `simple`."""
+    """Formats a DeleteRangeResponse for the `simple` output format."""
     return f"{answer.deleted}\n".encode() + b"".join(map(printer.pair, answer.prev_kvs))
 
 
 @command(
     "del",
     "[options] <key> [range_end]",
-    switch("from-key", "All keys from this one on."),
-    switch("prefix", "All keys that begin so."),
-    switch("prev-kv", "Print what was deleted."),
-    switch("range", "The line names a range, and means it."),
+    switch("from-key", "Select all keys greater than or equal to the given key."),
+    switch("prefix", "Select all keys with the given prefix."),
+    switch("prev-kv", "Also print the previous keys and values."),
+    switch(
+        "range", "Confirm that the arguments are a range. Accepted for compatibility with etcdctl."
+    ),
 )
 def delete(session: Session, args: tuple[str, ...], **given: Any) -> None:
-    """Delete a key, or the keys of a range."""
+    """Delete a key or a range of keys."""
     answer = session.call(DELETE_RANGE, delete_request(args, **given))
     session.printer.show(answer, lambda: deleted(session.printer, answer))
 
@@ -257,10 +271,10 @@ def delete(session: Session, args: tuple[str, ...], **given: Any) -> None:
 @command(
     "compaction",
     "[options] <revision>",
-    switch("physical", "Wait until the space is free."),
+    switch("physical", "Wait until the old revisions are physically removed."),
 )
 def compaction(session: Session, args: tuple[str, ...], physical: bool) -> None:
-    """Forget the history before a revision."""
+    """Compact the key history, discarding what was superseded before a revision."""
     if len(args) != 1:
         raise bad_arguments("compaction command needs 1 argument")
     try:

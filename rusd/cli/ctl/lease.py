@@ -1,4 +1,4 @@
-"""`lease`: grant, revoke, timetolive, list, keep-alive."""
+"""The `lease` commands: grant, revoke, timetolive, list and keep-alive."""
 
 import time
 from collections.abc import Iterator
@@ -20,6 +20,7 @@ _LEAST_WAIT_SECONDS: Final = 0.1
 
 
 def lease_id(text: str) -> int:
+    """Parses a hexadecimal lease ID. Raises `CommandError`."""
     try:
         return parse_int(text, 16)
     except ValueError as error:
@@ -27,13 +28,13 @@ def lease_id(text: str) -> int:
 
 
 def shown(number: int) -> str:
-    """Return a lease's id as etcd writes it."""
+    """Formats a lease ID as etcd does: 16 hexadecimal digits, unsigned."""
     return f"{number & (1 << 64) - 1:016x}"
 
 
 @command("grant", "<ttl>")
 def grant(session: Session, args: tuple[str, ...]) -> None:
-    """Create a lease of some seconds."""
+    """Create a lease with a TTL in seconds."""
     if len(args) != 1:
         raise bad_arguments("lease grant command needs TTL argument")
     try:
@@ -51,7 +52,7 @@ def grant(session: Session, args: tuple[str, ...]) -> None:
 
 @command("revoke", "<leaseID>")
 def revoke(session: Session, args: tuple[str, ...]) -> None:
-    """End a lease, and delete its keys."""
+    """Revoke a lease, which deletes its keys."""
     if len(args) != 1:
         raise bad_arguments("lease revoke command needs 1 argument")
     number = lease_id(args[0])
@@ -62,9 +63,11 @@ def revoke(session: Session, args: tuple[str, ...]) -> None:
     session.printer.show(answer, lambda: f"lease {shown(number)} revoked\n")
 
 
-@command("timetolive", "<leaseID> [options]", switch("keys", "Also the keys of the lease."))
+@command(
+    "timetolive", "<leaseID> [options]", switch("keys", "Also list the keys attached to the lease.")
+)
 def timetolive(session: Session, args: tuple[str, ...], keys: bool) -> None:
-    """Show how long a lease still lives."""
+    """Show the remaining TTL of a lease."""
     if len(args) != 1:
         raise bad_arguments("lease timetolive command needs lease ID as argument")
     number = lease_id(args[0])
@@ -84,7 +87,7 @@ def timetolive(session: Session, args: tuple[str, ...], keys: bool) -> None:
 
 @command("list", "")
 def list_leases(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """List the leases that live."""
+    """List all active leases."""
     answer = session.call(LEASES, rpc.LeaseLeasesRequest())
     session.printer.show(
         answer,
@@ -100,10 +103,10 @@ def list_leases(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG00
 @command(
     "keep-alive",
     "[options] <leaseID>",
-    switch("once", "Once, and print what its time is now."),
+    switch("once", "Renew the lease once, and exit."),
 )
 def keep_alive(session: Session, args: tuple[str, ...], once: bool) -> None:
-    """Renew a lease again and again, until it or this command ends."""
+    """Keep a lease alive until it is revoked or this command is interrupted."""
     if len(args) != 1:
         raise bad_arguments("lease keep-alive command needs lease ID as argument")
     number = lease_id(args[0])
@@ -124,7 +127,9 @@ def _kept(number: int, answer: rpc.LeaseKeepAliveResponse) -> str:
 
 
 def _renewals(session: Session, number: int) -> Iterator[rpc.LeaseKeepAliveResponse]:
-    """Renew a lease after each third of its TTL. Raises Failure after a TTL without a response."""
+    """Renews a lease every third of its TTL. Raises `CtlRequestError` after a TTL without a
+    response.
+    """
     request, ttl = rpc.LeaseKeepAliveRequest(ID=number), 0
     while True:
         timeout = max(ttl, session.settings.command_timeout)

@@ -1,4 +1,4 @@
-"""`alarm`, `defrag` and `move-leader`."""
+"""The `alarm`, `defrag` and `move-leader` commands."""
 
 from pathlib import Path
 
@@ -25,7 +25,7 @@ def _alarms(answer: rpc.AlarmResponse) -> str:
 
 @command("list", "")
 def list_alarms(session: Session, args: tuple[str, ...]) -> None:
-    """List the alarms that hold."""
+    """List the active alarms."""
     if args:
         raise bad_arguments("alarm list command accepts no arguments")
     answer = session.call(ALARM, rpc.AlarmRequest())
@@ -34,7 +34,7 @@ def list_alarms(session: Session, args: tuple[str, ...]) -> None:
 
 @command("disarm", "")
 def disarm(session: Session, args: tuple[str, ...]) -> None:
-    """End the alarms that hold."""
+    """Clear all active alarms."""
     if args:
         raise bad_arguments("alarm disarm command accepts no arguments")
     found = session.call(ALARM, rpc.AlarmRequest())
@@ -57,10 +57,10 @@ alarm = group("alarm", "List or clear alarms.", list_alarms, disarm)
     "defrag",
     "",
     cluster_flag(),
-    flag("data-dir", TEXT, "", "The data directory of a member that does not run, instead."),
+    flag("data-dir", TEXT, "", "Defragment the data directory of a stopped member instead."),
 )
 def defrag(session: Session, args: tuple[str, ...], cluster: bool, data_dir: str) -> None:  # noqa: ARG001
-    """Free unused disk space, of one member after another."""
+    """Defragment members one at a time, to free unused disk space."""
     if data_dir:
         _defragment_directory(Path(data_dir))
         return
@@ -80,7 +80,9 @@ def defrag(session: Session, args: tuple[str, ...], cluster: bool, data_dir: str
 
 @private_files()
 def _defragment_directory(data: Path) -> None:
-    """Defragment a data directory offline; raise Exit if a member uses it, or it is not rusd's."""
+    """Defragments a data directory offline. Raises `CommandError` if it is in use, or not
+    rusd's.
+    """
     from rusd.storage.datadir import lock_directory
     from rusd.storage.engine import Engine
     from rusd.storage.format_version import claim
@@ -104,7 +106,7 @@ def _defragment_directory(data: Path) -> None:
 
 @command("move-leader", "<transferee-member-id>")
 def move_leader(session: Session, args: tuple[str, ...]) -> None:
-    """Make another member the leader; one endpoint must be the present leader's."""
+    """Transfer leadership to another member. The endpoints must include the current leader."""
     if len(args) != 1:
         raise bad_arguments("move-leader command needs 1 argument")
     try:

@@ -1,4 +1,4 @@
-"""`member`: list, add, remove, update, promote."""
+"""The `member` commands: list, add, remove, update and promote."""
 
 import sys
 from shlex import quote
@@ -18,6 +18,7 @@ _TITLES = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
 
 
 def member_id(args: tuple[str, ...]) -> int:
+    """Parses the only argument as a hexadecimal member ID. Raises `CommandError`."""
     if len(args) != 1:
         raise bad_arguments("member ID is not provided")
     try:
@@ -60,11 +61,11 @@ def list_members(session: Session, args: tuple[str, ...], consistency: str) -> N
 @command(
     "add",
     "<memberName> [options]",
-    switch("learner", "A member that does not vote yet."),
-    flag("peer-urls", TEXT, "", "Its peer URLs, with commas between them."),
+    switch("learner", "Add the member as a non-voting learner."),
+    flag("peer-urls", TEXT, "", "Comma-separated peer URLs of the member."),
 )
 def add(session: Session, args: tuple[str, ...], learner: bool, peer_urls: str) -> None:
-    """Add a member; prints what it is to be started with."""
+    """Add a member, and print the configuration to start it with."""
     if not args:
         raise bad_arguments("member name not provided")
     if len(args) > 1:
@@ -91,7 +92,7 @@ def add(session: Session, args: tuple[str, ...], learner: bool, peer_urls: str) 
     session.printer.show(answer, simple)
     clients = [url for each in answer.members if not each.isLearner for url in each.clientURLs]
     if clients and session.printer.name == "simple" and sys.stdout.isatty():
-        # Programs read what etcdctl prints too, and no more.
+        # Only on a terminal: scripts must get exactly etcdctl's output.
         advertised = ",".join(answer.member.peerURLs)
         click.echo(
             f"\nOn the new machine:\n\nrusd --name {quote(name)} --join {clients[0]} "
@@ -111,7 +112,7 @@ def remove(session: Session, args: tuple[str, ...]) -> None:
 @command(
     "update",
     "<memberID> [options]",
-    flag("peer-urls", TEXT, "", "Its peer URLs from now on, with commas between them."),
+    flag("peer-urls", TEXT, "", "Comma-separated peer URLs of the member."),
 )
 def update(session: Session, args: tuple[str, ...], peer_urls: str) -> None:
     """Change the peer URLs of a member."""
@@ -123,7 +124,7 @@ def update(session: Session, args: tuple[str, ...], peer_urls: str) -> None:
 
 @command("promote", "<memberID>")
 def promote(session: Session, args: tuple[str, ...]) -> None:
-    """Let a learner vote."""
+    """Promote a learner to a voting member."""
     number = member_id(args)
     answer = session.call(methods.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=number))
     session.printer.show(answer, lambda: _done(number, "promoted in", answer.header))
@@ -144,5 +145,5 @@ def _urls(text: str) -> list[str]:
 
 
 member = group(
-    "member", "List, add and remove members.", list_members, add, remove, update, promote
+    "member", "Manage the cluster's membership.", list_members, add, remove, update, promote
 )

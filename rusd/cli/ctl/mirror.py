@@ -1,4 +1,6 @@
-"""`make-mirror`: copies keys to another cluster, then every change to them, until interrupted."""
+"""The `make-mirror` command, which copies keys to another cluster and then replicates every
+change.
+"""
 
 import os
 import threading
@@ -21,24 +23,24 @@ from rusd.pb.ranges import prefix_end
 
 _PAGE: Final = 1000
 _OPERATIONS: Final = 128
-"""Operations in a transaction: etcd's default of --max-txn-ops."""
+"""etcd's default for --max-txn-ops."""
 _TELL_SECONDS: Final = 30.0
 
 
 @command(
     "make-mirror",
     "[options] <destination>",
-    flag("dest-cacert", TEXT, "", "The authority that signed the destination's certificates."),
-    flag("dest-cert", TEXT, "", "A certificate to show to the destination."),
-    flag("dest-key", TEXT, "", "Its key."),
-    flag("dest-user", TEXT, "", "NAME[:PASSWORD] at the destination."),
-    flag("dest-password", TEXT, "", "The password, if --dest-user has none."),
-    flag("dest-prefix", TEXT, "", "What to write in the place of --prefix."),
-    switch("dest-insecure-transport", "To the destination without TLS.", True),
-    switch("no-dest-prefix", "Write nothing in the place of --prefix."),
-    flag("max-txn-ops", UINT, _OPERATIONS, "The most writes in a transaction."),
-    flag("rev", INT, 0, "Copy nothing, and follow from this revision on."),
-    flag("prefix", TEXT, "", "The keys to copy begin so; all by default."),
+    flag("dest-cacert", TEXT, "", "CA bundle that verifies the destination's certificates."),
+    flag("dest-cert", TEXT, "", "Client certificate for the destination."),
+    flag("dest-key", TEXT, "", "Private key of --dest-cert."),
+    flag("dest-user", TEXT, "", "NAME[:PASSWORD] to authenticate as at the destination."),
+    flag("dest-password", TEXT, "", "Password, if --dest-user has none."),
+    flag("dest-prefix", TEXT, "", "Prefix that replaces --prefix at the destination."),
+    switch("dest-insecure-transport", "Connect to the destination without TLS.", True),
+    switch("no-dest-prefix", "Strip --prefix from the keys at the destination."),
+    flag("max-txn-ops", UINT, _OPERATIONS, "Maximum number of writes in a transaction."),
+    flag("rev", INT, 0, "Skip the initial copy, and mirror changes from this revision on."),
+    flag("prefix", TEXT, "", "Mirror only the keys with this prefix."),
 )
 def make_mirror(
     session: Session,
@@ -55,7 +57,7 @@ def make_mirror(
     rev: int,
     prefix: str,
 ) -> None:
-    """Copy keys to another cluster, and follow every change. Leases are not copied."""
+    """Copy keys to another cluster, then mirror every change. Leases are not copied."""
     if len(args) != 1:
         raise bad_arguments("make-mirror takes one destination argument")
     if dest_prefix and no_dest_prefix:
@@ -82,6 +84,8 @@ def make_mirror(
 
 
 class _Mirror:
+    """Replicates the keys under one prefix of a cluster to a prefix of another cluster."""
+
     def __init__(
         self, source: Client, destination: Client, below: bytes, instead: bytes, most: int
     ) -> None:
@@ -93,7 +97,9 @@ class _Mirror:
         self._copied = 0
 
     def run(self, start: int) -> None:
-        """Copy all keys, unless `start` has a revision, then follow the changes. Raises Exit."""
+        """Copies all keys unless `start` is above revision 1, then mirrors changes. Raises
+        `CommandError`.
+        """
         stop = threading.Event()
 
         def tell() -> None:
@@ -108,7 +114,7 @@ class _Mirror:
             stop.set()
 
     def _copy(self) -> int:
-        """Copy all keys as of one revision; return that revision."""
+        """Copies all keys at a single revision, and returns that revision."""
         key = self._below or b"\0"
         end = prefix_end(self._below)
         revision = 0
@@ -131,7 +137,7 @@ class _Mirror:
         for answer in Watcher(self._source, create):
             if answer.canceled:
                 raise Exit(canceled_by(answer))
-            # Changes of one revision are written in one transaction, so at one revision there too.
+            # One transaction per revision, so that its changes stay atomic at the destination.
             for _, events in groupby(answer.events, lambda event: event.kv.mod_revision):
                 self._write(map(self._operation, events))
 

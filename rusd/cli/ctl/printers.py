@@ -1,4 +1,4 @@
-"""Prints answers as etcdctl does, in each of its output formats."""
+"""Prints responses in each of etcdctl's output formats."""
 
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
@@ -18,24 +18,28 @@ from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.fields import is_repeated
 
 Simple = Callable[[], str | bytes]
+"""Returns a command's output in the `simple` format."""
 
 
 class Printer:
-    """The format `simple`, for people: each command supplies its own text."""
+    """Prints the `simple` format, for which each command supplies the text. Base class of the other
+    formats.
+    """
 
     name = "simple"
 
     def __init__(self, hexadecimal: bool) -> None:
         self.hexadecimal = hexadecimal
         self.as_manifests = False
-        """Whether YAML of Kubernetes' objects is for `kubectl apply`."""
+        """Whether Kubernetes objects are printed as manifests for `kubectl apply` (YAML only)."""
 
     def show(self, answer: Message, simple: Simple) -> None:
-        """Print an answer; raises Exit if this format cannot express it."""
+        """Prints a response. Raises `CommandError` if this format does not support its type."""
         del answer
         click.echo(simple(), nl=False)
 
     def watched(self, answer: rpc.WatchResponse) -> None:
+        """Prints the events or the progress notification in a WatchResponse."""
         if not answer.events and not answer.canceled:
             click.echo(f"progress notify: {answer.header.revision}\n", nl=False)
         for event in answer.events:
@@ -45,22 +49,24 @@ class Printer:
             click.echo(self.pair(event.kv), nl=False)
 
     def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
-        """Print a row for each member; `rows` has the same data for JSON."""
+        """Prints one row per endpoint. `rows` has the same data as `table`, for JSON and YAML."""
         del rows
         click.echo(table.lines(), nl=False)
 
     def text(self, data: bytes) -> bytes:
+        """Returns a key or value unchanged, or in hexadecimal with --hex."""
         if not self.hexadecimal:
             return data
         return b"".join(b"\\x%02x" % each for each in data)
 
     def pair(self, each: kv.KeyValue, value_only: bool = False) -> bytes:
+        """Returns a key and its value, on one line each."""
         value = self.text(each.value) + b"\n"
         return value if value_only else self.text(each.key) + b"\n" + value
 
 
 class JsonPrinter(Printer):
-    """The format `json`: Go's JSON encoding of the answers of etcd's client."""
+    """Prints the `json` format: Go's JSON encoding of the response types of etcd's client."""
 
     name = "json"
 
@@ -84,7 +90,7 @@ class JsonPrinter(Printer):
 
 
 class FieldsPrinter(Printer):
-    """The format `fields`: lines of `"Name" : value`."""
+    """Prints the `fields` format: lines of `"Name" : value`."""
 
     name = "fields"
 
@@ -101,10 +107,14 @@ class FieldsPrinter(Printer):
 
 
 class ProtobufPrinter(Printer):
+    """Prints the `protobuf` format: the serialized response."""
+
     name = "protobuf"
 
     def show(self, answer: Message, simple: Simple) -> None:
-        """Print the message; for leases only its header, as etcdctl does."""
+        """Prints the serialized response. For lease responses it prints only the header, as etcdctl
+        does.
+        """
         del simple
         if type(answer) in _LEASES:
             answer = answer.header  # type: ignore[attr-defined]
@@ -119,7 +129,7 @@ class ProtobufPrinter(Printer):
 
 
 class TablePrinter(Printer):
-    """The format `table`, only for rows about members."""
+    """Prints the `table` format, which supports only lists of members and endpoints."""
 
     name = "table"
 
@@ -137,7 +147,7 @@ class TablePrinter(Printer):
 
 
 class YamlPrinter(Printer):
-    """The format `yaml`: each key of a range is a document of its value."""
+    """Prints the `yaml` format. Each value in a range becomes a YAML document."""
 
     name = "yaml"
 
@@ -153,7 +163,9 @@ class YamlPrinter(Printer):
             self._print(_structure(answer))
 
     def watched(self, answer: rpc.WatchResponse) -> None:
-        """Print a document for each event, after one for the value that the key had before."""
+        """Prints a document for each event, preceded by one for the previous value if there
+        is one.
+        """
         for event in answer.events:
             if event.HasField("prev_kv"):
                 self._document(event.prev_kv, "before ")
@@ -164,7 +176,9 @@ class YamlPrinter(Printer):
         self._print(list(rows))
 
     def _manifest(self, each: kv.KeyValue) -> None:
-        """Print an object without what only the cluster that had it can use."""
+        """Prints a Kubernetes object without the fields that are specific to its original
+        cluster.
+        """
         from rusd.console.kubernetes import as_yaml, decoded
         from rusd.console.kubernetes.manifests import manifest
 
@@ -175,7 +189,9 @@ class YamlPrinter(Printer):
             click.echo(f"---\n{as_yaml(made)}", nl=False)
 
     def _document(self, each: kv.KeyValue, event: str) -> None:
-        """Print a value; its key stands in a comment, so that programs can read all as objects."""
+        """Prints a value as a document. The key goes into a comment, so that programs see only the
+        value.
+        """
         key = self.text(each.key).decode(errors="replace")
         if not key.isprintable() or "\ufffd" in key:
             key = quote(each.key)
@@ -188,7 +204,9 @@ class YamlPrinter(Printer):
         click.echo(as_yaml(self._readable(data)), nl=False)
 
     def _readable(self, data: Any) -> Any:
-        """Return data with the bytes in it as what they mean; YAML has a type for other bytes."""
+        """Recursively decodes bytes into objects or text where possible. The rest become YAML
+        binary.
+        """
         if isinstance(data, dict):
             return {name: self._readable(each) for name, each in data.items()}
         if isinstance(data, list):
@@ -215,6 +233,7 @@ _PRINTERS: Final = {
 
 
 def printer(form: str, hexadecimal: bool) -> Printer:
+    """Returns the printer for an output format. Raises `CommandError` if the format is unknown."""
     if form not in _PRINTERS:
         known = f"-w takes {', '.join(FORMATS)}"
         raise Exit(f"unsupported output format\n{known}", Code.BAD_FEATURE)
@@ -222,12 +241,12 @@ def printer(form: str, hexadecimal: bool) -> Printer:
 
 
 def plain(message: Message) -> dict[str, Any]:
-    """Return a message as Go's JSON has it, without fields that are zero or not set."""
+    """Converts a message to a dict as Go's JSON encoder does, omitting zero and unset fields."""
     return {each.name: _value(each, value) for each, value in message.ListFields()}
 
 
 def _structure(answer: Message) -> dict[str, Any]:
-    """Return an answer as etcd's client has it."""
+    """Converts a response to a dict with the structure that etcd's Go client gives it."""
     return _LEASES[type(answer)](answer) if type(answer) in _LEASES else plain(answer)
 
 
@@ -257,8 +276,8 @@ _ESCAPES: Final = str.maketrans(
 
 
 def encoded(value: Any) -> str:
-    """Return JSON as Go writes it, with a newline."""
-    import json  # here, because the other formats do not need it
+    """Encodes a value as Go's JSON encoder does, with a trailing newline."""
+    import json  # only this format needs it
 
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=_base64)
     return text.translate(_ESCAPES) + "\n"

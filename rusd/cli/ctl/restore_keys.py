@@ -1,4 +1,4 @@
-"""`restore`: puts the keys of a prefix back as they were."""
+"""The `restore` command, which reverts the keys under a prefix to a past point."""
 
 from collections.abc import Iterator, Sequence
 from typing import Final, NamedTuple
@@ -17,15 +17,19 @@ from rusd.pb import insight_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 
 _OPERATIONS: Final = 128
-"""Operations in a transaction: the default of --max-txn-ops."""
+"""The server's default for --max-txn-ops."""
 _BYTES: Final = 1 << 20
-"""Bytes of values in a transaction, about: --max-request-bytes is 1.5 MiB by default."""
+"""The approximate size limit of a transaction. The server's --max-request-bytes is 1.5 MiB by
+default.
+"""
 _MOST: Final = 100_000
 _SHOWN: Final = 50
 
 
 class Step(NamedTuple):
-    """One key: what it must still be, and what it becomes."""
+    """The write that restores one key, the comparison that guards it against concurrent changes,
+    and its size in bytes.
+    """
 
     guard: rpc.Compare
     operation: rpc.RequestOp
@@ -35,10 +39,10 @@ class Step(NamedTuple):
 @command(
     "restore",
     "[options] [prefix]",
-    flag("at", TEXT, "", f"When the keys were as they shall be: {MOMENT}."),
-    switch("deleted", "Only the keys that are gone: what has changed since stays."),
-    flag("max-txn-ops", UINT, _OPERATIONS, "The most writes in a transaction."),
-    switch("yes", "Do not ask."),
+    flag("at", TEXT, "", f"The point to restore: {MOMENT}."),
+    switch("deleted", "Restore only deleted keys, and keep later changes to the others."),
+    flag("max-txn-ops", UINT, _OPERATIONS, "Maximum number of writes in a transaction."),
+    switch("yes", "Do not prompt for confirmation."),
 )
 def restore(
     session: Session,
@@ -48,10 +52,10 @@ def restore(
     max_txn_ops: int,
     yes: bool,
 ) -> None:
-    """Put the keys of a prefix back as they were.
+    """Restore the keys under a prefix to their values at a past point.
 
-    The command shows the keys first, and asks. A key that changes meanwhile is left alone. Up to
-    --max-txn-ops keys are written in one transaction.
+    It lists the keys, and prompts for confirmation. It stops instead of overwriting a key that
+    changes in the meantime. Each transaction writes up to --max-txn-ops keys.
     """
     if not at:
         raise bad_arguments(f"restore command needs --at: {MOMENT}")
@@ -79,7 +83,7 @@ def restore(
     if len(found) > _SHOWN:
         click.echo(f"... and {len(found) - _SHOWN} more: see `diff --from {revision}`")
     if lost:
-        click.echo(f"the leases of {_keys(lost)} have ended: they are restored without")
+        click.echo(f"the leases of {_keys(lost)} no longer exist: restoring without a lease")
     together = "one transaction" if len(groups) == 1 else f"{len(groups)} transactions"
     if not yes:
         text = f"Restore {_keys(len(found))} as of revision {revision}, in {together}?"
@@ -113,13 +117,13 @@ def _differs(each: pb.Change) -> bool:
 
 
 def _step(each: pb.Change) -> Step:
-    """Return the change from `before`, the present, to `after`."""
+    """Returns the guarded write that changes a key from `before`, its current state, to `after`."""
     key = key_of(each)
     guard = rpc.Compare(
         key=key,
         target=rpc.Compare.MOD,
         result=rpc.Compare.EQUAL,
-        mod_revision=each.before.mod_revision,  # 0 for a key that is not there
+        mod_revision=each.before.mod_revision,  # 0 if the key does not exist
     )
     if not each.HasField("after"):
         delete = rpc.DeleteRangeRequest(key=key)
@@ -129,6 +133,9 @@ def _step(each: pb.Change) -> Step:
 
 
 def _grouped(steps: Sequence[Step], most: int) -> Iterator[list[Step]]:
+    """Splits the writes into transactions of at most `max_ops` operations and about
+    `_MAX_TXN_BYTES`.
+    """
     group: list[Step] = []
     size = 0
     for each in steps:

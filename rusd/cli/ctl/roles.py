@@ -1,4 +1,4 @@
-"""`role`: add, delete, get, list, grant-permission, revoke-permission."""
+"""The `role` commands: add, delete, get, list, grant-permission and revoke-permission."""
 
 from typing import Final
 
@@ -13,8 +13,8 @@ from rusd.pb.ranges import prefix_end
 
 _OPEN: Final = b"\0"
 _RANGE_FLAGS: Final = (
-    switch("from-key", "All keys from this one on."),
-    switch("prefix", "All keys that begin so."),
+    switch("from-key", "Select all keys greater than or equal to the given key."),
+    switch("prefix", "Select all keys with the given prefix."),
 )
 
 
@@ -25,7 +25,7 @@ def _named(args: tuple[str, ...], subcommand: str) -> str:
 
 
 def described(name: str, role: rpc.AuthRoleGetResponse) -> bytes:
-    """Return a role's permissions, in the format `simple`."""
+    """Formats a role's permissions for the `simple` output format."""
     permits = auth.Permission
     lines = [f"Role {name}".encode(), b"KV Read:"]
     lines += [
@@ -70,7 +70,7 @@ def delete(session: Session, args: tuple[str, ...]) -> None:
 
 @command("get", "<role name>")
 def get(session: Session, args: tuple[str, ...]) -> None:
-    """Show what a role permits."""
+    """Show the permissions of a role."""
     name = _named(args, "get")
     answer = session.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=name))
     session.printer.show(answer, lambda: described(name, answer))
@@ -86,7 +86,9 @@ def list_roles(session: Session, args: tuple[str, ...]) -> None:
 
 
 def _key_range(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
-    """Return key and end of the range that words and flags name; raise Exit if they conflict."""
+    """Returns the key and `range_end` that the arguments and flags select. Raises `CommandError` if
+    they conflict.
+    """
     if prefix and from_key:
         raise bad_arguments("--from-key and --prefix flags are mutually exclusive")
     key = args[0]
@@ -100,7 +102,7 @@ def _key_range(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, 
 
 @command("grant-permission", "[options] <role> <permission> <key> [endkey]", *_RANGE_FLAGS)
 def grant_permission(session: Session, args: tuple[str, ...], from_key: bool, prefix: bool) -> None:
-    """Permit a role to read, write or readwrite a key, or the keys of a range."""
+    """Grant a role read, write or readwrite permission on a key or a range."""
     if len(args) < 3:
         raise bad_arguments(
             "role grant command requires role name, permission type, and key [endkey]"
@@ -119,7 +121,7 @@ def grant_permission(session: Session, args: tuple[str, ...], from_key: bool, pr
 def revoke_permission(
     session: Session, args: tuple[str, ...], from_key: bool, prefix: bool
 ) -> None:
-    """Take a permission from a role."""
+    """Revoke a permission from a role."""
     if len(args) < 2:
         raise bad_arguments(
             "role revoke-permission command requires role name and key [endkey] as its argument"

@@ -1,4 +1,6 @@
-"""The session of a command: settings, a printer, and a client that connects at its first use."""
+"""The state of one command: its global flags, its printer, and a client that connects on
+first use.
+"""
 
 import sys
 from functools import cached_property
@@ -19,6 +21,8 @@ T = TypeVar("T")
 
 
 class Session:
+    """Gives a command its global flags, printer and client, and closes the client on exit."""
+
     def __init__(self, settings: Settings) -> None:
         self._given = settings
         self._client: Client | None = None
@@ -27,7 +31,7 @@ class Session:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> None:
-        """Close the client; turn a Failure into an Exit with its text."""
+        """Closes the client, and converts a `CtlRequestError` into a `CommandError`."""
         if self._client is not None:
             self._client.close()
         if isinstance(error, Failure):
@@ -35,7 +39,9 @@ class Session:
 
     @cached_property
     def settings(self) -> Settings:
-        """The settings, with endpoints from DNS if --discovery-srv is set; raises Exit."""
+        """The global flags, with endpoints from DNS if --discovery-srv is set. Raises
+        `CommandError`.
+        """
         if not self._given.discovery_srv:
             return self._given
         from rusd.cli.ctl.discovery import discovered
@@ -44,29 +50,31 @@ class Session:
 
     @cached_property
     def printer(self) -> Printer:
+        """The printer for --write-out. Raises `CommandError` for an unknown format."""
         return printer(self._given.write_out, self._given.hex)
 
     @property
     def client(self) -> "Client":
-        """The client, logged in; raises Exit if that fails."""
+        """The authenticated client, created on first use. Raises `CommandError`."""
         if self._client is None:
-            _ = self.printer  # an unknown format must end the command before its first call
+            _ = self.printer  # an unknown format must fail before the first request
             if self.settings.debug:
                 _show(self.settings)
             self._client = connected(self.settings)
         return self._client
 
     def call(self, method: Method[Request, Response], request: Request) -> Response:
+        """Sends a unary request with the command's timeout. Raises `CtlRequestError`."""
         return self.client.call(method, request)
 
     def tell(self, method: Method[Request, Response], request: Request, done: str) -> None:
-        """Make a call, and print its answer: in the format `simple`, as `done`."""
+        """Sends a request and prints the response. The `simple` format prints `message` instead."""
         answer = self.call(method, request)
         self.printer.show(answer, lambda: done)
 
 
 def credentials(settings: Settings) -> tuple[str, str]:
-    """Return user and password; ask for the password if the settings lack it."""
+    """Returns the user name and password, prompting for the password if the flags lack it."""
     user, password = settings.user, settings.password
     if user and not password:
         user, colon, password = user.partition(":")
@@ -76,8 +84,8 @@ def credentials(settings: Settings) -> tuple[str, str]:
 
 
 def connected(settings: Settings) -> "Client":
-    """Return a client, logged in if the settings name a user; raise Exit if that fails."""
-    from rusd.cli.ctl.adapter import Client  # here, because `rusd healthcheck` needs no grpcio
+    """Returns a new client, authenticated if the flags name a user. Raises `CommandError`."""
+    from rusd.cli.ctl.adapter import Client  # `rusd healthcheck` must not load grpcio
 
     user, password = credentials(settings)
     try:
@@ -95,7 +103,7 @@ def connected(settings: Settings) -> "Client":
 
 
 def ask_password(prompt: str) -> str:
-    """Read a password from stdin; a terminal does not show it."""
+    """Prompts for a password on stdin, without echo on a terminal."""
     if sys.stdin.isatty():
         answer: str = click.prompt(
             prompt, prompt_suffix="", hide_input=True, default="", show_default=False
@@ -110,7 +118,7 @@ def _lower(error: OSError) -> str:
 
 
 def _show(settings: Settings) -> None:
-    """Print the settings as ETCDCTL_* variables, without the values of secrets."""
+    """Prints the global flags as ETCDCTL_* variables, with secrets masked."""
     for name in sorted(each.name for each in GLOBAL_FLAGS):
         value = getattr(settings, name)
         if name in ("password", "auth_jwt_token"):

@@ -1,4 +1,4 @@
-"""`snapshot`: saves, checks and restores backups, with the flags of etcdctl and etcdutl."""
+"""The `snapshot` commands, with the flags of etcdctl and etcdutl."""
 
 import json
 import sys
@@ -29,24 +29,37 @@ _COMPRESSED: Final = {
     b"\x28\xb5\x2f\xfd": "unzstd",
     b"\xfd7zXZ\x00": "unxz",
 }
-"""How compressed files begin, and what unpacks them. A backup begins with eight zero bytes."""
+"""Maps the magic number of each compressed format to its decompressor. A snapshot starts with eight
+zero bytes.
+"""
 OF_NEW_MEMBER: Final = (
-    flag("data-dir", TEXT, "", "Directory to make; NAME.etcd by default."),
-    flag("wal-dir", TEXT, "", "Directory of the log, if not in --data-dir."),
+    flag("data-dir", TEXT, "", "Data directory to create; NAME.etcd by default."),
+    flag("wal-dir", TEXT, "", "Directory of the WAL, if not in --data-dir."),
     flag("name", TEXT, "default", "Name of this member."),
-    flag("initial-cluster", TEXT, "default=http://localhost:2380", "All members of the cluster."),
+    flag(
+        "initial-cluster",
+        TEXT,
+        "default=http://localhost:2380",
+        "Names and peer URLs of all members.",
+    ),
     flag("initial-cluster-token", TEXT, "etcd-cluster", "Token of the new cluster."),
     flag("initial-advertise-peer-urls", TEXT, "http://localhost:2380", "This member's peer URLs."),
 )
-"""They name a member of a new cluster, for `founding`."""
+"""The flags that describe a member of the restored cluster, for `new_member_identity`."""
 _DATA_LOST_STATUS: Final = 7
 """Exit status of a salvage that lost data. etcdctl does not use it."""
-_SKIP: Final = switch("skip-hash-check", "For a copy of a data directory's file.")
+_SKIP: Final = switch(
+    "skip-hash-check",
+    "Skip the checksum, which a database file copied from a data directory lacks.",
+)
 
 
 @command("save", "<filename>")
 def save(session: Session, args: tuple[str, ...]) -> None:
-    """Save a backup of a running member, which takes as long as it takes; - is stdout."""
+    """Save a snapshot of a running member to a file, or to standard output for -.
+
+    There is no timeout unless --command-timeout is given.
+    """
     from rusd.backup.download import download, is_stream
     from rusd.backup.reader import DigestError
 
@@ -71,20 +84,20 @@ def save(session: Session, args: tuple[str, ...]) -> None:
 
 @command("status", "<filename>")
 def status(session: Session, args: tuple[str, ...]) -> None:
-    """Show hash, revision, number of keys and size of a backup."""
+    """Show the hash, revision, key count and size of a snapshot."""
     with _opened(args, "status") as backup:
         _show(session, backup)
 
 
 @command("verify", "<filename>", _SKIP)
 def verify(session: Session, args: tuple[str, ...], skip_hash_check: bool) -> None:
-    """Check every page, checksum and record of a backup."""
+    """Verify the checksum and every page and record of a snapshot."""
     with _opened(args, "verify") as backup:
         if not skip_hash_check:
             _with_progress("Checking the checksum", backup, backup.check_digest)
         _with_progress("Checking pages and records", backup, backup.verify)
         _show(session, backup)
-    click.echo(f"{args[0]} is whole", err=True)
+    click.echo(f"{args[0]} is intact", err=True)
 
 
 @command(
@@ -96,9 +109,12 @@ def verify(session: Session, args: tuple[str, ...], skip_hash_check: bool) -> No
         ("--bump-revision", "--revision-bump"),
         UINT,
         0,
-        "How much to raise the latest revision.",
+        "Amount to add to the restored revision.",
     ),
-    switch("mark-compacted", "All up to the new revision is compacted; with --bump-revision."),
+    switch(
+        "mark-compacted",
+        "Mark all revisions up to the new one as compacted; requires --bump-revision.",
+    ),
 )
 def restore(
     session: Session,  # noqa: ARG001
@@ -109,9 +125,9 @@ def restore(
     mark_compacted: bool,
     **of_member: str,
 ) -> None:
-    """Make the data directory of a member of a new cluster from a backup.
+    """Restore a snapshot into the data directory of a member of a new cluster.
 
-    Run it for every member, with the same file; then start rusd with the same names and URLs.
+    Run it for every member with the same file, then start them with the same names and URLs.
     """
     from rusd.backup.restore import Bump, RestoreError
     from rusd.backup.restore import restore as make
@@ -177,7 +193,9 @@ def salvage(
 
 
 def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]":
-    """Return the data directory and the identity that such flags name; raise Exit."""
+    """Returns the data directory and the identity of the member that the restore flags describe.
+    Raises `CommandError`.
+    """
     from rusd.config import ConfigError, load
     from rusd.config.validate import check_bootstrap
     from rusd.node.identity import founder
@@ -193,7 +211,9 @@ def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]
 
 @contextmanager
 def _opened(args: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
-    """Open the backup that the line names; an error in it ends the command."""
+    """Opens the snapshot that is the command's only argument. Any error in it raises
+    `CommandError`.
+    """
     from rusd.backup.bbolt import BboltError
     from rusd.backup.reader import Backup, DigestError
     from rusd.backup.schema import SchemaError
@@ -205,27 +225,27 @@ def _opened(args: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
         with Backup(path) as backup:
             yield backup
     except DigestError as error:
-        raise Exit(f"{path}: {error} (--skip-hash-check takes it as it is)") from None
+        raise Exit(f"{path}: {error} (pass --skip-hash-check to use it anyway)") from None
     except (BboltError, SchemaError) as error:
         with path.open("rb") as file:
             start = file.read(max(map(len, _COMPRESSED)))
         for begin, program in _COMPRESSED.items():
             if start.startswith(begin):
-                raise Exit(f"{path} is compressed: unpack it first, with {program}") from None
-        raise Exit(f"{path} is damaged: {error}") from None
+                raise Exit(f"{path} is compressed: decompress it first with {program}") from None
+        raise Exit(f"{path} is corrupt: {error}") from None
     except OSError as error:
         raise Exit(str(error)) from None
 
 
 @contextmanager
 def progress(label: str, size: int) -> "Iterator[Advance]":
-    """A progress bar on stderr, if stderr is a terminal."""
+    """Shows a progress bar if stderr is a terminal, and yields the function that advances it."""
     if not sys.stderr.isatty():
         yield lambda _: None
         return
     with progressbar(length=size, label=label, file=sys.stderr) as bar:
         yield bar.update
-        bar.update(size - bar.pos)  # sizes are estimates: what is done ends at 100 %
+        bar.update(size - bar.pos)  # sizes are estimates, so complete the bar
 
 
 def _with_progress(label: str, backup: "Backup", work: "Callable[[Advance], None]") -> None:
@@ -234,7 +254,7 @@ def _with_progress(label: str, backup: "Backup", work: "Callable[[Advance], None
 
 
 def _show(session: Session, backup: "Backup") -> None:
-    """Print the status of a backup as etcdutl does."""
+    """Prints the status of a snapshot as etcdutl does."""
     form = session.printer.name
     if form == "protobuf":
         raise unsupported(form)
@@ -262,5 +282,5 @@ def _shown(status: "Status", form: str) -> str:
 
 
 snapshot = group(
-    "snapshot", "Save, check and restore backups.", save, status, verify, restore, salvage
+    "snapshot", "Save, verify and restore snapshots.", save, status, verify, restore, salvage
 )

@@ -1,4 +1,4 @@
-"""Points in the history, as the command line names them: revisions, times, or how long ago."""
+"""Parses points in history from the command line: a revision, a time, or an age."""
 
 from datetime import datetime, timedelta
 from typing import Final
@@ -12,7 +12,9 @@ _YESTERDAY: Final = "yesterday"
 
 
 def moment(text: str, now: datetime | None = None) -> pb.Moment:
-    """Return the moment that a flag names; raise Exit if it names none, or one after `now`."""
+    """Parses a revision, a time or an age. Raises `CommandError` if it is invalid or later than
+    `now`.
+    """
     if text.isdecimal():
         return pb.Moment(revision=int(text))
     now = now or datetime.now().astimezone()
@@ -26,7 +28,7 @@ def moment(text: str, now: datetime | None = None) -> pb.Moment:
 
 
 def _time(text: str, now: datetime) -> datetime:
-    """Return the time that `text` names. Without a year or a date, it is the last such time."""
+    """Parses a time. If its year or date is omitted, returns the most recent matching time."""
     if text.startswith(_YESTERDAY):
         time = text.removeprefix(_YESTERDAY).strip() or f"{now:%H:%M:%S}"
         text = f"{now - timedelta(days=1):%Y-%m-%d}T{time}"
@@ -34,7 +36,7 @@ def _time(text: str, now: datetime) -> datetime:
     if found is not None:
         return found
     last_days = (f"{now + timedelta(days=each):%Y-%m-%d}T" for each in (1, 0, -1))
-    # Tomorrow, because the text may name a time zone where it has begun.
+    # Includes tomorrow, which may have begun in the time zone that the text names.
     for missing in (f"{now.year}-", f"{now.year - 1}-", *last_days):
         found = _read(missing + text)
         if found is not None and found <= now:
@@ -43,7 +45,7 @@ def _time(text: str, now: datetime) -> datetime:
 
 
 def _read(text: str) -> datetime | None:
-    """Return a time in ISO 8601, in this machine's time zone unless it names another."""
+    """Parses an ISO 8601 time, by default in the local time zone. Returns None if it is invalid."""
     try:
         return datetime.fromisoformat(text).astimezone()
     except ValueError:
@@ -51,7 +53,7 @@ def _read(text: str) -> datetime | None:
 
 
 def shown(seconds: int) -> str:
-    """Return a time in the machine's time zone."""
+    """Formats a Unix time in the local time zone. 0 means unknown."""
     if not seconds:
         return "at an unknown time"
     return f"{datetime.fromtimestamp(seconds):%Y-%m-%d %H:%M:%S}"

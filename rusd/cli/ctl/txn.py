@@ -1,4 +1,4 @@
-"""`txn`: reads comparisons, and the requests for success and failure, one on each line."""
+"""The `txn` command, which reads comparisons and requests from stdin, one per line."""
 
 import os
 import re
@@ -45,6 +45,9 @@ _REQUESTS: Final[dict[str, tuple[str, CtlCommand, Callable[..., Any]]]] = {
     "put": ("request_put", kv.put, kv.put_request),
     "del": ("request_delete_range", kv.delete, kv.delete_request),
 }
+"""For each request keyword: its RequestOp field, the command that parses it, and its request
+builder.
+"""
 
 
 def _invalid(text: str) -> Exit:
@@ -52,7 +55,9 @@ def _invalid(text: str) -> Exit:
 
 
 def split(line: str) -> list[str]:
-    """Split a line into words. Quoted words may have spaces; double quotes allow escapes."""
+    """Splits a line into words. Quoted words may contain spaces, and double quotes allow
+    escapes.
+    """
     args = []
     for each in _WORD.findall(line):
         word = each
@@ -66,7 +71,7 @@ def split(line: str) -> list[str]:
 
 
 def compare(line: str) -> rpc.Compare:
-    """Parse a comparison, such as mod("key") > "0"; raise Exit if it is invalid."""
+    """Parses a comparison such as `mod("key") > "0"`. Raises `CommandError`."""
     found = _COMPARE.fullmatch(line.strip())
     if found is None:
         named, bracket, _ = line.strip().partition("(")
@@ -98,7 +103,7 @@ def compare(line: str) -> rpc.Compare:
 
 
 def request(line: str) -> rpc.RequestOp:
-    """Parse a get, put or del line; raise Exit if it is invalid."""
+    """Parses a get, put or del line. Raises `CommandError`."""
     args = split(line)
     if len(args) < 2:
         raise _invalid(f"invalid txn compare request: {line}")
@@ -114,7 +119,7 @@ def request(line: str) -> rpc.RequestOp:
 
 
 def _lines(interactive: bool, prompt: str) -> Iterator[str]:
-    """Read lines up to an empty one; raise Exit if the input ends before."""
+    """Yields the lines of stdin up to an empty one. Raises `CommandError` at the end of input."""
     if interactive:
         click.echo(prompt)
     for line in iter(sys.stdin.readline, ""):
@@ -125,7 +130,7 @@ def _lines(interactive: bool, prompt: str) -> Iterator[str]:
 
 
 def done(printer: Printer, answer: rpc.TxnResponse) -> bytes:
-    """Return the text of an answer, for the format `simple`."""
+    """Formats a TxnResponse for the `simple` output format."""
     parts = [b"SUCCESS\n" if answer.succeeded else b"FAILURE\n"]
     for each in answer.responses:
         parts.append(b"\n")
@@ -139,12 +144,14 @@ def done(printer: Printer, answer: rpc.TxnResponse) -> bytes:
     return b"".join(parts)
 
 
-@command("txn", "[options]", switch("interactive", "Say what is to be typed.", short="i"))
+@command(
+    "txn", "[options]", switch("interactive", "Prompt for each part of the transaction.", short="i")
+)
 def txn(session: Session, args: tuple[str, ...], interactive: bool) -> None:
-    """Compare keys, and run one of two lists of requests in one revision.
+    """Run a transaction that is read from standard input.
 
-    Reads comparisons, as `mod("key") > "0"`, then get, put and del lines for when all of them hold,
-    then those for when they do not; an empty line after each part.
+    The input has three parts, each ending with an empty line: comparisons such as `mod("key") >
+    "0"`, the get, put and del requests to run if all comparisons hold, and those to run otherwise.
     """
     if args:
         raise bad_arguments("txn command does not accept argument")

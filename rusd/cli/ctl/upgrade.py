@@ -1,4 +1,4 @@
-"""`rusd upgrade`: what an upgrade of the members needs next, and its end."""
+"""`rusd upgrade`: shows the remaining steps of a rolling upgrade, and finalizes it."""
 
 import re
 from typing import Final
@@ -18,12 +18,12 @@ _FINALIZE: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.Fina
 
 
 def _show(answer: pb.MembersResponse, release: str) -> str:
-    """The members with their versions, and the steps that are left."""
+    """Formats the members with their versions, and the remaining steps to `release`."""
     table = Table(("Name", "Role", "Version"))
     for each in answer.members:
         leads = each.status.leader == each.member.ID
         role = "leader" if leads else "learner" if each.member.isLearner else "follower"
-        role = role if each.HasField("status") else "no answer"
+        role = role if each.HasField("status") else "unreachable"
         table.rows.append((each.member.name, role, each.rusd_version))
     left = list(steps(answer.members, answer.level or 1, release))
     lines = [f"{number}. {step}" for number, step in enumerate(left, 1)]
@@ -33,7 +33,7 @@ def _show(answer: pb.MembersResponse, release: str) -> str:
 
 @command("status", "")
 def status(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """See whether the members run one release, and what is left until the upgrade is finalized."""
+    """Show each member's version, and the steps that remain until the upgrade is finalized."""
     answer = session.call(MEMBERS, pb.MembersRequest())
     versions = [each.rusd_version for each in answer.members if each.rusd_version]
     release = newest(versions or [RELEASES[1]])
@@ -42,9 +42,9 @@ def status(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
 
 @command("plan", "[VERSION]")
 def plan(session: Session, args: tuple[str, ...]) -> None:
-    """See the steps of an upgrade to a release: without a VERSION, to that of this program.
+    """Show the steps to upgrade or roll back to VERSION, by default this program's.
 
-    Refuses a version that skips a release, and a rollback after finalization.
+    Rejects a version that skips a release, and a rollback after finalization.
     """
     release = args[0].removeprefix("v") if args else rusd.__version__
     if args and not re.fullmatch(r"(0|[1-9][0-9]{0,8})(\.(0|[1-9][0-9]{0,8})){2}", release):
@@ -59,10 +59,8 @@ def plan(session: Session, args: tuple[str, ...]) -> None:
 
 @command("finalize", "")
 def finalize(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """Finalize the upgrade now. After that, the release before cannot be started any more on the
-    members' data.
-    """
+    """Finalize the upgrade now. Rollback to the previous version is then impossible."""
     session.tell(_FINALIZE, pb.FinalizeRequest(), "The upgrade is finalized.\n")
 
 
-upgrade = group("upgrade", "See and finalize an upgrade of the members.", status, plan, finalize)
+upgrade = group("upgrade", "Plan, monitor and finalize a rolling upgrade.", status, plan, finalize)

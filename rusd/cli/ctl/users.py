@@ -1,4 +1,4 @@
-"""`user`: add, delete, get, list, passwd, grant-role, revoke-role."""
+"""The `user` commands: add, delete, get, list, passwd, grant-role and revoke-role."""
 
 import sys
 from functools import partial
@@ -14,7 +14,9 @@ from rusd.client import methods
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 
-_INTERACTIVE = switch("interactive", "Ask twice; =false takes a line of standard input.", True)
+_INTERACTIVE = switch(
+    "interactive", "Prompt for the password twice. With =false, read it from standard input.", True
+)
 
 
 def _named(args: tuple[str, ...], subcommand: str) -> str:
@@ -38,8 +40,8 @@ def _new_password(user: str, interactive: bool) -> str:
     "add",
     "<user name or user:password> [options]",
     _INTERACTIVE,
-    flag("new-user-password", TEXT, "", "The password."),
-    switch("no-password", "Without one: known by a certificate alone."),
+    flag("new-user-password", TEXT, "", "Password of the new user."),
+    switch("no-password", "Create a user who can authenticate only with a certificate."),
 )
 def add(
     session: Session,
@@ -73,7 +75,9 @@ def delete(session: Session, args: tuple[str, ...]) -> None:
     session.tell(methods.USER_DELETE, request, f"User {name} deleted\n")
 
 
-@command("get", "<user name> [options]", switch("detail", "Also what each role permits."))
+@command(
+    "get", "<user name> [options]", switch("detail", "Also show the permissions of each role.")
+)
 def get(session: Session, args: tuple[str, ...], detail: bool) -> None:
     """Show the roles of a user."""
     name = _named(args, "get")
@@ -110,7 +114,7 @@ def passwd(session: Session, args: tuple[str, ...], interactive: bool) -> None:
 
 @command("grant-role", "<user name> <role name>")
 def grant_role(session: Session, args: tuple[str, ...]) -> None:
-    """Give a role to a user."""
+    """Grant a role to a user."""
     if len(args) != 2:
         raise bad_arguments("user grant command requires user name and role name as its argument")
     name, role = args
@@ -120,7 +124,7 @@ def grant_role(session: Session, args: tuple[str, ...]) -> None:
 
 @command("revoke-role", "<user name> <role name>")
 def revoke_role(session: Session, args: tuple[str, ...]) -> None:
-    """Take a role from a user."""
+    """Revoke a role from a user."""
     if len(args) != 2:
         raise bad_arguments("user revoke-role requires user name and role name as its argument")
     name, role = args

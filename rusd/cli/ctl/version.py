@@ -1,4 +1,4 @@
-"""`version`."""
+"""The `version` command."""
 
 import click
 
@@ -9,6 +9,6 @@ from rusd.cli.ctl.session import Session
 
 @command("version", "")
 def version(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-    """Print the version, and that of the API."""
+    """Print the versions of rusd ctl and of the etcd API."""
     click.echo(f"rusd ctl version: {rusd.__version__}")
     click.echo(f"API version: {'.'.join(rusd.ETCD_VERSION.split('.')[:2])}")

@@ -1,4 +1,4 @@
-"""`watch`: prints events as they arrive, or runs a command for each."""
+"""The `watch` command, which prints events as they arrive, or runs a program for each."""
 
 import os
 import subprocess
@@ -28,8 +28,9 @@ _BAD_NUMBER: Final = "bad number of arguments"
 
 
 class Watcher:
-    """A watch of `rusd.client` that yields etcd's messages. It has a stream of its own, so that it
-    prints only the progress that was requested for it.
+    """A watch that yields raw WatchResponse messages.
+
+    It has its own stream, so it receives only the progress notifications that it requested.
     """
 
     def __init__(self, client: Client, create: rpc.WatchCreateRequest) -> None:
@@ -39,7 +40,9 @@ class Watcher:
         self._subscription: Subscription | None = None
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
-        """Iterate over the responses; one that cancels the watch is the last. Raises Failure."""
+        """Yields the responses. One that cancels the watch is the last. Raises
+        `CtlRequestError`.
+        """
         with self._client.translating():
             subscription = self._subscription = run(self._stream.subscribe(self._create))
             try:
@@ -53,7 +56,7 @@ class Watcher:
                 self._stream.unsubscribe(subscription)
 
     def ask_progress(self) -> None:
-        """Ask for a progress notification; it comes as one of the answers."""
+        """Requests a progress notification, which arrives among the responses."""
         if self._subscription is not None:
             self._stream.request_progress(self._subscription)
 
@@ -61,6 +64,7 @@ class Watcher:
 def create_request(
     args: Sequence[str], *, prefix: bool, prev_kv: bool, progress_notify: bool, rev: int
 ) -> rpc.WatchCreateRequest:
+    """Builds the request for the arguments and flags of `watch`. Raises `CommandError`."""
     if not 1 <= len(args) <= 2:
         raise bad_arguments(_BAD_NUMBER)
     if prefix and len(args) > 1:
@@ -79,19 +83,18 @@ def create_request(
 @command(
     "watch",
     "[options] [key or prefix] [range_end] [--] [exec-command arg1 arg2 ...]",
-    switch("interactive", "Read watch and progress lines.", short="i"),
-    switch("prefix", "All keys that begin so."),
-    switch("prev-kv", "Print each key also as it was."),
-    switch("progress-notify", "Tell now and then how far the watch is."),
-    flag("rev", INT, 0, "The revision to begin at."),
+    switch("interactive", "Read `watch` and `progress` commands from standard input.", short="i"),
+    switch("prefix", "Watch all keys with the given prefix."),
+    switch("prev-kv", "Also print the previous value of each key."),
+    switch("progress-notify", "Request periodic progress notifications."),
+    flag("rev", INT, 0, "Revision to start watching from."),
     keep_separator=True,
 )
 def watch(session: Session, args: tuple[str, ...], interactive: bool, **given: Any) -> None:
-    """Print each change of a key or range, or run a command for it.
+    """Watch a key or a range, and print each event or run a program for it.
 
-    The command finds ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and
-    ETCD_WATCH_VALUE in its environment. ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END may stand for
-    the arguments.
+    The program gets ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE
+    in its environment. ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END can replace the arguments.
     """
     if interactive:
         _converse(session)
@@ -100,7 +103,7 @@ def watch(session: Session, args: tuple[str, ...], interactive: bool, **given: A
 
 
 def _parted(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
-    """Split the words into the keys to watch and the command to run."""
+    """Splits the arguments at `--` into the keys to watch and the program to run."""
     named, execute = list(args), []
     if "--" in args:
         place = named.index("--")
@@ -117,7 +120,9 @@ def _parted(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
 
 
 def _follow(session: Session, watcher: Watcher, execute: list[str]) -> None:
-    """Print the events, and run the command for each; raise Exit when the server ends the watch."""
+    """Prints the events and runs the program for each. Raises `CommandError` if the server cancels
+    the watch.
+    """
     for answer in watcher:
         if answer.canceled:
             click.echo(f"watch was canceled ({canceled_by(answer)})", err=True)
@@ -130,13 +135,16 @@ def _follow(session: Session, watcher: Watcher, execute: list[str]) -> None:
 
 
 def canceled_by(answer: rpc.WatchResponse) -> str:
-    """Return why the server has cancelled a watch; the answer need not have a reason."""
+    """Returns why the server canceled a watch, with etcdctl's default if the response has no
+    reason.
+    """
     if answer.compact_revision:
         return "etcdserver: mvcc: required revision has been compacted"
     return answer.cancel_reason or "etcdserver: mvcc: required revision is a future revision"
 
 
 def _execute(args: list[str], revision: int, event: kv.Event) -> None:
+    """Runs the program for one event. Raises `CommandError` if it fails."""
     variables = {
         "ETCD_WATCH_REVISION": str(revision),
         "ETCD_WATCH_EVENT_TYPE": quote(kv.Event.EventType.Name(event.type)),
@@ -156,7 +164,9 @@ def _execute(args: list[str], revision: int, event: kv.Event) -> None:
 
 
 def _converse(session: Session) -> None:
-    """Run `watch` and `progress` lines from stdin; raise Exit at its end, as etcdctl does."""
+    """Runs `watch` and `progress` commands from stdin. Raises `CommandError` at the end of input,
+    as etcdctl does.
+    """
     _ = session.client
     watchers: list[Watcher] = []
 

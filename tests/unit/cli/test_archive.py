@@ -1,4 +1,4 @@
-"""`rusd archive` says what is wrong, and what to do next."""
+"""`rusd archive` reports what is wrong and what to do next."""
 
 import tarfile
 from pathlib import Path

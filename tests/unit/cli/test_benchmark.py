@@ -1,4 +1,4 @@
-"""`check datascale` asks a member's metrics as the client asks the member."""
+"""`check datascale` reads a member's metrics with the client's TLS flags."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -21,7 +21,7 @@ def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
 
 @pytest.fixture(scope="module")
 def target(certificates: Certificates) -> Iterator[str]:
-    """host:port of a member that wants a certificate from its clients."""
+    """The host:port of a fake member that requires client certificates."""
     context = create_default_context(Purpose.CLIENT_AUTH, cafile=certificates["ca.crt"])
     context.load_cert_chain(certificates["server.crt"], certificates["server.key"])
     context.verify_mode = CERT_REQUIRED
@@ -31,7 +31,7 @@ def target(certificates: Certificates) -> Iterator[str]:
 
 
 def resident(endpoint: str, certificates: Certificates, **given: str | bool) -> float:
-    """Ask with the client's certificate, and the files and switches that are given."""
+    """Reads the resident memory, using the client certificate and the given global flags."""
     files = {name: certificates[f"client.{end}"] for name, end in (("cert", "crt"), ("key", "key"))}
     return _resident(Session(Settings.with_defaults(endpoints=(endpoint,), **files, **given)))
 
@@ -40,14 +40,14 @@ def resident(endpoint: str, certificates: Certificates, **given: str | bool) -> 
 def test_a_member_is_known_by_its_authority(
     scheme: str, target: str, certificates: Certificates
 ) -> None:
-    """With the scheme, or with another option that means TLS."""
+    """TLS is implied by the scheme, or by the TLS flags."""
     assert resident(scheme + target, certificates, cacert=certificates["ca.crt"]) == 5e6
 
 
 def test_one_that_is_not_known_tells_nothing(target: str, certificates: Certificates) -> None:
-    """Except to a client that trusts any certificate."""
+    """Unless verification is skipped."""
     for other in ({}, {"cacert": certificates["wrong-ca.crt"]}):
-        with pytest.raises(Exit, match="certificate is refused"):
+        with pytest.raises(Exit, match="certificate was rejected"):
             resident(f"https://{target}", certificates, **other)
     assert resident(f"https://{target}", certificates, insecure_skip_tls_verify=True) == 5e6
 

@@ -1,4 +1,4 @@
-"""Why a member cannot be reached, in words that say what to do."""
+"""The diagnosis of an unreachable endpoint names the cause and the remedy."""
 
 import socket
 from collections.abc import Callable, Iterator
@@ -19,7 +19,7 @@ Start = Callable[..., str]
 
 @pytest.fixture
 def start() -> Iterator[Start]:
-    """Starts gRPC servers that end with the test; each gives its host and port."""
+    """Starts gRPC servers that stop with the test. Each call returns a host:port."""
     with ExitStack() as servers:
         yield lambda *given: servers.enter_context(served(lambda _: iter(()), *given))
 
@@ -37,8 +37,8 @@ def test_without_tls(start: Start) -> None:
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
         settings = Settings.with_defaults(dial_timeout=0.2)
-        assert unreachable(address, False, settings) == "no answer to the greeting"
-        assert unreachable(address, True, settings) == "no answer to the TLS handshake"
+        assert unreachable(address, False, settings) == "no response to the HTTP/2 preface"
+        assert unreachable(address, True, settings) == "no response to the TLS handshake"
 
 
 def test_with_tls(start: Start, tmp_path: Path) -> None:
@@ -50,7 +50,7 @@ def test_with_tls(start: Start, tmp_path: Path) -> None:
     def found(**settings: str) -> str:
         return unreachable(secure, True, Settings.with_defaults(**settings))
 
-    assert "certificate is refused: " in found()
+    assert "certificate was rejected: " in found()
     assert "--cert" in found(cacert=made["ca.crt"])
     assert found(cacert=made["ca.crt"], cert=made["client.crt"], key=made["client.key"]) == ""
     assert f"https://{secure}" in unreachable(secure, False, Settings.with_defaults())

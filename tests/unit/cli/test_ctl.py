@@ -1,4 +1,4 @@
-"""`rusd ctl` without a server: how lines are read, how answers are written."""
+"""`rusd ctl` without a member: argument parsing, output formats, help and completion."""
 
 import json
 import os
@@ -37,7 +37,7 @@ def run(*words: str) -> Result:
 
 
 def test_yaml_shows_what_values_mean(capsys: pytest.CaptureFixture[str]) -> None:
-    """A range is a document for each value; other answers have their keys and values inside."""
+    """A range prints one document per value. Other responses embed their keys and values."""
     pod = b'{"apiVersion": "v1", "kind": "Pod"}'
     values = {b"pod": pod, b"text": b"1", b"word": b"hello", b"bytes": b"\xff\0", b"a\nb": b"[{}]"}
     pairs = [kv.KeyValue(key=key, value=value) for key, value in values.items()]
@@ -60,7 +60,7 @@ def test_yaml_shows_what_values_mean(capsys: pytest.CaptureFixture[str]) -> None
 
 
 def settings_of(monkeypatch: pytest.MonkeyPatch, *words: str) -> Settings:
-    """Return the settings that a line of `version` gives."""
+    """Runs a command line, and returns the global flags that it resolved."""
     seen: list[Settings] = []
     made = Settings.of.__func__  # type: ignore[attr-defined]
 
@@ -76,7 +76,7 @@ def settings_of(monkeypatch: pytest.MonkeyPatch, *words: str) -> Settings:
 
 
 def test_the_environment_has_etcdctls_variables(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A flag and its variable together are an error, as with etcdctl."""
+    """Setting both a flag and its variable is an error, as in etcdctl."""
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "c:3")
     monkeypatch.setenv("ETCDCTL_COMMAND_TIMEOUT", "1m")
     settings = settings_of(monkeypatch, "version")
@@ -88,13 +88,12 @@ def test_the_environment_has_etcdctls_variables(monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_variable_that_nobody_reads_is_named(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may be misspelt."""
+    """It may be a typo."""
     monkeypatch.setenv("ETCDCTL_ENDPIONTS", "c:3")
     assert "unrecognized environment variable ETCDCTL_ENDPIONTS=c:3" in run("version").stderr
 
 
 def test_secrets_are_not_among_what_debug_shows() -> None:
-    """That they are given, is."""
     flags = ("--debug", "--user=u:secret", "--command-timeout=1ms", "--endpoints=127.0.0.1:1")
     shown = run("get", "a", *flags).stderr
     assert "ETCDCTL_USER=u\n" in shown
@@ -114,13 +113,13 @@ def test_a_backup_is_given_to_who_shows_a_token(tmp_path: Path) -> None:
 
 
 def self_signed(name: str) -> grpc.ServerCredentials:
-    """Return credentials whose certificate no authority has signed."""
+    """Returns server credentials signed by a CA that no client trusts."""
     credential = Authority.create("nobody knows").issue(name, (name,))
     return grpc.ssl_server_credentials([(credential.key_pem, credential.certificate_pem)])
 
 
 def test_a_backup_comes_from_whoever_it_is_where_that_is_asked_for(tmp_path: Path) -> None:
-    """The member has a certificate that it made for itself, for another name."""
+    """The server's certificate is untrusted, and issued for another host name."""
     file = tmp_path / "backup.db"
     with served(lambda _: in_blocks(BACKUP, 1000), self_signed("elsewhere.test")) as target:
         words = ["--endpoints", f"https://{target}", f"--auth-jwt-token={TOKEN}"]
@@ -138,7 +137,9 @@ def test_a_backup_comes_from_whoever_it_is_where_that_is_asked_for(tmp_path: Pat
 def test_a_backup_comes_over_tls_where_that_is_asked_for(
     flags: list[str], first: bytes, tmp_path: Path
 ) -> None:
-    """Of TLS the first byte says that it is a handshake (RFC 8446 section 5.1); HTTP/2's is P."""
+    """A TLS handshake starts with byte 0x16 (RFC 8446 section 5.1), and the HTTP/2 preface
+    with P.
+    """
     file = tmp_path / "backup.db"
     with socket.create_server(("127.0.0.1", 0)) as listener, ThreadPoolExecutor(1) as threads:
         listener.settimeout(30)
@@ -158,7 +159,9 @@ def test_a_backup_comes_over_tls_where_that_is_asked_for(
 
 
 def test_a_backup_asks_for_the_password_that_is_not_given(tmp_path: Path) -> None:
-    """No member can check the password: the exit code is etcdctl's for that."""
+    """No member is reachable to check the password, so the exit code is etcdctl's for a bad
+    connection.
+    """
     words = ["--endpoints=127.0.0.1:1", "--user=root", "--command-timeout=200ms"]
     words += ["snapshot", "save", str(tmp_path / "db")]
     result = run_line(ctl, words, input="secret\n")
@@ -167,7 +170,6 @@ def test_a_backup_asks_for_the_password_that_is_not_given(tmp_path: Path) -> Non
 
 
 def test_every_command_has_help() -> None:
-    """And so has each below it."""
 
     def walk(command: click.Command, words: list[str]) -> int:
         shown = run_line(ctl, [*words, "--help"])
@@ -186,7 +188,6 @@ def test_every_command_has_help() -> None:
 
 
 def test_help_is_a_command_too() -> None:
-    """Its output is that of --help; an unknown command gets an error."""
     assert run("help", "endpoint", "status").output == run("endpoint", "status", "--help").output
     assert run("help").output == run("--help").output
     assert run("help", "endpoint", "bogus").exit_code == 1
@@ -200,7 +201,7 @@ def test_options_are_the_flags_of_all_commands() -> None:
 def test_a_backup_is_examined_in_the_form_that_is_asked_for(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """By the global flag, wherever it stands, or its variable."""
+    """The format comes from -w, before or after the command, or from ETCDCTL_WRITE_OUT."""
     path = made(tmp_path / "backup", dict([record(2)]))
     path.write_bytes((data := path.read_bytes()) + sha256(data).digest())
     first, last = run("-w", "json", "snapshot", "status", str(path)), ("-w", "json")
@@ -215,7 +216,6 @@ def test_a_backup_is_examined_in_the_form_that_is_asked_for(
 
 @pytest.mark.parametrize("shell", ["bash", "zsh", "fish", "powershell"])
 def test_a_shell_gets_its_script(shell: str) -> None:
-    """It calls `rusd` to complete."""
     assert "_RUSD_COMPLETE" in run("completion", shell).output
 
 
@@ -252,7 +252,6 @@ def test_a_shells_help_has_the_line_that_loads_its_script(shell: str, known: str
     ],
 )
 def test_what_is_typed_is_completed(typed: str, offered: str) -> None:
-    """Commands, flags, values."""
     words = ["rusd", *typed.split()]
     environment = {
         "_RUSD_COMPLETE": "bash_complete",

@@ -1,4 +1,4 @@
-"""`du`, `top`, `history`, `diff` and `restore` with a real member."""
+"""`du`, `top`, `history`, `diff` and `restore` against a real member."""
 
 import json
 import re
@@ -39,7 +39,7 @@ def ctl_of(member: Member, *words: str) -> Result:
 
 
 def put(client: Client, values: dict[str, str], lease: int = 0) -> int:
-    """Puts keys in transactions; returns the revision of the last one."""
+    """Writes keys in transactions, and returns the revision of the last one."""
     operations = [
         rpc.RequestOp(
             request_put=rpc.PutRequest(key=key.encode(), value=value.encode(), lease=lease)
@@ -54,14 +54,16 @@ def put(client: Client, values: dict[str, str], lease: int = 0) -> int:
 
 
 def stored(client: Client, prefix: str) -> dict[str, tuple[str, int]]:
-    """Values and leases."""
+    """Returns the value and lease of each key under a prefix that ends with a slash."""
     end = prefix[:-1] + "0"
     answer = client.call(RANGE, rpc.RangeRequest(key=prefix.encode(), range_end=end.encode()))
     return {each.key.decode(): (each.value.decode(), each.lease) for each in answer.kvs}
 
 
 def test_a_prefix_is_restored_as_it_was(member: Member, client: Client) -> None:
-    """Deleted, changed and added keys, more than fit into a transaction; and nothing else."""
+    """Covers deleted, changed and added keys, more than fit in one transaction. Other keys are
+    untouched.
+    """
     kept, lost = (client.call(GRANT, rpc.LeaseGrantRequest(TTL=600)).ID for _ in range(2))
     put(client, {f"/r/{number:03}": f"{number}" for number in range(300)})
     put(client, {"/r/kept": "1"}, kept)
@@ -85,7 +87,7 @@ def test_a_prefix_is_restored_as_it_was(member: Member, client: Client) -> None:
 def test_a_deleted_key_is_brought_back_and_what_came_later_stays(
     member: Member, client: Client
 ) -> None:
-    """As `history` says it."""
+    """Uses the command that `history` suggests."""
     put(client, {"/d/a": "1", "/d/b": "1"})
     ctl_of(member, "del", "/d/", "--prefix")
     put(client, {"/d/b": "2", "/d/c": "1"})
@@ -168,8 +170,8 @@ def test_the_past_of_keys_is_shown(member: Member, client: Client) -> None:
     unknown = ctl_of(member, "history", "/h/none")
     assert (unknown.exit_code, unknown.stderr) == (
         1,
-        "Error: no revision of the key /h/none is left\n"
-        "`rusd ctl diff --from 1h /h/none` lists what has changed below it\n",
+        "Error: found no revision of the key /h/none\n"
+        "it never existed, or was deleted and compacted; --since also searches the archive\n",
     )
     ago = ctl_of(member, "diff", "--from=1999-12-31T23:59", "--keys-only", "/h/")
     assert ago.output == "added    /h/b\n", "then there was no key"
@@ -178,14 +180,17 @@ def test_the_past_of_keys_is_shown(member: Member, client: Client) -> None:
     assert known, early.stderr
     assert ctl_of(member, "diff", f"--from={known[1]}", "/h/").exit_code == 0
     ctl_of(member, "compact", str(first + 1))
-    assert "or a backup of that time" in ctl_of(member, "restore", f"--at={first}", "/h/").stderr
+    assert (
+        "restore a snapshot from that time"
+        in ctl_of(member, "restore", f"--at={first}", "/h/").stderr
+    )
 
 
 def test_prefixes_are_shown_by_size_and_by_load(member: Member, client: Client) -> None:
     put(client, {"/u/small/a": "1", "/u/large/a": "1" * 5000, "/u/large/b": "1"})
     put(client, {"/u/large/a": "2"})
     lines = ctl_of(member, "du", "/u/").output.splitlines()
-    assert [line.split()[-1] for line in lines] == ["PREFIX", "/u/large/", "/u/small/", "all"]
+    assert [line.split()[-1] for line in lines] == ["PREFIX", "/u/large/", "/u/small/", "total"]
     assert lines[1].split()[2:6] == ["2", "5.0", "kB", "1"]
     found: list[Result] = []
     words = ("top", "/u/", "--interval=3s", "-w", "json")

@@ -1,4 +1,4 @@
-"""`--discovery-srv` finds members in DNS: a server of a few records answers on loopback."""
+"""`--discovery-srv` finds endpoints through a fake DNS server on loopback."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -19,7 +19,7 @@ PLAIN, SECURE = "_etcd-client._tcp.example.test", "_etcd-client-ssl._tcp.example
 
 
 def found(**given: str | bool) -> tuple[str, ...]:
-    """Return the endpoints of example.test."""
+    """Returns the endpoints discovered for example.test."""
     settings = Settings.with_defaults(discovery_srv="example.test", **given)
     return discovered(settings)
 
@@ -55,7 +55,7 @@ def test_a_service_may_have_a_name(zone: Callable[[Zone], None]) -> None:
 def test_where_there_is_no_member_nobody_is_asked(
     records: Zone, given: dict[str, bool], reason: str, zone: Callable[[Zone], None]
 ) -> None:
-    """Nor the default endpoint, as etcdctl does in the last case."""
+    """There is no fallback to the default endpoint, which etcdctl uses in the last case."""
     zone(records)
     with pytest.raises(Exit, match=reason):
         found(**given)
@@ -66,7 +66,7 @@ def run(*words: str, environment: dict[str, str] | None = None) -> Result:
 
 
 def test_a_command_goes_to_who_was_found(zone: Callable[[Zone], None], tmp_path: Path) -> None:
-    """By flag or by variable, in place of --endpoints; not for a command that asks no member."""
+    """The flag or its variable overrides --endpoints. Commands that need no member do no lookup."""
     with served(lambda _: in_blocks(BACKUP, 1000)) as target:
         zone({PLAIN: [f"0 0 {target.rpartition(':')[2]} localhost."]})
         words = ["snapshot", "save", f"--auth-jwt-token={TOKEN}", "--endpoints=127.0.0.1:1"]

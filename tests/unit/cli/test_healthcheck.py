@@ -1,4 +1,6 @@
-"""`rusd healthcheck`: 0 for a member that says that it is healthy, 1 for everything else."""
+"""`rusd healthcheck` exits with 0 for a member that reports itself healthy, and with 1
+otherwise.
+"""
 
 import threading
 from collections.abc import Iterator
@@ -16,7 +18,7 @@ from tests.unit.cli.test_server import here
 
 
 def check(*arguments: str) -> tuple[int, str]:
-    """The exit code, and the output."""
+    """Runs `rusd healthcheck`, and returns its exit code and output."""
     done = here("healthcheck", *arguments)
     return done.exit_code, done.output
 
@@ -29,7 +31,9 @@ def answering(
     path: str = "/health",
     context: SSLContext | None = None,
 ) -> Iterator[str]:
-    """The URL of a server that answers so, after `silent` is set."""
+    """Runs an HTTP server with a fixed response for `path`, and yields its URL. It does not respond
+    until `release` is set.
+    """
 
     class Handler(BaseHTTPRequestHandler):
         def do_GET(self) -> None:
@@ -83,7 +87,7 @@ def test_any_other_answer_is_unhealthy_and_shown(status: int, body: bytes) -> No
 def test_no_answer_in_time_is_unhealthy() -> None:
     with answering(200, b'{"health":"true"}', threading.Event()) as url:
         late = check("--endpoint", url, "--timeout", "0.2")
-        assert late == (1, f"Error: {url} is unhealthy: no answer to the request\n")
+        assert late == (1, f"Error: {url} is unhealthy: no response to the request\n")
 
 
 def test_no_server_is_unhealthy() -> None:

@@ -1,4 +1,4 @@
-"""`rusd --help` reads as a manual page, and is true."""
+"""`rusd --help` is complete and accurate."""
 
 import re
 
@@ -12,7 +12,7 @@ from tests.unit.cli.test_server import here
 
 @pytest.fixture(scope="module")
 def page() -> str:
-    """The output of --help when it is not a terminal's."""
+    """The output of `rusd --help` without a terminal."""
     return here("--help").stdout
 
 

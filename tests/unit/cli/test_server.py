@@ -1,4 +1,4 @@
-"""The command: help, versions, and starts that are refused as etcd refuses them."""
+"""The `rusd` command: version output, startup, and rejection of invalid flags as in etcd."""
 
 import gc
 import json
@@ -22,7 +22,7 @@ from tests.members import Member, free_ports, rusd_command
 def run(
     command: Sequence[str], args: Sequence[str], folder: Path, **environ: str
 ) -> subprocess.CompletedProcess[str]:
-    """Run to the end in `folder`, without the ETCD_* variables around the tests."""
+    """Runs a command to completion in `directory`, without inherited ETCD_* variables."""
     clean = {name: text for name, text in os.environ.items() if not name.startswith("ETCD_")}
     return subprocess.run(
         [*command, *args],
@@ -36,7 +36,9 @@ def run(
 
 
 def here(*words: str, **environ: str) -> Result:
-    """Run the command in this process; a server that starts would not end."""
+    """Runs `rusd` in this process. The arguments must not start a member, which would never
+    return.
+    """
     try:
         return CliRunner().invoke(serve, words, prog_name="rusd", env=environ)
     finally:
@@ -83,7 +85,7 @@ NOT_AT_START = {
 
 
 def test_a_plain_start_loads_and_shows_others_nothing_that_it_need_not(tmp_path: Path) -> None:
-    """Of a third of a second, most is imports. Of the files, only the log is for other users."""
+    """Imports dominate the startup time. Only the log may be readable by other users."""
     member = Member(rusd_command(), tmp_path, environment={"PYTHONPROFILEIMPORTTIME": "1"})
     try:
         member.start()
@@ -109,7 +111,9 @@ REFUSED = [
     ["--auth-token=foo"],
     ["--config-file=/does/not/exist.yaml"],
 ]
-"""One of each kind: `tests/unit/config` has the others, in etcd's words."""
+"""One invalid command line of each kind. `tests/unit/config` covers the rest, with etcd's
+messages.
+"""
 
 
 @pytest.mark.parametrize("args", REFUSED, ids=" ".join)
@@ -117,7 +121,7 @@ def test_what_etcd_refuses_is_refused_with_one_line(
     args: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch, etcd_command: Sequence[str]
 ) -> None:
     assert run(etcd_command, args, tmp_path).returncode in (1, 2)
-    # A folder of its own: etcd may leave data behind, and rusd would find a member in it.
+    # A separate directory: etcd may leave data behind, which rusd would take for a member's.
     empty = tmp_path / "rusd"
     empty.mkdir()
     monkeypatch.chdir(empty)
@@ -156,7 +160,7 @@ def test_a_mistyped_word_is_answered_with_one_line_that_helps(typed: str, meant:
 def in_a_terminal(
     folder: Path, log_format: str
 ) -> Iterator[tuple[subprocess.Popen[bytes], TextIO]]:
-    """A member, and the lines that it writes to its terminal."""
+    """Starts a member whose stderr is a pseudo-terminal, and yields the process and that output."""
     port, peer = (f"http://127.0.0.1:{each}" for each in free_ports(2))
     urls = ("listen-client-urls", port), ("advertise-client-urls", port)
     peers = ("listen-peer-urls", peer), ("initial-advertise-peer-urls", peer)
@@ -172,7 +176,6 @@ def in_a_terminal(
 
 
 def test_a_person_is_shown_the_first_command_to_type(tmp_path: Path) -> None:
-    """And it works as it is shown."""
     with in_a_terminal(tmp_path, "console") as (_, lines):
         shown = next(line for line in lines if line.startswith("In another terminal: "))
         assert next(lines).startswith("In a browser: http://127.0.0.1:")

@@ -1,4 +1,4 @@
-"""`rusd snapshot`: its output, and the flags that go together."""
+"""`rusd snapshot`: its output, and its validation of flags."""
 
 import gzip
 from collections.abc import Sequence
@@ -15,7 +15,7 @@ from tests.unit.backup.files import made, record
 
 @pytest.fixture
 def backup(tmp_path: Path) -> Path:
-    """A backup with one key, and its checksum."""
+    """A snapshot file with one key and a checksum."""
     path = made(tmp_path / "backup", dict([record(2)]))
     data = path.read_bytes()
     path.write_bytes(data + sha256(data).digest())
@@ -27,7 +27,7 @@ def run(*arguments: str | Path) -> Result:
 
 
 def test_a_whole_backup_passes_and_a_damaged_one_is_named(backup: Path) -> None:
-    """With the page, and without a stack."""
+    """The error names the corrupt page, and has no stack trace."""
     assert run("verify", backup).exit_code == 0
     assert run("status", backup, "-w", "json").exit_code == 0
     data = bytearray(backup.read_bytes())
@@ -40,10 +40,10 @@ def test_a_whole_backup_passes_and_a_damaged_one_is_named(backup: Path) -> None:
     backup.write_bytes(data)
     refused = run("verify", backup, "--skip-hash-check")
     assert refused.exit_code == 1
-    assert f"{backup} is damaged: page 3: its header has the page ID 2" in refused.stderr
+    assert f"{backup} is corrupt: page 3: its header has the page ID 2" in refused.stderr
     backup.write_bytes(gzip.compress(data))
     refused = run("restore", backup)
-    assert refused.stderr == f"Error: {backup} is compressed: unpack it first, with gunzip\n"
+    assert refused.stderr == f"Error: {backup} is compressed: decompress it first with gunzip\n"
 
 
 @pytest.mark.parametrize(
@@ -60,7 +60,7 @@ def test_a_whole_backup_passes_and_a_damaged_one_is_named(backup: Path) -> None:
 def test_a_restore_that_makes_no_sense_is_refused(
     flags: Sequence[str], reason: str, backup: Path
 ) -> None:
-    """As etcdutl does, with nothing left."""
+    """As in etcdutl. No data directory is left behind."""
     data = backup.with_name("data")
     refused = run("restore", backup, "--data-dir", data, *flags)
     assert refused.exit_code in (1, 128)
@@ -69,7 +69,7 @@ def test_a_restore_that_makes_no_sense_is_refused(
 
 
 def test_a_restore_names_what_it_made(backup: Path) -> None:
-    """And is refused a second time."""
+    """A second restore into the same directory is rejected."""
     data = backup.with_name("data")
     done = run("restore", backup, "--data-dir", data)
     assert (done.exit_code, done.stdout) == (0, f"Restored revision 2 of {backup} to {data}\n")

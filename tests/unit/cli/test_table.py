@@ -1,4 +1,4 @@
-"""Tables and sizes look as in etcd's tools."""
+"""Tables and sizes are formatted as in etcdctl."""
 
 import pytest
 

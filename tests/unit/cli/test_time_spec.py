@@ -1,4 +1,4 @@
-"""How the command line names points in the past."""
+"""Parsing of revisions, times and ages on the command line."""
 
 import time
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ def _in_new_york(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     [
         ("2026-06-10T15:00-04:00", "14:32", "2026-06-10T14:32-04:00"),
         ("2026-06-10T00:10-04:00", "14:32", "2026-06-09T14:32-04:00"),
-        ("2026-03-08T12:00-04:00", "14:32", "2026-03-07T14:32-05:00"),  # summer time began between
+        ("2026-03-08T12:00-04:00", "14:32", "2026-03-07T14:32-05:00"),  # DST began in between
         ("2026-06-10T23:30-04:00", "03:10Z", "2026-06-11T03:10+00:00"),
         ("2026-06-10T15:00-04:00", "14:32-05:00", "2026-06-09T14:32-05:00"),
         ("2026-01-02T10:00-05:00", "12-31T18:00", "2025-12-31T18:00-05:00"),
@@ -37,7 +37,7 @@ def _in_new_york(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
     ],
 )
 def test_a_time_is_the_last_one_that_fits(now: str, text: str, meant: str) -> None:
-    """Log lines have the form with Z."""
+    """The form ending in Z is the one in log lines."""
     found = moment(text, datetime.fromisoformat(now))
     assert datetime.fromtimestamp(found.time) == datetime.fromisoformat(meant).astimezone().replace(
         tzinfo=None

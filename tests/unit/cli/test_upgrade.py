@@ -1,4 +1,4 @@
-"""`rusd upgrade plan` refuses a version that the members cannot be moved to one by one."""
+"""`rusd upgrade plan` rejects a version that a rolling upgrade or rollback cannot reach."""
 
 from collections.abc import Iterator
 

@@ -1,4 +1,4 @@
-"""Loads a configuration from flags and variables, or shows why it is refused."""
+"""Helpers that load a configuration from flags and variables."""
 
 import pytest
 
@@ -9,12 +9,14 @@ ADVERTISED = "--advertise-client-urls=http://localhost:2379"
 
 
 def config(*args: str, **environ: str) -> Config:
-    """Load with only these flags and variables."""
+    """Loads a configuration from only these flags and variables."""
     return load(args, environ)
 
 
 def refusal(*args: str, **environ: str) -> tuple[str, int]:
-    """The line with which a new member refuses these flags and variables, and the exit code."""
+    """Returns the one-line error and the exit code with which a new member rejects these flags and
+    variables.
+    """
     with pytest.raises(ConfigError) as caught:
         check_bootstrap(load(args, environ))
     line = str(caught.value)

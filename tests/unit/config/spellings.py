@@ -1,4 +1,4 @@
-"""Lines of a configuration file with which etcd starts, as people and their tools write them."""
+"""Configuration file lines that etcd accepts, as written by users and their tools."""
 
 from typing import Any, Final
 
@@ -27,7 +27,7 @@ SPELLINGS: Final[dict[str, dict[str, Any]]] = {
     "v2-deprecation: not-yet": {},
     "socket-options: {reuse-port: true}": {},
     "discovery-config:": {},
-    # From etcd's sample file, and so in the files of many.
+    # From etcd's sample file, which many users copy.
     "discovery:": {},
     "discovery-srv: ''": {"discovery_srv": ""},
     "discovery-fallback: 'proxy'": {},
@@ -39,11 +39,11 @@ SPELLINGS: Final[dict[str, dict[str, Any]]] = {
     },
     "no-such-key: {a: [1]}": {},
 }
-"""Each line with the fields of the configuration that it sets."""
+"""Maps each line to the `Config` fields that it sets."""
 
 WITHOUT_EFFECT: Final = [
     "peer-transport-security.ca-file",
     "peer-transport-security.peer-client-cert-auth",
     "no-such-key",
 ]
-"""The keys among them that the log names, because no flag belongs to them."""
+"""The keys in `SPELLINGS` that match no flag, and so cause a warning."""

@@ -1,4 +1,4 @@
-"""rusd/feature_gates.py: etcd's way to turn experiments on."""
+"""Parsing and effects of `--feature-gates`."""
 
 import pytest
 
@@ -45,7 +45,7 @@ def test_what_is_none_stops_the_start(text: str, error: str) -> None:
 
 def test_a_gate_that_does_nothing_here_is_said_so() -> None:
     config = load(["--feature-gates=LeaseCheckpoint=true,InitialCorruptCheck=true"], {})
-    assert config.notices == ("the feature gate LeaseCheckpoint has no meaning here",)
+    assert config.notices == ("the feature gate LeaseCheckpoint has no effect in rusd",)
 
 
 def test_members_are_dialed_from_the_first_advertised_address_that_others_can_reach() -> None:

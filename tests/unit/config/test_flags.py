@@ -1,4 +1,4 @@
-"""The table of flags: etcd's defaults, and the effects of flags that are set."""
+"""The server's flags: etcd's defaults, and values derived from other flags."""
 
 import pytest
 

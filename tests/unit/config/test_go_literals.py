@@ -1,4 +1,4 @@
-"""Durations, integers, booleans and quoted text are read and written as Go does."""
+"""Durations, integers, booleans and quoted strings are parsed and formatted as in Go."""
 
 import pytest
 from hypothesis import given

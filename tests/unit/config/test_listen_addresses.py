@@ -1,4 +1,4 @@
-"""rusd/places.py: the sockets that URLs stand for."""
+"""Resolution of listen URLs to socket addresses."""
 
 import socket
 
@@ -9,7 +9,7 @@ from rusd.config.url import parse_urls
 
 
 def has_ipv6() -> bool:
-    """Whether this machine has a loopback address of it."""
+    """Returns whether this machine has an IPv6 loopback address."""
     try:
         with socket.socket(socket.AF_INET6) as probe:
             probe.bind(("::1", 0))
@@ -19,7 +19,7 @@ def has_ipv6() -> bool:
 
 
 def shown(urls: str) -> dict[str, str]:
-    """The schemes by socket."""
+    """Returns the schemes served at each socket address."""
     return {str(place): " ".join(sorted(place.schemes)) for place in places(parse_urls(urls))}
 
 

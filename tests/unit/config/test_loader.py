@@ -1,4 +1,6 @@
-"""Flags, environment and file are read as etcd reads them, or refused with one line."""
+"""Flags, environment variables and the configuration file are parsed as in etcd, or rejected with
+one line.
+"""
 
 from pathlib import Path
 
@@ -14,7 +16,7 @@ from tests.unit.config.spellings import SPELLINGS, WITHOUT_EFFECT
 
 
 def from_file(folder: Path, text: str, *args: str, **environ: str) -> Config:
-    """Load a YAML file with this text."""
+    """Writes `text` to a configuration file, and loads it."""
     path = folder / "rusd.yaml"
     path.write_text(text)
     return load(["--config-file", str(path), *args], environ)
@@ -226,15 +228,15 @@ def test_an_empty_file_is_all_defaults(tmp_path: Path) -> None:
     ("text", "line"),
     [
         ("bad: [", "rusd.yaml is not YAML"),
-        ("just text", "rusd.yaml has no keys"),
+        ("just text", "rusd.yaml is not a mapping"),
         ("heartbeat-interval: abc", 'invalid "abc" for heartbeat-interval: parse error'),
         ("heartbeat-interval: 1.5", 'invalid "1.5" for heartbeat-interval'),
         ("heartbeat-interval: -1", 'invalid "-1" for heartbeat-interval'),
         ("quota-backend-bytes: 1e+99", "for quota-backend-bytes: value out of range"),
         ("pre-vote: maybe", 'invalid "maybe" for pre-vote'),
-        ("name: {a: 1}", "name is no section"),
+        ("name: {a: 1}", "name must not be a mapping"),
         ("listen-client-urls: bad", 'invalid "bad" for listen-client-urls: URL scheme must be'),
-        ("client-transport-security: x", "client-transport-security has no keys"),
+        ("client-transport-security: x", "client-transport-security is not a mapping"),
         ("proxy: readonly", "there is no v2 proxy"),
         ("heartbeat-interval: 300", "--election-timeout[1000ms] should be at least as 5 times"),
     ],
@@ -265,7 +267,8 @@ def test_flags_of_earlier_versions_have_their_present_meaning(tmp_path: Path) ->
         assert made.corrupt_check_time == 3600
         assert made.feature_gates == {"InitialCorruptCheck"}
         assert made.notices[-1] == (
-            "--experimental-initial-corrupt-check is --feature-gates=InitialCorruptCheck=true now"
+            "--experimental-initial-corrupt-check is deprecated: "
+            "use --feature-gates=InitialCorruptCheck=true"
         )
     assert config("--enable-v2=false", "--proxy", "off").notices == (
         "--enable-v2 has no effect: there is no v2 API",

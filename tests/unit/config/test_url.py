@@ -1,4 +1,4 @@
-"""URLs are read, sorted and compared as in etcd, because ids are made from them."""
+"""URLs are parsed, sorted and compared as in etcd, because member IDs are derived from them."""
 
 import pytest
 

@@ -1,4 +1,4 @@
-"""Settings that contradict each other, or that rusd does not support, are refused by name."""
+"""Inconsistent or unsupported flags are rejected with an error that names them."""
 
 import pytest
 
@@ -37,13 +37,13 @@ SEVERAL = (
         ("--auto-compaction-retention=-5h", "--auto-compaction-retention: error parsing Comp"),
         (
             "--auto-compaction-mode=revision --auto-compaction-retention=5h",
-            '--auto-compaction-retention: "5h" is no number of revisions',
+            '--auto-compaction-retention: "5h" is not a revision count',
         ),
         ("--logger=capnslog", '--logger: unknown logger option "capnslog"'),
         ("--log-outputs=default,stderr", '--log-outputs: multi logoutput for "default" is not'),
         ("--log-outputs=", "--log-outputs must name at least one output"),
         ("--log-outputs=a,,b", "--log-outputs must name at least one output"),
-        ("--log-outputs=systemd/journal,a", 'with "systemd/journal" there can be no other'),
+        ("--log-outputs=systemd/journal,a", '"systemd/journal" must be the only output'),
         ("--enable-log-rotation", "--log-outputs requires a single file path"),
         ("--enable-log-rotation --log-outputs=a,b", "--log-outputs requires a single file"),
         (

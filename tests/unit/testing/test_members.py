@@ -1,4 +1,4 @@
-"""`rusd.testing`: members that other programs' tests start, break and leave to it to clear away."""
+"""`rusd.testing`: starting, stopping, resetting and cleaning up members."""
 
 import base64
 import os
@@ -20,7 +20,7 @@ SECONDS = 60.0
 
 
 def text(value: str) -> str:
-    """As JSON has bytes."""
+    """Encodes a string as base64, which is how the JSON gateway represents bytes."""
     return base64.b64encode(value.encode()).decode()
 
 
@@ -36,7 +36,7 @@ def keys(member: Member) -> list[str]:
 
 
 def is_gone(pid: int) -> bool:
-    """Whether no process has that id, or only its parent has yet to hear of its end."""
+    """Returns whether the process has exited. A zombie counts as exited."""
     try:
         status = Path(f"/proc/{pid}/stat").read_text()
     except (FileNotFoundError, ProcessLookupError):
@@ -60,7 +60,7 @@ def test_a_server_serves_inside_the_block_and_is_gone_after_it() -> None:
 
 
 def test_a_member_takes_less_than_a_third_of_a_second_of_the_processor_to_be_ready() -> None:
-    """Of the processor, since how much of it there is is not up to the member."""
+    """Measures CPU time, because elapsed time depends on the machine's load."""
     with testing.server() as member:
         fields = Path(f"/proc/{member.pid}/stat").read_text().rpartition(")")[2].split()
         ticks = int(fields[11]) + int(fields[12])
@@ -95,7 +95,7 @@ def test_a_member_that_is_too_slow_is_ended(tmp_path: Path) -> None:
         member.launch()
         pid = member.pid
         member.pause()
-        with pytest.raises(NotReadyError, match="did not serve within"):
+        with pytest.raises(NotReadyError, match="was not ready within"):
             member.wait_ready(0.01)
         assert is_gone(pid)
         assert not member.is_running
@@ -110,13 +110,13 @@ def test_a_member_that_ended_by_itself_is_not_taken_for_a_stopped_one() -> None:
         member.start()
         os.kill(member.pid, signal.SIGKILL)
         wait_for(lambda: not member.is_running, SECONDS, "the end")
-        with pytest.raises(RuntimeError, match="ended by itself, with status -9"):
+        with pytest.raises(RuntimeError, match="exited unexpectedly with status -9"):
             member.stop()
 
 
 @pytest.fixture(scope="module")
 def used() -> Iterator[Member]:
-    """One member for the tests of `reset`."""
+    """A member shared by the tests of `reset`."""
     with testing.server() as member:
         yield member
 
@@ -180,7 +180,7 @@ def test_no_member_outlives_the_tests_however_these_end(how: str) -> None:
         "    parent = open(f'/proc/{member.pid}/stat').read().rpartition(')')[2].split()[1]\n"
         "    child = os.fork()\n"  # it keeps the inherited files open
         "    if child:\n"
-        "        print(member.pid, parent, child, member.folder.parent, flush=True)\n"
+        "        print(member.pid, parent, child, member.data_dir.parents[1], flush=True)\n"
         "    time.sleep(600)\n"
     )
     tests = subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True)

@@ -1,4 +1,4 @@
-"""The pytest plugin, in sessions of pytest of its own."""
+"""The pytest plugin, tested in separate pytest sessions."""
 
 import re
 import subprocess
@@ -25,7 +25,7 @@ _CALLS = """
 
 
 def run(pytester: pytest.Pytester, tests: str, *arguments: str) -> pytest.RunResult:
-    """A session of these tests, and of those that were made before."""
+    """Runs a pytest session with these tests and any test files created earlier."""
     pytester.makepyfile(f"{_CALLS}{tests}")
     return pytester.run(
         sys.executable, "-m", "pytest", "-p", "no:cacheprovider", "-v", *arguments, timeout=100
@@ -78,7 +78,7 @@ FIXTURES = {
         assert [keys(member) for member in rusd_cluster.members] == [[b"a", b"b"]] * 3
     """,
 }
-"""Tests that hold each fixture to its promise."""
+"""Tests of each fixture's documented behavior."""
 
 
 def test_members_are_as_their_fixtures_promise(pytester: pytest.Pytester) -> None:
@@ -89,7 +89,7 @@ def test_members_are_as_their_fixtures_promise(pytester: pytest.Pytester) -> Non
 def test_a_failure_shows_what_the_members_have_logged_in_the_test(
     pytester: pytest.Pytester,
 ) -> None:
-    """The start with its settings was before, and is left out."""
+    """The startup lines precede the test, and are omitted."""
     tests = """
     def test_it(rusd_server):
         rusd_server.stop()
@@ -112,7 +112,7 @@ def test_a_failure_shows_what_the_members_have_logged_in_the_test(
 
 
 def test_a_short_session_ends_quietly(pytester: pytest.Pytester) -> None:
-    """Before the fork server has loaded rusd, and after."""
+    """Both before and after the fork server has imported rusd."""
     for seconds in (0, 2):
         program = f"import time, rusd.testing as t; t.fork_server(); time.sleep({seconds})"
         ended = pytester.run(sys.executable, "-c", program, timeout=100)
@@ -129,7 +129,7 @@ def test_the_examples_of_the_documentation_run(pytester: pytest.Pytester) -> Non
 
 
 def test_two_sessions_at_once_do_not_meet(pytester: pytest.Pytester) -> None:
-    """As pytest-xdist's workers are."""
+    """This is how pytest-xdist runs its workers."""
     pytester.makepyfile(
         f"""{_CALLS}
     @pytest.mark.parametrize("number", range(3))
