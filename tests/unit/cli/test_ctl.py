@@ -107,7 +107,7 @@ def test_a_backup_is_given_to_who_shows_a_token(tmp_path: Path) -> None:
         words = ["--endpoints", target, "snapshot", "save", str(file)]
         refused = run(*words, "--auth-jwt-token=another")
         assert (refused.exit_code, file.exists()) == (1, False)
-        assert "not for you" in refused.stderr
+        assert "permission denied" in refused.stderr
         assert run(*words, f"--auth-jwt-token={TOKEN}").exit_code == 0
     assert file.read_bytes() == BACKUP
 
