@@ -190,10 +190,12 @@ class Server:
         self._arrivals.discard(arrival)
 
     def joined(self, connection: _Any) -> None:
+        """Registers a connection whose protocol has been detected."""
         self._connections.add(connection)
         self._empty.clear()
 
     def left(self, connection: _Any) -> None:
+        """Unregisters a closed connection."""
         self._connections.discard(connection)
         if not self._connections:
             self._empty.set()

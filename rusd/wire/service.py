@@ -62,6 +62,7 @@ class ObservedClient:
 
     @property
     def remote(self) -> str:
+        """The client's address and port, or "" if unknown."""
         return getattr(self._client, "remote", "")
 
     def may_make(self, tag: int) -> bool:
@@ -119,10 +120,12 @@ class ServerStream(Protocol):
     """The sending half of a streaming gRPC call. Use it only on the event loop."""
 
     @property
-    def head(self) -> RequestHead: ...
+    def head(self) -> RequestHead:
+        """The call's request headers."""
 
     @property
-    def connection(self) -> Named: ...
+    def connection(self) -> Named:
+        """The identity of the client that made the call."""
 
     @property
     def closed(self) -> bool:

@@ -141,6 +141,7 @@ class Connection:
     # --- receiving ---------------------------------------------------------------------------
 
     def data_received(self, data: bytes) -> None:
+        """Buffers received bytes, and parses them now if the time slice allows."""
         self._heard = monotonic()
         if self._phase == _CLOSED:
             return
@@ -456,6 +457,7 @@ class Connection:
     # --- lifecycle ---------------------------------------------------------------------------
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        """Sends the server's SETTINGS and initial window, and registers the connection."""
         # uvloop's transports have the methods of asyncio.Transport without being one.
         self.calls.transport = transport = cast(asyncio.Transport, transport)
         self._peer = remote_address(transport)
@@ -473,6 +475,7 @@ class Connection:
         self._registry.joined(self)
 
     def connection_lost(self, _exc: Exception | None) -> None:
+        """Cancels all calls and unregisters the connection."""
         self.calls.transport = None
         self._clear()
         self._outgoing.end()
@@ -508,10 +511,12 @@ class Connection:
             self._turn.frames.wait(self)
 
     def pause_writing(self) -> None:
+        """Stops passing queued DATA to the transport, because its buffer is full."""
         self._outgoing.stuck = True
         self._registry.holds(self.calls.unsent)
 
     def resume_writing(self) -> None:
+        """Resumes reading and sending after the transport's buffer has drained."""
         self._outgoing.stuck = False
         self._resume_reading()
         self._outgoing.spread()

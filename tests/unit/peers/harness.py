@@ -1,4 +1,4 @@
-"""Members of the transport for tests: several `Peers` in one event loop, and a bad link."""
+"""Test harness for the peer transport: several members in one event loop, and a faulty link."""
 
 import asyncio
 import gc
@@ -26,25 +26,25 @@ from tests.unit.tls.certificates import dialing
 CLUSTER = 0xCDF818194E3A8C32
 DEADLINE = 20.0
 NOWHERE = "http://127.0.0.1:1"
-"""A peer URL at which no member listens."""
+"""A peer URL on which nothing listens."""
 ELSEWHERE = "127.0.0.2"
-"""An address at which no member listens."""
+"""A loopback address on which no member listens."""
 QUICK = PeerLimits(read_timeout=0.5, write_timeout=0.5, max_backoff=0.1, hello_timeout=0.5)
 
 
 async def eventually(condition: Callable[[], object]) -> None:
-    """Wait until `condition` holds; fail when it does not in time."""
+    """Waits until `condition` holds. Raises TimeoutError after `TIMEOUT_S`."""
     async with asyncio.timeout(DEADLINE):
         while not condition():
             await asyncio.sleep(0.002)
 
 
 default_tls: Settings | None = None
-"""How members connect where a test does not say."""
+"""The TLS settings of nodes that are created without their own."""
 
 
 def secured(tls: Settings | None, log: Logger) -> tuple[Handshakes | None, Dialing | None]:
-    """How to accept and to dial; None where it is without TLS."""
+    """Returns a TLS acceptor and dialer for `tls`, or (None, None) for plaintext."""
     if tls is None:
         return None, None
     accepts = Reloaded(lambda: server_context(tls), tls.files, log)
@@ -54,7 +54,7 @@ def secured(tls: Settings | None, log: Logger) -> tuple[Handshakes | None, Diali
 
 
 class Node:
-    """A member, and the reports of its transport."""
+    """A member's peer transport, with a record of its callbacks and its log."""
 
     def __init__(
         self,
@@ -109,7 +109,7 @@ class Node:
         return f"{'https' if self._handshakes else 'http'}://127.0.0.1:{self.port}"
 
     def active(self, *others: "Node") -> bool:
-        """Whether messages pass both ways between it and all others."""
+        """Returns whether this node is connected in both directions with each of `others`."""
         return all(
             self.peers.active_since(o.member) is not None
             and o.peers.active_since(self.member) is not None
@@ -117,7 +117,7 @@ class Node:
         )
 
     def logged(self, text: str) -> list[Mapping[str, Any]]:
-        """The log's lines that contain `text`."""
+        """Returns the log entries that contain `text`."""
         lines = Path(self._logged.name).read_text().splitlines()
         return [json.loads(line) for line in lines if text in line]
 
@@ -129,7 +129,7 @@ class Node:
 
 @asynccontextmanager
 async def members(*nodes: Node) -> AsyncIterator[None]:
-    """Let nodes that are not connected listen, and stop them at the end."""
+    """Starts the nodes' listeners without connecting them, and stops the nodes on exit."""
     try:
         for node in nodes:
             await node.listen()
@@ -137,12 +137,12 @@ async def members(*nodes: Node) -> AsyncIterator[None]:
     finally:
         for node in nodes:
             await node.stop()
-        gc.collect()  # the loop hears of exceptions that no code has taken
+        gc.collect()  # makes asyncio report exceptions that were never retrieved
 
 
 @asynccontextmanager
 async def network(count: int, limits: PeerLimits = QUICK) -> AsyncIterator[list[Node]]:
-    """Members 1, 2, ..., all connected with each other."""
+    """Yields members 1 to `count`, fully connected."""
     nodes = [Node(member, limits=limits) for member in range(1, count + 1)]
     async with members(*nodes):
         connect(nodes)
@@ -153,7 +153,9 @@ async def network(count: int, limits: PeerLimits = QUICK) -> AsyncIterator[list[
 
 
 async def say(node: Node, *pieces: bytes) -> bytes:
-    """Send bytes to the peer port of `node`, and return all that comes until it closes."""
+    """Sends raw bytes to the peer port of `node`, and returns everything received until it
+    closes.
+    """
     reader, writer = await asyncio.open_connection("127.0.0.1", node.port)
     try:
         async with asyncio.timeout(DEADLINE):
@@ -168,6 +170,7 @@ async def say(node: Node, *pieces: bytes) -> bytes:
 
 
 async def cut(one: Node, other: Node) -> None:
+    """Aborts the links from `one` to `other`, and waits until they have reconnected."""
     peer = one.peers._peers[other.member]
     for lane in (peer.control, peer.bulk):
         assert lane.connection is not None
@@ -181,7 +184,7 @@ async def echo(_member: int, body: bytes) -> bytes:
 
 
 class Holding:
-    """Keeps streams until the other member ends them, and notes whose have ended."""
+    """A stream handler that reads until EOF, and records the members whose streams have closed."""
 
     def __init__(self) -> None:
         self.ended: list[int] = []
@@ -196,7 +199,7 @@ class Holding:
 
 
 class Slow:
-    """Answers calls after a while, and knows how many were under way at most."""
+    """An RPC handler that responds after a delay, and records its peak concurrency."""
 
     under_way = most = 0
 
@@ -209,7 +212,9 @@ class Slow:
 
 
 class Hanging:
-    """Answers no call and ends no stream by itself, and tells when one begins and ends."""
+    """An RPC or stream handler that blocks until it is cancelled, and signals its start
+    and exit.
+    """
 
     def __init__(self) -> None:
         self.begun, self.ended = asyncio.Event(), asyncio.Event()
@@ -232,7 +237,7 @@ def connect(nodes: Sequence[Node]) -> None:
 async def expecting(
     *absent: int, others: Sequence[Node] = (), limits: PeerLimits = QUICK
 ) -> AsyncIterator[Node]:
-    """Member 1, connected with `others`. The test plays the part of the absent members."""
+    """Yields member 1, connected to `others`. The test impersonates the `absent` members."""
     one = Node(1, limits=limits)
     async with members(one, *others):
         connect([one, *others])
@@ -246,7 +251,7 @@ async def expecting(
 async def relayed(
     limits: PeerLimits = QUICK, rate: float | None = None
 ) -> "AsyncIterator[tuple[Node, Node, Relay]]":
-    """Members 1 and 2, connected, and the link through which member 1 reaches the other."""
+    """Yields members 1 and 2, and the relay through which member 1 dials member 2."""
     async with network(2, limits) as (one, two), Relay(two.port, rate) as relay:
         one.peers.update({}, ())
         one.peers.update({2: [relay.url]}, ())
@@ -255,9 +260,9 @@ async def relayed(
 
 
 class Relay:
-    """A link to a port of 127.0.0.1, of `rate` bytes a second for all its connections together.
+    """A TCP relay to a local port, limited to `rate` bytes per second across all its connections.
 
-    It serves them in turn, in small pieces, as a router with fair queues does.
+    It forwards small chunks in round-robin order, like a router with fair queuing.
     """
 
     PIECE = 4096

@@ -1,6 +1,4 @@
-"""Connections without a certificate share a limited part of the time and the memory, and each one
-makes progress.
-"""
+"""Peer connections without certificates share time and memory budgets, and all make progress."""
 
 import asyncio
 from dataclasses import replace
@@ -15,7 +13,7 @@ from tests.unit.peers.harness import CLUSTER, DEADLINE, QUICK, Node, eventually,
 
 SIZE = 1 << 20
 READ = 256 << 10
-"""Bytes that one read takes at most."""
+"""Maximum bytes returned by one socket read."""
 LIMITS = replace(
     QUICK,
     read_timeout=2 * DEADLINE,
@@ -32,7 +30,7 @@ def large(sender: int, size: int = SIZE) -> bytes:
 
 
 async def bulk(one: Node, sender: int) -> asyncio.StreamWriter:
-    """A connection of a member or a visitor for large messages."""
+    """Opens a BULK connection to `one`, impersonating the member `sender`."""
     reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
     urls = ("http://127.0.0.1:1",)
     writer.write(encode_hello(Hello(Purpose.BULK, CLUSTER, sender, 1, peer_urls=urls)))
@@ -42,7 +40,7 @@ async def bulk(one: Node, sender: int) -> asyncio.StreamWriter:
 
 
 def held(one: Node) -> int:
-    """Bytes of messages of which a part has arrived."""
+    """Returns the buffered bytes of partially received messages."""
     return sum(connection._reader.size for connection in one.peers._local.connections)
 
 
@@ -56,9 +54,9 @@ async def test_half_messages_have_a_bound_together_and_each_arrives_in_the_end()
         writers = [await bulk(one, other) for other in others]
         for other, writer in zip(others, writers, strict=True):
             writer.write(large(other)[:-1])
-        # All but the last byte: nothing is whole, and some are not read.
+        # Without its last byte no message is complete, so some connections are paused.
         await eventually(lambda: held(one) > LIMITS.max_arriving_bytes and waiting(one))
-        # The first one is read to its end, and one read of each may go over.
+        # The oldest message is read in full, and each connection may overshoot by one read.
         assert held(one) <= LIMITS.max_arriving_bytes + SIZE + len(writers) * READ
         assert one.received == []
         for writer in writers:
@@ -72,7 +70,7 @@ async def test_half_messages_have_a_bound_together_and_each_arrives_in_the_end()
 def test_halves_of_messages_take_at_most_a_quarter_of_a_small_machine() -> None:
     usual, small = PeerLimits(), PeerLimits().within(512 << 20)
     assert small.max_arriving_bytes + small.max_arriving_visitor_bytes <= 128 << 20
-    # Members and visitors on larger machines send the same as ever.
+    # Peers on larger machines still send frames of the usual maximum size.
     assert small.max_frame_bytes == usual.max_frame_bytes
     assert small.max_visitor_frame_bytes == usual.max_visitor_frame_bytes
     assert usual.within(16 << 30) == usual
@@ -108,7 +106,7 @@ async def test_a_visitor_may_not_send_what_a_member_may() -> None:
         visitor.write(large(70, 3 * SIZE))
         await eventually(lambda: len(one.peers._local.connections) < before)
         assert len(one.received) == 2
-        # Once it is a member, it may.
+        # The limit is lifted once the sender is a known member.
         visitor.close()
         visitor = await bulk(one, 70)
         one.peers.update({2: ["http://127.0.0.1:1"], 70: ["http://127.0.0.1:1"]}, ())
@@ -119,7 +117,7 @@ async def test_a_visitor_may_not_send_what_a_member_may() -> None:
 
 
 class Busy:
-    """A connection that always has frames for longer than its turn."""
+    """A fake connection that always has more frames than fit in its time slice."""
 
     def __init__(self, time: TimeShare) -> None:
         self.turns = 0

@@ -1,4 +1,4 @@
-"""Bytes that break the protocol end their own connection to a peer port, and harm no other."""
+"""Invalid input on the peer port closes only the connection that sent it."""
 
 import asyncio
 import os
@@ -43,18 +43,18 @@ HEARTBEAT = b"".join(encode_message(Message(MessageKind.HEARTBEAT, 1, 2, term=7)
 
 
 def hello(purpose: int = Purpose.CONTROL) -> bytes:
-    """The hello of member 2 to member 1."""
+    """Returns the encoded hello from member 2 to member 1."""
     return encode_hello(Hello(purpose, CLUSTER, 2, 1))
 
 
 def raft_message(encoded: pb.Message) -> bytes:
-    """The frame of a message that the codec does not write."""
+    """Returns a MESSAGE frame for a message that the encoder would never produce."""
     head = encoded.SerializeToString()
     return frame(FrameKind.MESSAGE, len(head).to_bytes(4, "big") + head)
 
 
 GARBAGE: dict[str, list[bytes]] = {
-    "an etcd that dials": [b"GET /raft/stream/message/1 HTTP/1.1\r\nHost: x\r\n\r\n"],
+    "HTTP from an etcd member": [b"GET /raft/stream/message/1 HTTP/1.1\r\nHost: x\r\n\r\n"],
     "TLS": [bytes.fromhex("16030100c8010000c40303") + bytes(200)],
     "a huge length": [b"\xff\xff\xff\xff\x01"],
     "a hello that is too long": [frame(FrameKind.HELLO, bytes(20_000))],
@@ -73,14 +73,14 @@ GARBAGE: dict[str, list[bytes]] = {
         hello(Purpose.BULK),
         raft_message(pb.Message(kind=1, index=1 << 63)),
     ],
-    "a call on the wrong lane": [hello(Purpose.BULK), encode_call(Call(1, 1, 1.0, b""))],
-    "a message of one who only asks": [encode_hello(Hello(Purpose.ASK)), HEARTBEAT],
+    "an RPC on a BULK connection": [hello(Purpose.BULK), encode_call(Call(1, 1, 1.0, b""))],
+    "a Raft message from a non-member": [encode_hello(Hello(Purpose.ASK)), HEARTBEAT],
     "an unknown purpose": [hello(77)],
 }
 
 
 async def test_bad_input_closes_its_connection_only() -> None:
-    # Time closes nothing here.
+    # Rule out timeouts as the reason for closing.
     limits = replace(QUICK, read_timeout=2 * DEADLINE, hello_timeout=2 * DEADLINE)
     three = Node(3)
     async with expecting(2, others=[three], limits=limits) as one:
@@ -124,7 +124,7 @@ async def test_garbage_is_logged_once_a_minute_a_host() -> None:
     async with members(one):
         for _ in range(20):
             await say(one, os.urandom(random.randint(5, 30)) + b"\xff" * 20)
-        # Twice when the minute ends meanwhile.
+        # Two lines if the test crosses a minute boundary.
         assert len(one.logged("rejected connection on peer URL")) in (1, 2)
 
 
@@ -183,7 +183,7 @@ async def test_the_next_asker_takes_the_place_of_the_oldest() -> None:
             await opened[-1][0].readexactly(5)
         async with asyncio.timeout(DEADLINE):
             for reader, _ in opened[:3]:
-                assert await reader.read() != b""  # the rest of the welcome, then the end
+                assert await reader.read() != b""  # the rest of the WELCOME frame, then EOF
         assert await ask([one.url], Method.MEMBERS, b"x", DEADLINE) == b"x"
         for _, writer in opened:
             writer.close()
@@ -214,7 +214,7 @@ async def test_an_asker_has_one_call_under_way() -> None:
 async def test_a_flood_from_one_address_takes_no_place_of_another() -> None:
     limits = replace(QUICK, hello_timeout=2 * DEADLINE, max_pending=5)
     async with expecting(2, limits=limits) as one:
-        # One whose hello takes its time, on a long way.
+        # A legitimate peer whose hello is delayed by a slow network.
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
         here = ("127.0.0.2", 0)
         flood = [
@@ -233,7 +233,7 @@ async def test_hellos_of_many_ids_leave_a_line_and_nothing_else() -> None:
             assert b"mismatch" in await say(one, encode_hello(Hello(1, 7, sender, 1)))
             urls = (NOWHERE,)
             await say(one, encode_hello(Hello(2, CLUSTER, sender, 1, peer_urls=urls)), b"\xff" * 9)
-        # Twice when the minute ends meanwhile.
+        # Two lines if the test crosses a minute boundary.
         assert len(one.logged("mismatch")) in (1, 2)
         await eventually(lambda: not set(one.peers._local.traffic) - {2})
 

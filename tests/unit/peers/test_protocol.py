@@ -1,4 +1,4 @@
-"""The protocol between members: encoded values decode to the same, and other bytes are refused."""
+"""The peer protocol codec: values survive a round trip, and invalid bytes are rejected."""
 
 import sys
 from itertools import islice
@@ -64,13 +64,13 @@ TYPICAL = b"".join(
 
 
 def message_bytes(encoded: pb.Message, data: bytes = b"") -> memoryview:
-    """The payload of a Raft message."""
+    """Returns the payload of a MESSAGE frame."""
     head = encoded.SerializeToString()
     return memoryview(len(head).to_bytes(4, "big") + head + data)
 
 
 def only(data: bytes) -> tuple[int, memoryview]:
-    """The one frame that `data` is."""
+    """Parses `data`, which must be exactly one frame."""
     reader = FrameReader(1 << 20)
     reader.feed(data)
     (frame,) = reader.frames()
@@ -154,7 +154,7 @@ def test_a_frame_over_the_limit_is_refused_when_its_head_is_there() -> None:
 
 
 def test_a_large_frame_that_comes_in_small_pieces_costs_time_in_proportion() -> None:
-    # Joined at every piece these are 128 GiB, and the test would run into its timeout.
+    # Joining after every chunk would copy 128 GiB, and the test would time out.
     size, piece = 64 << 20, 16 << 10
     reader = FrameReader(size)
     reader.feed(protocol.frame(1, bytes(size))[:HEAD_BYTES])

@@ -1,7 +1,7 @@
-"""A connection between members that is gone leaves nothing to the garbage collector.
+"""Closed peer connections leave no reference cycles.
 
-The server lets the collector run very rarely: half a message of 100 MB that only the collector can
-free would stay for good.
+The server runs the garbage collector very rarely, so a partial 100 MB message in a cycle would
+effectively leak.
 """
 
 import asyncio
@@ -42,7 +42,9 @@ def call(method: int, timeout: float = 60.0) -> bytes:
 
 
 async def leftovers(one: Node, action: Callable[[], Awaitable[None]]) -> Counter[str]:
-    """Objects that only the collector frees once all connections that `action` makes are gone."""
+    """Runs `action`, waits for its connections to close, and counts the objects left in reference
+    cycles.
+    """
     connections = one.peers._local.connections
     before = len(connections)
     with uncollected() as found:
@@ -58,7 +60,7 @@ async def refuses(_member: int, _body: bytes) -> bytes:
 
 
 async def breaks(_member: int, _body: bytes) -> bytes:
-    raise KeyError("a defect")
+    raise KeyError("a bug")
 
 
 async def reads(_member: int, reader: asyncio.StreamReader, _writer: asyncio.StreamWriter) -> None:
@@ -73,17 +75,17 @@ def serve(node: Node) -> None:
 
 
 SAID: dict[str, bytes] = {
-    "half a message of a member": hello(Purpose.BULK) + HALF_A_MESSAGE,
-    "half a message of a visitor": hello(Purpose.BULK, VISITOR) + HALF_A_MESSAGE,
-    "a visitor": hello(Purpose.CONTROL, VISITOR) + PING,
+    "partial message from a member": hello(Purpose.BULK) + HALF_A_MESSAGE,
+    "partial message from an unknown member": hello(Purpose.BULK, VISITOR) + HALF_A_MESSAGE,
+    "an unknown member": hello(Purpose.CONTROL, VISITOR) + PING,
     "garbage": b"\xff" * 100,
     "garbage after the hello": hello(Purpose.BULK) + frame(99),
     "a hello that is refused": hello(Purpose.BULK, REMOVED),
-    "a call without an answer": hello(Purpose.CONTROL) + call(Method.MEMBERS),
+    "a call without a response": hello(Purpose.CONTROL) + call(Method.MEMBERS),
     "a call that takes too long": hello(Purpose.CONTROL) + call(Method.MEMBERS, 0.001),
     "a call that is refused": hello(Purpose.CONTROL) + call(Method.HASH),
     "a call that breaks": hello(Purpose.CONTROL) + call(Method.VERSION),
-    "a question": encode_hello(Hello(Purpose.ASK)) + call(Method.MEMBERS),
+    "a call from a non-member": encode_hello(Hello(Purpose.ASK)) + call(Method.MEMBERS),
     "half a stream": hello(Purpose.SNAPSHOT) + bytes(100),
 }
 
@@ -107,7 +109,7 @@ async def test_a_connection_that_was_accepted_is_freed_when_it_ends() -> None:
 
 
 async def test_a_stream_that_is_reset_is_freed() -> None:
-    """Its reader keeps the error."""
+    """The stream's reader stores the error, whose traceback refers to the reader."""
     one, two = Node(1), Node(2)
     serve(two)
     streams = two.peers._acceptor._open_streams
@@ -170,9 +172,9 @@ async def test_a_connection_that_was_made_is_freed_when_it_ends() -> None:
         await eventually(lambda: one.active(two))
         one.peers.update({2: [two.url], MEMBER: [NOWHERE]}, ())
         actions: dict[str, Callable[[], Awaitable[None]]] = {
-            "asks": partial(asks, two.url),
-            "asks where no member is": partial(asks, NOWHERE),
-            "calls in vain": partial(calls, Method.MEMBERS),
+            "calls as a non-member": partial(asks, two.url),
+            "calls an unreachable URL as a non-member": partial(asks, NOWHERE),
+            "calls and times out": partial(calls, Method.MEMBERS),
             "calls and is refused": partial(calls, Method.HASH),
             "loses a member": partial(cut, one, two),
             "sees a member leave": leaves,

@@ -1,4 +1,4 @@
-"""With TLS, members keep all promises of the transport, and refuse other processes."""
+"""The peer transport keeps its guarantees over TLS, and rejects peers with invalid certificates."""
 
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
@@ -31,17 +31,17 @@ from tests.unit.tls.certificates import SECONDS, Site, dialing
 
 
 @pytest.fixture
-def site(tmp_path: Path) -> Site:
-    """Certificates of an authority of their own."""
-    site = Site(tmp_path, Authority.create("peers"))
-    site.write("member", "member", (*LOCAL, ELSEWHERE))
-    return site
+def certs(tmp_path: Path) -> Site:
+    """Certificates issued by a fresh CA."""
+    certs = Site(tmp_path, Authority.create("peers"))
+    certs.write("member", "member", (*LOCAL, ELSEWHERE))
+    return certs
 
 
-def settings(site: Site, name: str = "member", *flags: str) -> Settings:
-    """How a member with this certificate accepts and dials."""
-    pair = f"--peer-cert-file={site.path(name)}.crt", f"--peer-key-file={site.path(name)}.key"
-    return site.peers(*pair, *flags)
+def settings(certs: Site, name: str = "member", *flags: str) -> Settings:
+    """Returns the peer TLS settings of a member that uses the certificate `name`."""
+    pair = f"--peer-cert-file={certs.path(name)}.crt", f"--peer-key-file={certs.path(name)}.key"
+    return certs.peers(*pair, *flags)
 
 
 @pytest.mark.parametrize(
@@ -60,44 +60,44 @@ def settings(site: Site, name: str = "member", *flags: str) -> Settings:
 )
 async def test_with_tls_too(
     scenario: Callable[[], Awaitable[None]],
-    site: Site,
+    certs: Site,
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(harness, "default_tls", settings(site))
+    monkeypatch.setattr(harness, "default_tls", settings(certs))
     await scenario()
 
 
 def rejected(node: Node) -> list[Mapping[str, Any]]:
-    """The log's lines of handshakes that failed."""
+    """Returns the node's log entries about failed TLS handshakes."""
     return node.logged("rejected connection on peer endpoint")
 
 
-def bad_settings(site: Site) -> list[tuple[Settings, str]]:
-    """The settings of members that must be refused, and the reason that the other member logs."""
-    Authority.create("peers").issue("member", LOCAL).write(site.folder, "stranger")
-    site.write("renamed", "somebody", LOCAL)
-    site.write("elsewhere", "member", ["192.0.2.7"])
-    site.write("serves", "member", LOCAL, client=False)
-    site.authority.revoke(site.write("revoked", "member", LOCAL))
-    (site.folder / "crl").write_bytes(site.authority.revocations())
+def bad_settings(certs: Site) -> list[tuple[Settings, str]]:
+    """Returns TLS settings that must be rejected, each with the reason that the acceptor logs."""
+    Authority.create("peers").issue("member", LOCAL).write(certs.folder, "untrusted")
+    certs.write("renamed", "other", LOCAL)
+    certs.write("elsewhere", "member", ["192.0.2.7"])
+    certs.write("serves", "member", LOCAL, client=False)
+    certs.authority.revoke(certs.write("revoked", "member", LOCAL))
+    (certs.folder / "crl").write_bytes(certs.authority.revocations())
     return [
-        (settings(site, "stranger"), "unable to get local issuer certificate"),
-        (settings(site, "renamed"), "client certificate authentication failed"),
-        (settings(site, "elsewhere"), "valid for 192.0.2.7, not 127.0.0.1"),
-        (settings(site, "serves"), "unsuitable certificate purpose"),
-        (settings(site, "revoked"), "revoked"),
+        (settings(certs, "untrusted"), "unable to get local issuer certificate"),
+        (settings(certs, "renamed"), "client certificate authentication failed"),
+        (settings(certs, "elsewhere"), "valid for 192.0.2.7, not 127.0.0.1"),
+        (settings(certs, "serves"), "unsuitable certificate purpose"),
+        (settings(certs, "revoked"), "revoked"),
     ]
 
 
 def hears(node: Node, reason: str) -> bool:
-    """Whether a member has logged why it rejected another one."""
+    """Returns whether the node has logged a rejected handshake with this reason."""
     return any(reason in each["error"] for each in rejected(node))
 
 
-async def test_who_has_not_the_right_certificate_is_not_heard(site: Site) -> None:
-    refused = bad_settings(site)
-    crl = f"--peer-crl-file={site.path('crl')}"
-    strict = settings(site, "member", "--peer-cert-allowed-cn=member", crl)
+async def test_who_has_not_the_right_certificate_is_not_heard(certs: Site) -> None:
+    refused = bad_settings(certs)
+    crl = f"--peer-crl-file={certs.path('crl')}"
+    strict = settings(certs, "member", "--peer-cert-allowed-cn=member", crl)
     one, two = Node(1, tls=strict), Node(2, tls=strict)
     async with members(one, two):
         connect([one, two])
@@ -106,9 +106,9 @@ async def test_who_has_not_the_right_certificate_is_not_heard(site: Site) -> Non
             bad = Node(3, tls=tls)
             async with members(bad):
                 connect([one, two, bad])
-                for good in (one, two):  # a busy machine has other reasons, too
+                for good in (one, two):  # a loaded machine may log other reasons too
                     await eventually(partial(hears, good, reason))
-                # The operator of the bad one reads why, too.
+                # The rejected member logs the reason too.
                 await eventually(partial(bad.logged, "remote error: tls: "))
                 assert one.peers.active_since(3) is bad.peers.active_since(1) is None
                 assert bad.received == []
@@ -117,8 +117,8 @@ async def test_who_has_not_the_right_certificate_is_not_heard(site: Site) -> Non
         assert one.received == []
 
 
-async def test_one_who_has_no_certificate_cannot_even_ask(site: Site) -> None:
-    member = settings(site)
+async def test_one_who_has_no_certificate_cannot_even_ask(certs: Site) -> None:
+    member = settings(certs)
     one = Node(1, tls=member)
     one.peers.serve(Method.MEMBERS, echo, public=True)
     async with members(one):
@@ -129,8 +129,8 @@ async def test_one_who_has_no_certificate_cannot_even_ask(site: Site) -> None:
 
 
 @pytest.mark.parametrize("asks", [True, False])
-async def test_a_certificate_lets_a_visitor_send_large_messages(asks: bool, site: Site) -> None:
-    tls = settings(site)
+async def test_a_certificate_lets_a_visitor_send_large_messages(asks: bool, certs: Site) -> None:
+    tls = settings(certs)
     if not asks:
         tls = replace(tls, client_cert_auth=False, trusted_ca_file="", self_signed=True)
     limits = PeerLimits(max_control_frame_bytes=10_000, max_visitor_frame_bytes=30_000)
@@ -148,13 +148,11 @@ async def test_a_certificate_lets_a_visitor_send_large_messages(asks: bool, site
             assert not one.received
 
 
-async def test_a_handshake_that_fails_leaves_nothing(site: Site) -> None:
-    """Without the garbage collector, which hardly ever runs. Many things look whether a port is
-    open.
-    """
-    Authority.create("strangers").issue("member", LOCAL).write(site.folder, "stranger")
-    one = Node(1, tls=settings(site))
-    stranger = dialing(settings(site, "stranger"))
+async def test_a_handshake_that_fails_leaves_nothing(certs: Site) -> None:
+    """Port probes make failed handshakes common, and the garbage collector rarely runs."""
+    Authority.create("untrusted CA").issue("member", LOCAL).write(certs.folder, "untrusted")
+    one = Node(1, tls=settings(certs))
+    stranger = dialing(settings(certs, "untrusted"))
     async with members(one):
         with uncollected() as found:
             for said in (b"GET / HTTP/1.1\r\n\r\n", b"\x16\x03\x01\x00\xff", b""):

@@ -1,4 +1,4 @@
-"""Members that talk over real sockets, in one event loop."""
+"""The peer transport over real sockets, with several members in one event loop."""
 
 import asyncio
 import contextlib
@@ -240,7 +240,7 @@ async def test_streams_of_visitors_are_few_together() -> None:
             other.peers.advertise([other.url])
             other.peers.update({1: [one.url]}, ())
         opened = [await other.peers.open(1, Purpose.SNAPSHOT) for other in others[:2]]
-        one.peers.update({5: [others[3].url], 6: [NOWHERE]}, ())  # ends no stream
+        one.peers.update({5: [others[3].url], 6: [NOWHERE]}, ())  # closes no stream
         with pytest.raises(PeerUnreachableError, match="too many connections"):
             await others[2].peers.open(1, Purpose.SNAPSHOT)
         opened.append(await others[3].peers.open(1, Purpose.SNAPSHOT))
@@ -278,7 +278,7 @@ async def test_stop_ends_the_streams_and_calls_that_others_made() -> None:
         writer.close()
 
 
-# Admission
+# Handshake
 
 
 @pytest.mark.parametrize(
@@ -307,7 +307,7 @@ async def test_who_does_not_belong_here_is_refused_and_told_why_once(
 
 
 async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
-    """Something that gives the same answer to everyone, and its peer URL."""
+    """Starts a server that sends `response` to every connection. Returns it and its URL."""
 
     async def say(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         writer.write(answer)
@@ -320,7 +320,7 @@ async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
 
 
 @pytest.mark.parametrize(
-    ("answer", "reason"),
+    ("response", "reason"),
     [
         (encode_welcome(Welcome(CLUSTER + 1, 2)), "request cluster ID mismatch"),
         (encode_welcome(Welcome(CLUSTER, 3)), "this is member 3, not 2"),
@@ -330,9 +330,9 @@ async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
     ],
 )
 async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
-    answer: bytes, reason: str
+    response: bytes, reason: str
 ) -> None:
-    server, url = await serve_bytes(answer)
+    server, url = await serve_bytes(response)
     one = Node(1)
     async with members(one):
         one.peers.update({2: [url]}, ())
@@ -350,7 +350,7 @@ async def test_a_member_of_another_protocol_version_is_refused() -> None:
 
 
 async def test_members_that_do_not_know_the_clusters_level_hear_which_release_they_need() -> None:
-    """In a hello, in a welcome, and when a new member asks; one of 0.1.0 tells no level."""
+    """Covers the hello, its response, and a joining member's call. Version 0.1.0 sends no level."""
     needed = f"need {release_for(LEVEL)}, and not rusd 0.1.0"
     server, url = await serve_bytes(encode_welcome(Welcome(CLUSTER, 2, "0.1.0", level=0)))
     async with expecting(2) as one:
@@ -464,22 +464,23 @@ async def test_visitors_are_few_and_forgotten_when_they_leave() -> None:
         await eventually(lambda: one.active(*visitors))
 
 
-# Loss and return
+# Reconnection
 
 
 async def test_attempts_to_connect_back_off() -> None:
     one = Node(1, limits=replace(QUICK, max_backoff=0.2))
     async with members(one), Relay(1) as relay:
         one.peers.update({2: [relay.url]}, ())
-        # Two lanes: from 5 ms to 200 ms at half of it. Without back-off there are thousands.
+        # Two links, whose backoff grows to 200 ms, with jitter down to half of it. Without backoff
+        # there would be thousands of attempts.
         await asyncio.sleep(1.0)
         assert 2 <= relay.accepted <= 2 * (7 + 10)
         assert len(one.logged("remote peer cannot be reached")) == 1
-        assert one.ended == [], "it was never there"
+        assert one.ended == [], "the member was never connected"
 
 
 async def test_each_reason_why_a_member_cannot_be_reached_is_logged_once() -> None:
-    """Nothing listens when the first member starts; what keeps it from the other comes later."""
+    """The first error is usually "connection refused". It must not hide later, more useful ones."""
     one = Node(1, limits=QUICK)
     (port,) = free_ports(1)
     async with members(one):
@@ -604,7 +605,7 @@ async def test_a_link_that_goes_silent_is_noticed_and_used_again_when_it_heals()
 
 
 async def test_a_member_that_reads_nothing_is_given_up() -> None:
-    # It sends, so it is not silent.
+    # The read timeout is long, so only the write timeout can close the connection.
     limits = replace(QUICK, read_timeout=2 * DEADLINE, max_control_frame_bytes=64 << 20)
     async with expecting(2, limits=limits) as one:
         _, writer = await asyncio.open_connection("127.0.0.1", one.port, limit=1)
@@ -662,7 +663,7 @@ async def test_what_a_member_does_not_take_is_bounded_and_dropped(kind: MessageK
         await eventually(lambda: len(two.received) > 20)
         one.peers.send([message])
         await eventually(lambda: message in two.received)
-        # In order, without those that found no room.
+        # The messages arrive in order, except for those dropped when the queue was full.
         indexes = [m.index for m in two.received]
         assert indexes == sorted(indexes)
         assert len(indexes) < 250
@@ -693,11 +694,11 @@ async def test_stop_at_any_moment_of_connecting_leaves_nothing_open() -> None:
             assert one.peers._local.connections == two.peers._local.connections == set()
 
 
-# A member that dials, and cannot be dialed
+# Reverse connections
 
 
 async def test_a_member_that_cannot_be_dialed_gets_all_that_others_get() -> None:
-    """Over connections that it opens, until its URL is right."""
+    """Messages, RPCs and streams use reverse connections until the member's URL is corrected."""
     one, two = Node(1), Node(2)
     async with members(one, two):
         two.peers.serve(Method.MEMBERS, echo)
@@ -744,7 +745,7 @@ async def test_a_member_that_cannot_be_dialed_is_reached_again_after_a_loss() ->
 
 
 async def test_a_process_that_poses_as_a_member_cannot_take_its_messages() -> None:
-    """While the member can be dialed, it is asked for no connection, and none is accepted."""
+    """While a member can be dialed, no reverse connection is requested from it or accepted."""
     async with network(2) as (one, two):
         said = await say(one, encode_hello(Hello(Purpose.LENT, CLUSTER, 2, 1)))
         assert b"has not requested a reverse connection" in said
@@ -753,7 +754,7 @@ async def test_a_process_that_poses_as_a_member_cannot_take_its_messages() -> No
 
 
 async def test_a_member_of_a_release_that_lends_nothing_is_not_asked() -> None:
-    """That of 0.1.0 would close its connection: it does not know the frame."""
+    """Version 0.1.0 does not know the LEND frame, and would close the connection."""
     async with expecting(2) as one, Relay(1) as relay:
         one.peers.update({2: [relay.url]}, ())
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)

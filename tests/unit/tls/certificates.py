@@ -1,4 +1,4 @@
-"""The files of a TLS test: certificates, and the log."""
+"""Helpers for the TLS tests: a directory of certificates, and a captured log."""
 
 import json
 from collections.abc import Sequence
@@ -15,28 +15,30 @@ from rusd.tls.reload import Reloaded
 from rusd.tls.verify import Admission
 
 SECONDS = 20.0
-"""Longest wait for an expected event."""
+"""Maximum wait for an expected event."""
 
 
 def dialing(settings: Settings, log: Logger = SILENT) -> Dialing:
-    """How one with these settings connects to others."""
+    """Returns a TLS dialer that uses `settings`."""
     contexts = Reloaded(lambda: dial_context(settings), settings.files, log)
     return Dialing(contexts, Admission(settings, log))
 
 
 class Lines:
+    """A logger that writes to a file, from which tests read the entries back."""
+
     def __init__(self, path: Path) -> None:
         self._path = path
         self.log = Logger(outputs=[str(path)])
 
     def all(self, level: str = "") -> list[dict[str, Any]]:
-        """The lines, those of one level where it is given."""
+        """Returns the log entries, filtered by `level` if it is given."""
         lines = [json.loads(line) for line in self._path.read_text().splitlines()]
         return [line for line in lines if level in ("", line["level"])]
 
 
 class Site:
-    """A folder of certificates, and settings that use them."""
+    """A directory of certificates from one CA, and TLS settings that use them."""
 
     def __init__(self, folder: Path, authority: Authority) -> None:
         self.folder = folder
@@ -54,7 +56,7 @@ class Site:
         server: bool = True,
         client: bool = True,
     ) -> Credential:
-        """Issue a certificate and write it."""
+        """Issues a certificate, and writes it to `file`.crt and `file`.key."""
         made = self.authority.issue(name, hosts, days=days, server=server, client=client)
         made.write(self.folder, file)
         return made
@@ -63,7 +65,7 @@ class Site:
         return str(self.folder / file)
 
     def config(self, *flags: str) -> Config:
-        """A configuration with the server's certificate on both sides."""
+        """Returns a configuration that uses the server certificate for both clients and peers."""
         pair = f"cert-file={self.path('server.crt')}", f"key-file={self.path('server.key')}"
         given = [f"--{prefix}{flag}" for prefix in ("", "peer-") for flag in pair]
         return load([*given, *flags], {})
@@ -72,5 +74,5 @@ class Site:
         return client_settings(self.config(*flags))
 
     def peers(self, *flags: str) -> Settings:
-        """Settings for members, which show certificates of the authority to each other."""
+        """Returns peer settings for mutual TLS with this CA."""
         return peer_settings(self.config(f"--peer-trusted-ca-file={self.path('ca.crt')}", *flags))

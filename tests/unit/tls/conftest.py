@@ -1,4 +1,4 @@
-"""Certificates for the tests of this folder."""
+"""Certificate and log fixtures for the TLS tests."""
 
 from collections.abc import Iterator
 from pathlib import Path
@@ -15,12 +15,12 @@ def authority() -> Authority:
 
 
 @pytest.fixture
-def lines(tmp_path: Path) -> Iterator[Lines]:
-    lines = Lines(tmp_path / "log")
-    yield lines
-    lines.log.close()
+def logs(tmp_path: Path) -> Iterator[Lines]:
+    logs = Lines(tmp_path / "log")
+    yield logs
+    logs.log.close()
 
 
 @pytest.fixture
-def site(tmp_path: Path, authority: Authority) -> Site:
+def certs(tmp_path: Path, authority: Authority) -> Site:
     return Site(tmp_path, authority)

@@ -1,4 +1,4 @@
-"""Two ends of TLS in memory."""
+"""Performs TLS handshakes in memory, without sockets."""
 
 import ssl
 from contextlib import suppress
@@ -10,7 +10,7 @@ from rusd.tls.context import dial_context, server_context
 def shaken_pair(
     server: Settings, client: Settings, host: str = "localhost"
 ) -> tuple[ssl.SSLObject, ssl.SSLObject]:
-    """Server and client after their handshake. Raises ssl.SSLError."""
+    """Returns the server and client SSL objects after a handshake. Raises ssl.SSLError."""
     up, down = ssl.MemoryBIO(), ssl.MemoryBIO()
     accepted = server_context(server).wrap_bio(up, down, server_side=True)
     dialed = dial_context(client).wrap_bio(down, up, server_hostname=host)

@@ -1,4 +1,4 @@
-"""TLS connections on real sockets: data passes, and bad connections harm no others."""
+"""TLS over real sockets: data is delivered, and bad connections do not affect others."""
 
 import asyncio
 import os
@@ -27,7 +27,7 @@ from tests.unit.tls.certificates import SECONDS, Lines, Site, dialing
 
 
 class Echo(asyncio.Protocol):
-    """Sends all data back, and is remembered."""
+    """A protocol that echoes and records the data that it receives."""
 
     def __init__(self) -> None:
         self.transport: TlsTransport
@@ -48,15 +48,15 @@ class Echo(asyncio.Protocol):
 
 
 class Listening:
-    """A listener of one side's settings."""
+    """A TLS listener for one endpoint's settings, with a record of the accepted protocols."""
 
     def __init__(
-        self, settings: Settings, lines: Lines, limits: HandshakeLimits, protocol: type[Echo]
+        self, settings: Settings, logs: Lines, limits: HandshakeLimits, protocol: type[Echo]
     ) -> None:
-        self._settings, self._lines, self._protocol = settings, lines, protocol
-        contexts = Reloaded(lambda: server_context(settings), settings.files, lines.log)
-        admission = Admission(settings, lines.log)
-        self.handshakes = Handshakes(settings.side, contexts, admission, True, lines.log, limits)
+        self._settings, self._logs, self._protocol = settings, logs, protocol
+        contexts = Reloaded(lambda: server_context(settings), settings.files, logs.log)
+        admission = Admission(settings, logs.log)
+        self.handshakes = Handshakes(settings.side, contexts, admission, True, logs.log, limits)
         self.accepted: list[Echo] = []
         self.port = 0
 
@@ -67,7 +67,7 @@ class Listening:
     async def connected(self, client: Echo) -> Echo:
         """Connects a client, and returns the protocol that serves it."""
         before = len(self.accepted)
-        await dialing(self._settings, self._lines.log).connect("localhost", self.port, client)
+        await dialing(self._settings, self._logs.log).connect("localhost", self.port, client)
         await until(lambda: len(self.accepted) > before)
         return self.accepted[-1]
 
@@ -75,19 +75,19 @@ class Listening:
 @asynccontextmanager
 async def listening(
     settings: Settings,
-    lines: Lines,
+    logs: Lines,
     limits: HandshakeLimits | None = None,
     protocol: type[Echo] = Echo,
 ) -> AsyncIterator[Listening]:
-    site = Listening(settings, lines, limits or HandshakeLimits(seconds=SECONDS), protocol)
+    listener = Listening(settings, logs, limits or HandshakeLimits(seconds=SECONDS), protocol)
     loop = asyncio.get_running_loop()
-    server = await loop.create_server(site.handshakes.wrap(site.make), "127.0.0.1", 0)
-    site.port = server.sockets[0].getsockname()[1]
+    server = await loop.create_server(listener.handshakes.wrap(listener.make), "127.0.0.1", 0)
+    listener.port = server.sockets[0].getsockname()[1]
     try:
-        yield site
+        yield listener
     finally:
         server.close()
-        site.handshakes.stop()
+        listener.handshakes.stop()
 
 
 async def until(done: Callable[[], bool]) -> None:
@@ -101,18 +101,18 @@ class Collect(Echo):
 
 
 async def test_many_handshakes_at_once_leave_others_their_turn(
-    site: Site, lines: Lines, monkeypatch: pytest.MonkeyPatch
+    certs: Site, logs: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     # Each reading of the clock takes a quarter of a time slice.
     monkeypatch.setattr(
         round_robin, "monotonic", count(1.0, round_robin.Rotation.SLICE / 4).__next__
     )
-    settings = site.peers()
+    settings = certs.peers()
     hello = ssl.MemoryBIO()
     with suppress(ssl.SSLWantReadError):
         dial_context(settings).wrap_bio(ssl.MemoryBIO(), hello).do_handshake()
     first = hello.read()
-    async with listening(settings, lines) as listener:
+    async with listening(settings, logs) as listener:
         with ExitStack() as clients:
             opened = []
             for _ in range(200):
@@ -129,11 +129,11 @@ async def test_many_handshakes_at_once_leave_others_their_turn(
 
 
 async def test_a_certificate_must_name_what_is_expected_instead_of_the_host(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
-    settings = site.peers()
-    async with listening(settings, lines) as listener:
-        dial = dialing(settings, lines.log)
+    settings = certs.peers()
+    async with listening(settings, logs) as listener:
+        dial = dialing(settings, logs.log)
         here = ("elsewhere.test", listener.port, Echo(), "127.0.0.1")
         await dial.expecting("localhost").connect(*here)
         with pytest.raises(ConnectionError, match=r"not valid for 'example\.test'"):
@@ -141,40 +141,40 @@ async def test_a_certificate_must_name_what_is_expected_instead_of_the_host(
 
 
 async def test_what_waits_for_a_slow_reader_is_counted_and_bounds_are_told(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
     class Slow(Collect):
-        told: list[str] = []
+        events: list[str] = []
 
         def pause_writing(self) -> None:
-            self.told.append("pause")
+            self.events.append("pause")
 
         def resume_writing(self) -> None:
-            self.told.append("resume")
+            self.events.append("resume")
 
-    async with listening(site.peers(), lines) as listener:
+    async with listening(certs.peers(), logs) as listener:
         reader = await listener.connected(client := Slow())
         reader.transport.pause_reading()
         client.transport.set_write_buffer_limits(1 << 20, 1 << 18)
         client.transport.write(bytes(32 << 20))
         assert client.transport.get_write_buffer_size() > 16 << 20
-        await until(lambda: client.told == ["pause"])
+        await until(lambda: client.events == ["pause"])
         await asyncio.sleep(0.05)
         assert client.transport.get_write_buffer_size() > 1 << 20
         reader.transport.resume_reading()
-        await until(lambda: client.told == ["pause", "resume"])
+        await until(lambda: client.events == ["pause", "resume"])
         client.transport.abort()
         await reader.lost.wait()
 
 
-async def test_one_end_may_end_before_the_other(site: Site, lines: Lines) -> None:
+async def test_one_end_may_end_before_the_other(certs: Site, logs: Lines) -> None:
     class Farewell(Collect):
         def eof_received(self) -> bool:
             self.transport.write(b"goodbye")
             asyncio.get_running_loop().call_soon(self.transport.close)
             return True
 
-    async with listening(site.peers(), lines, protocol=Farewell) as listener:
+    async with listening(certs.peers(), logs, protocol=Farewell) as listener:
         other = await listener.connected(client := Collect())
         client.transport.write(b"hello")
         client.transport.write_eof()
@@ -183,8 +183,8 @@ async def test_one_end_may_end_before_the_other(site: Site, lines: Lines) -> Non
         assert (client.received, other.received) == (b"goodbye", b"hello")
 
 
-async def test_a_connection_that_is_cut_is_lost_for_its_owner(site: Site, lines: Lines) -> None:
-    async with listening(site.peers(), lines) as listener:
+async def test_a_connection_that_is_cut_is_lost_for_its_owner(certs: Site, logs: Lines) -> None:
+    async with listening(certs.peers(), logs) as listener:
         other = await listener.connected(client := Collect())
         raw = client.transport.get_extra_info("socket")
         os.write(raw.fileno(), b"\x17\x03\x03\x00\x10" + bytes(16))  # no valid record
@@ -194,7 +194,7 @@ async def test_a_connection_that_is_cut_is_lost_for_its_owner(site: Site, lines:
 
 
 async def refused(listener: Listening, context: ssl.SSLContext) -> bool:
-    """Whether a client with this context gets no answer."""
+    """Returns whether a client that uses `context` is rejected."""
     try:
         reader, writer = await asyncio.open_connection(
             "127.0.0.1", listener.port, ssl=context, server_hostname="localhost"
@@ -207,42 +207,42 @@ async def refused(listener: Listening, context: ssl.SSLContext) -> bool:
     return not answer
 
 
-def client_context(site: Site, name: str = "") -> ssl.SSLContext:
-    context = ssl.create_default_context(cafile=site.path("ca.crt"))
+def client_context(certs: Site, name: str = "") -> ssl.SSLContext:
+    context = ssl.create_default_context(cafile=certs.path("ca.crt"))
     if name:
-        context.load_cert_chain(site.path(f"{name}.crt"), site.path(f"{name}.key"))
+        context.load_cert_chain(certs.path(f"{name}.crt"), certs.path(f"{name}.key"))
     return context
 
 
 async def test_who_shows_no_good_certificate_is_refused_and_the_log_says_why(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
-    type(site.authority).create("stranger").issue("client").write(site.folder, "stranger")
-    site.write("old", "client", days=-1)
-    site.write("serves", "client", client=False)
-    site.write("named", "client", ["192.0.2.1"])
-    site.authority.issue("client", client=False, any_usage=True).write(site.folder, "any")
-    async with listening(site.peers(), lines) as listener:
-        assert not await refused(listener, client_context(site, "client"))
+    type(certs.authority).create("untrusted").issue("client").write(certs.folder, "untrusted")
+    certs.write("old", "client", days=-1)
+    certs.write("serves", "client", client=False)
+    certs.write("named", "client", ["192.0.2.1"])
+    certs.authority.issue("client", client=False, any_usage=True).write(certs.folder, "any")
+    async with listening(certs.peers(), logs) as listener:
+        assert not await refused(listener, client_context(certs, "client"))
         for name, reason in (
             ("", "peer did not return a certificate"),
-            ("stranger", "unable to get local issuer certificate"),
+            ("untrusted", "unable to get local issuer certificate"),
             ("old", "certificate has expired"),
             ("serves", "unsuitable certificate purpose"),
             ("named", "certificate is valid for 192.0.2.1, not 127.0.0.1"),
         ):
-            assert await refused(listener, client_context(site, name)), name
-            line = lines.all("warn")[-1]
+            assert await refused(listener, client_context(certs, name)), name
+            line = logs.all("warn")[-1]
             assert reason in line["error"], name
             assert line["msg"] == "rejected connection on peer endpoint"
             assert line["remote-addr"].startswith("127.0.0.1:")
-        assert not await refused(listener, client_context(site, "client"))
-        assert not await refused(listener, client_context(site, "any"))
+        assert not await refused(listener, client_context(certs, "client"))
+        assert not await refused(listener, client_context(certs, "any"))
     assert len(listener.accepted) == 3
 
 
-async def test_what_is_no_tls_is_refused_and_told_of(site: Site, lines: Lines) -> None:
-    async with listening(site.clients(), lines) as listener:
+async def test_what_is_no_tls_is_refused_and_told_of(certs: Site, logs: Lines) -> None:
+    async with listening(certs.clients(), logs) as listener:
         for sent, reason in (
             (b"GET /health HTTP/1.1\r\n\r\n", "sent an HTTP request to an HTTPS server"),
             (b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", "does not look like a TLS handshake"),
@@ -257,39 +257,39 @@ async def test_what_is_no_tls_is_refused_and_told_of(site: Site, lines: Lines) -
             with suppress(OSError):
                 await reader.read()
             writer.close()
-            assert reason in lines.all("warn")[-1]["error"]
+            assert reason in logs.all("warn")[-1]["error"]
     assert not listener.accepted
 
 
-async def test_silent_and_slow_handshakes_end_in_time(site: Site, lines: Lines) -> None:
-    async with listening(site.clients(), lines, HandshakeLimits(seconds=0.3)) as listener:
+async def test_silent_and_slow_handshakes_end_in_time(certs: Site, logs: Lines) -> None:
+    async with listening(certs.clients(), logs, HandshakeLimits(seconds=0.3)) as listener:
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(20)]
         silent[0][1].write(b"\x16\x03\x01")
         for reader, _ in silent:
             with suppress(OSError):
                 assert await reader.read() == b""
-        assert lines.all("warn")[0]["error"] == "tls: handshake timed out"
-        assert not await refused(listener, client_context(site))
+        assert logs.all("warn")[0]["error"] == "tls: handshake timed out"
+        assert not await refused(listener, client_context(certs))
         for _, writer in silent:
             writer.close()
 
 
-async def test_too_many_handshakes_make_room_for_new_ones(site: Site, lines: Lines) -> None:
+async def test_too_many_handshakes_make_room_for_new_ones(certs: Site, logs: Lines) -> None:
     limits = HandshakeLimits(seconds=10 * SECONDS, pending=10)
-    async with listening(site.clients(), lines, limits) as listener:
+    async with listening(certs.clients(), logs, limits) as listener:
         silent = [await asyncio.open_connection("127.0.0.1", listener.port) for _ in range(30)]
-        assert not await refused(listener, client_context(site))
+        assert not await refused(listener, client_context(certs))
         for reader, _ in silent[:20]:
             with suppress(OSError):
                 assert await reader.read() == b""
-        assert lines.all("warn")[0]["error"] == "tls: too many concurrent handshakes"
+        assert logs.all("warn")[0]["error"] == "tls: too many concurrent handshakes"
         assert not silent[-1][0].at_eof()
         for _, writer in silent:
             writer.close()
 
 
 async def test_a_new_certificate_and_authority_count_from_the_next_handshake_on(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
     async def serial(listener: Listening, context: ssl.SSLContext) -> str:
         _, writer = await asyncio.open_connection(
@@ -299,27 +299,27 @@ async def test_a_new_certificate_and_authority_count_from_the_next_handshake_on(
         writer.close()
         return found.lower().lstrip("0")
 
-    settings = site.clients(f"--trusted-ca-file={site.path('ca.crt')}")
-    async with listening(settings, lines) as listener:
-        context = client_context(site, "client")
+    settings = certs.clients(f"--trusted-ca-file={certs.path('ca.crt')}")
+    async with listening(settings, logs) as listener:
+        context = client_context(certs, "client")
         before = await serial(listener, context)
         kept = Collect()
-        await dialing(replace(settings, side="peer"), lines.log).connect(
+        await dialing(replace(settings, side="peer"), logs.log).connect(
             "localhost", listener.port, kept
         )
-        made = site.write("server", "server", ["localhost"])
+        made = certs.write("server", "server", ["localhost"])
         after = await serial(listener, context)
         assert before != after == f"{made.certificate.serial_number:x}"
-        Path(site.path("server.key")).write_text("half a key")
+        Path(certs.path("server.key")).write_text("half a key")
         assert await serial(listener, context) == after
-        assert "server.key" in lines.all("error")[-1]["error"]
-        made.write(site.folder, "server")
+        assert "server.key" in logs.all("error")[-1]["error"]
+        made.write(certs.folder, "server")
 
-        other = type(site.authority).create("the next CA")
-        Path(site.path("ca.crt")).write_bytes(other.credential.certificate_pem)
+        other = type(certs.authority).create("the next CA")
+        Path(certs.path("ca.crt")).write_bytes(other.credential.certificate_pem)
         assert await refused(listener, context)
-        other.issue("client").write(site.folder, "next")
-        context.load_cert_chain(site.path("next.crt"), site.path("next.key"))
+        other.issue("client").write(certs.folder, "next")
+        context.load_cert_chain(certs.path("next.crt"), certs.path("next.key"))
         assert not await refused(listener, context)
         kept.transport.write(b"still here")
         await until(lambda: kept.received == b"still here")
@@ -328,13 +328,15 @@ async def test_a_new_certificate_and_authority_count_from_the_next_handshake_on(
 
 @pytest.mark.parametrize("version", [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3])
 async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
-    site: Site, lines: Lines, version: ssl.TLSVersion
+    certs: Site, logs: Lines, version: ssl.TLSVersion
 ) -> None:
-    crl = Path(site.path("crl"))
-    crl.write_bytes(site.authority.revocations())
-    settings = site.clients(f"--trusted-ca-file={site.path('ca.crt')}", f"--client-crl-file={crl}")
-    client = site.write("client", "client")
-    context = client_context(site, "client")
+    crl = Path(certs.path("crl"))
+    crl.write_bytes(certs.authority.revocations())
+    settings = certs.clients(
+        f"--trusted-ca-file={certs.path('ca.crt')}", f"--client-crl-file={crl}"
+    )
+    client = certs.write("client", "client")
+    context = client_context(certs, "client")
     context.maximum_version = version
     sessions: list[ssl.SSLSession] = []
 
@@ -358,22 +360,22 @@ async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
         except OSError:
             return "refused"
 
-    async with listening(settings, lines) as listener:
+    async with listening(settings, logs) as listener:
         again = "resumed" if version is ssl.TLSVersion.TLSv1_2 else "served"
         assert [await outcome(listener) for _ in range(2)] == ["served", again]
-        site.authority.revoke(client)
-        crl.write_bytes(site.authority.revocations())
+        certs.authority.revoke(client)
+        crl.write_bytes(certs.authority.revocations())
         assert await outcome(listener) == "refused"
-        site.authority.revoked.clear()
-        crl.write_bytes(site.authority.revocations())
+        certs.authority.revoked.clear()
+        crl.write_bytes(certs.authority.revocations())
         assert await outcome(listener) != "refused"
-        other = type(site.authority).create("the next CA")
-        Path(site.path("ca.crt")).write_bytes(other.credential.certificate_pem)
+        other = type(certs.authority).create("the next CA")
+        Path(certs.path("ca.crt")).write_bytes(other.credential.certificate_pem)
         assert await outcome(listener) == "refused"
 
 
-async def test_who_waits_to_be_admitted_is_not_read_from(site: Site, lines: Lines) -> None:
-    context = server_context(site.clients())
+async def test_who_waits_to_be_admitted_is_not_read_from(certs: Site, logs: Lines) -> None:
+    context = server_context(certs.clients())
     shaken: asyncio.Future[TlsTransport] = asyncio.get_running_loop().create_future()
     server = await asyncio.get_running_loop().create_server(
         lambda: TlsTransport(context, lambda _: None, lambda made, _: shaken.set_result(made)),
@@ -382,8 +384,8 @@ async def test_who_waits_to_be_admitted_is_not_read_from(site: Site, lines: Line
     )
     port = server.sockets[0].getsockname()[1]
     client = Collect()
-    settings = site.peers("--peer-skip-client-san-verification")
-    await dialing(settings, lines.log).connect("localhost", port, client)
+    settings = certs.peers("--peer-skip-client-san-verification")
+    await dialing(settings, logs.log).connect("localhost", port, client)
     accepted = await shaken
     client.transport.write(bytes(32 << 20))
     waiting = -1
@@ -398,7 +400,7 @@ async def test_who_waits_to_be_admitted_is_not_read_from(site: Site, lines: Line
 
 
 async def test_nothing_is_made_for_who_is_gone_before_the_address_is_checked(
-    site: Site, lines: Lines, monkeypatch: pytest.MonkeyPatch
+    certs: Site, logs: Lines, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     checking, left = asyncio.Event(), asyncio.Event()
 
@@ -407,10 +409,10 @@ async def test_nothing_is_made_for_who_is_gone_before_the_address_is_checked(
         await left.wait()
 
     monkeypatch.setattr(Admission, "check_address", check_address)
-    settings = site.peers()
-    async with listening(settings, lines) as listener:
+    settings = certs.peers()
+    async with listening(settings, logs) as listener:
         client = Collect()
-        await dialing(settings, lines.log).connect("localhost", listener.port, client)
+        await dialing(settings, logs.log).connect("localhost", listener.port, client)
         await checking.wait()
         pending = listener.handshakes._pending
         next(iter(pending)).abort()  # as after a reset
@@ -422,24 +424,24 @@ async def test_nothing_is_made_for_who_is_gone_before_the_address_is_checked(
         other.transport.close()
 
 
-async def test_a_plain_port_that_is_dialed_is_said_to_be_one(site: Site, lines: Lines) -> None:
-    async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+async def test_a_plain_port_that_is_dialed_is_said_to_be_one(certs: Site, logs: Lines) -> None:
+    async def respond(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await reader.read(10)
         writer.write(b"HTTP/1.1 400 Bad Request\r\n\r\n")
         writer.close()
 
-    server = await asyncio.start_server(answer, "127.0.0.1", 0)
+    server = await asyncio.start_server(respond, "127.0.0.1", 0)
     port = server.sockets[0].getsockname()[1]
     with pytest.raises(ConnectionError, match="does not look like a TLS handshake"):
-        await dialing(site.peers(), lines.log).connect("localhost", port, Collect())
+        await dialing(certs.peers(), logs.log).connect("localhost", port, Collect())
     server.close()
 
 
 async def test_a_dialer_uses_the_certificate_that_its_files_have_now(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
-    async with listening(site.peers(), lines) as listener:
-        dials = dialing(site.peers(), lines.log)
+    async with listening(certs.peers(), logs) as listener:
+        dials = dialing(certs.peers(), logs.log)
         serials = set()
         for count in (1, 2):
             client = Collect()
@@ -448,15 +450,15 @@ async def test_a_dialer_uses_the_certificate_that_its_files_have_now(
             shown = listener.accepted[-1].transport.ssl.getpeercert() or {}
             serials.add(shown["serialNumber"])
             client.transport.close()
-            site.write("server", "server", ["localhost", "127.0.0.1"])
+            certs.write("server", "server", ["localhost", "127.0.0.1"])
         assert len(serials) == 2
 
 
 async def test_a_thread_can_take_a_connection_over_and_give_it_back(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
     content = os.urandom(3 << 20)
-    async with listening(site.peers(), lines) as listener:
+    async with listening(certs.peers(), logs) as listener:
         other = await listener.connected(client := Collect())
         other.transport.write(b"from the loop")
         await until(lambda: client.received == b"from the loop")
@@ -481,8 +483,8 @@ async def test_a_thread_can_take_a_connection_over_and_give_it_back(
 
 
 @pytest.mark.parametrize("end", ["close", "abort", "silence"])
-async def test_who_has_taken_over_hears_of_the_end(site: Site, lines: Lines, end: str) -> None:
-    async with listening(site.peers(), lines) as listener:
+async def test_who_has_taken_over_hears_of_the_end(certs: Site, logs: Lines, end: str) -> None:
+    async with listening(certs.peers(), logs) as listener:
         other = await listener.connected(client := Collect())
         taken = client.transport.take_over()
         taken.settimeout(0.2 if end == "silence" else SECONDS)
@@ -498,26 +500,28 @@ async def test_who_has_taken_over_hears_of_the_end(site: Site, lines: Lines, end
 
 
 async def test_a_server_that_is_refused_leaves_nothing_to_the_garbage_collector(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
-    """A member dials another one with a bad certificate ten times a second."""
-    type(site.authority).create("x").issue("server", ["localhost"]).write(site.folder, "stranger")
-    settings = site.peers("--peer-skip-client-san-verification")
+    """A member redials a peer with a bad certificate ten times a second, so a leak would add up."""
+    type(certs.authority).create("x").issue("server", ["localhost"]).write(
+        certs.folder, "untrusted"
+    )
+    settings = certs.peers("--peer-skip-client-san-verification")
     stranger = replace(
         settings,
-        cert_file=site.path("stranger.crt"),
-        key_file=site.path("stranger.key"),
+        cert_file=certs.path("untrusted.crt"),
+        key_file=certs.path("untrusted.key"),
         trusted_ca_file="",
     )
     for served, dialed in (
         (stranger, settings),
         (settings, replace(settings, allowed_common_names=("other",))),
     ):
-        async with listening(served, lines) as listener:
+        async with listening(served, logs) as listener:
             with uncollected() as found:
                 for _ in range(3):
                     with pytest.raises(OSError, match="certificate"):
-                        await dialing(dialed, lines.log).connect(
+                        await dialing(dialed, logs.log).connect(
                             "localhost", listener.port, Collect()
                         )
                 await asyncio.sleep(0)
@@ -525,9 +529,9 @@ async def test_a_server_that_is_refused_leaves_nothing_to_the_garbage_collector(
 
 
 async def test_corrupt_record_after_half_close_only_closes_the_connection(
-    site: Site, lines: Lines
+    certs: Site, logs: Lines
 ) -> None:
-    async with listening(site.peers(), lines) as listener:
+    async with listening(certs.peers(), logs) as listener:
         client = HalfOpen()
         served = await listener.connected(client)
         served.transport.write_eof()

@@ -1,4 +1,4 @@
-"""Flags of TLS that do not go together, in etcd's words; and names of cipher suites."""
+"""Validation of the TLS flags, with etcd's error messages, and cipher suite names."""
 
 import ssl
 
@@ -22,7 +22,7 @@ PAIR = ("--cert-file=c", "--key-file=k")
     ],
 )
 def test_flags_that_cannot_work_are_refused_in_etcds_words(flags: list[str], text: str) -> None:
-    """`tests/compat/test_tls.py` has more, beside etcd."""
+    """`tests/compat/test_tls.py` compares more cases with real etcd."""
     with pytest.raises(TlsError) as caught:
         check(load(flags, {}))
     assert text in str(caught.value)

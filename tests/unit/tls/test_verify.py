@@ -1,4 +1,6 @@
-"""Certificates that are accepted: by names, wildcards and addresses, if they are not revoked."""
+"""Certificate checks after the handshake: allowed names, wildcards, source addresses and
+revocation.
+"""
 
 import asyncio
 from pathlib import Path
@@ -7,7 +9,7 @@ import pytest
 from cryptography import x509
 
 from cluster.tls.authority import Authority
-from rusd.tls import verify as room
+from rusd.tls import verify
 from rusd.tls.verify import Admission, RefusedError, is_for
 from tests.unit.tls.certificates import Lines, Site
 from tests.unit.tls.handshake import shaken_pair
@@ -62,7 +64,7 @@ def test_an_address_written_as_a_name_is_no_address(authority: Authority) -> Non
 
 
 @pytest.mark.parametrize(
-    ("flags", "client", "refusal"),
+    ("flags", "client", "error"),
     [
         ((), "client", None),
         (("--peer-cert-allowed-cn=client",), "client", None),
@@ -76,43 +78,43 @@ def test_an_address_written_as_a_name_is_no_address(authority: Authority) -> Non
     ],
 )
 def test_names_that_were_not_allowed_are_refused(
-    site: Site, lines: Lines, flags: list[str], client: str, refusal: str | None
+    certs: Site, logs: Lines, flags: list[str], client: str, error: str | None
 ) -> None:
-    settings = site.peers(*flags)
-    checks = Admission(settings, lines.log)
-    server, dialer = shaken_pair(settings, site.peers(*dialing(site, client)))
+    settings = certs.peers(*flags)
+    checks = Admission(settings, logs.log)
+    server, dialer = shaken_pair(settings, certs.peers(*dialing(certs, client)))
     for check, end in ((checks.check, server), (checks.check_names, server)):
-        if refusal is None:
+        if error is None:
             check(end)
         else:
-            with pytest.raises(RefusedError, match=refusal):
+            with pytest.raises(RefusedError, match=error):
                 check(end)
-    # A dialed server is held to the same names.
+    # The same allowed names apply to a dialed server.
     if flags and "server" not in flags[0] and client == "client":
         with pytest.raises(RefusedError):
             checks.check_names(dialer)
 
 
-def dialing(site: Site, name: str) -> tuple[str, str]:
+def dialing(certs: Site, name: str) -> tuple[str, str]:
     return (
-        f"--peer-client-cert-file={site.path(name)}.crt",
-        f"--peer-client-key-file={site.path(name)}.key",
+        f"--peer-client-cert-file={certs.path(name)}.crt",
+        f"--peer-client-key-file={certs.path(name)}.key",
     )
 
 
 def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
-    site: Site, lines: Lines, tmp_path: Path
+    certs: Site, logs: Lines, tmp_path: Path
 ) -> None:
     path = tmp_path / "crl"
-    path.write_bytes(site.authority.revocations())
-    settings = site.peers(f"--peer-crl-file={path}")
-    checks = Admission(settings, lines.log)
-    bad = site.write("bad", "bad")
-    revoked, _ = shaken_pair(settings, site.peers(*dialing(site, "bad")))
-    good, _ = shaken_pair(settings, site.peers(*dialing(site, "client")))
+    path.write_bytes(certs.authority.revocations())
+    settings = certs.peers(f"--peer-crl-file={path}")
+    checks = Admission(settings, logs.log)
+    bad = certs.write("bad", "bad")
+    revoked, _ = shaken_pair(settings, certs.peers(*dialing(certs, "bad")))
+    good, _ = shaken_pair(settings, certs.peers(*dialing(certs, "client")))
     checks.check(revoked)
-    site.authority.revoke(bad)
-    path.write_bytes(site.authority.revocations())
+    certs.authority.revoke(bad)
+    path.write_bytes(certs.authority.revocations())
     serial = f"{bad.certificate.serial_number:x}"
     with pytest.raises(RefusedError, match=f"transport: certificate serial {serial} revoked"):
         checks.check(revoked)
@@ -124,20 +126,20 @@ def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
 
 
 def test_an_authority_between_that_was_revoked_is_found_too(
-    site: Site, lines: Lines, tmp_path: Path
+    certs: Site, logs: Lines, tmp_path: Path
 ) -> None:
-    middle = site.authority.delegate("between")
+    middle = certs.authority.delegate("between")
     issued = middle.issue("client of between")
-    issued.write(site.folder, "far")
-    with Path(site.path("far.crt")).open("ab") as file:
+    issued.write(certs.folder, "far")
+    with Path(certs.path("far.crt")).open("ab") as file:
         file.write(middle.credential.certificate_pem)
-    site.authority.revoke(middle.credential)
+    certs.authority.revoke(middle.credential)
     path = tmp_path / "crl"
-    path.write_bytes(site.authority.revocations())
-    settings = site.peers(f"--peer-crl-file={path}")
-    server, _ = shaken_pair(settings, site.peers(*dialing(site, "far")))
+    path.write_bytes(certs.authority.revocations())
+    settings = certs.peers(f"--peer-crl-file={path}")
+    server, _ = shaken_pair(settings, certs.peers(*dialing(certs, "far")))
     with pytest.raises(RefusedError, match="revoked"):
-        Admission(settings, lines.log).check(server)
+        Admission(settings, logs.log).check(server)
 
 
 @pytest.mark.parametrize(
@@ -159,15 +161,15 @@ def test_a_certificate_with_names_is_good_from_there_alone(
 ) -> None:
     certificate = authority.issue("x", hosts).certificate
     if good:
-        asyncio.run(room._check_address(certificate, address))
+        asyncio.run(verify._check_address(certificate, address))
     else:
         with pytest.raises(RefusedError):
-            asyncio.run(room._check_address(certificate, address))
+            asyncio.run(verify._check_address(certificate, address))
 
 
 def test_a_certificate_that_expired_since_its_session_began_is_refused(
     authority: Authority,
 ) -> None:
-    room._check_time(authority.issue("x").certificate)
+    verify._check_time(authority.issue("x").certificate)
     with pytest.raises(RefusedError, match="certificate has expired"):
-        room._check_time(authority.issue("x", days=-1).certificate)
+        verify._check_time(authority.issue("x", days=-1).certificate)

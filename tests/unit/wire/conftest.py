@@ -9,22 +9,22 @@ from .harness import RawClient, Serving, serving
 
 @pytest.fixture(scope="module")
 def running() -> Iterator[Serving]:
-    """One server with the default limits for all tests of a module."""
+    """One server with the default limits, shared by all tests of a module."""
     with serving() as started:
         yield started
 
 
 @pytest.fixture
-def shared(running: Serving) -> Serving:
-    """The module's server, with nothing from earlier tests in its service."""
+def shared_server(running: Serving) -> Serving:
+    """The module's server, with its service's records reset."""
     running.service.forget()
     return running
 
 
 @pytest.fixture
-def client(shared: Serving) -> Iterator[RawClient]:
-    """A fresh connection to it; afterwards the server must still serve others."""
-    with RawClient(shared.port) as raw:
+def client(shared_server: Serving) -> Iterator[RawClient]:
+    """A new connection to the shared server, which must still serve other clients afterwards."""
+    with RawClient(shared_server.port) as raw:
         yield raw
-    with RawClient(shared.port) as other:
+    with RawClient(shared_server.port) as other:
         other.works()

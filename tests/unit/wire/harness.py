@@ -1,4 +1,4 @@
-"""The other side of the tests in this folder: a server in a thread, a client that speaks frames."""
+"""Test harness for rusd/wire: a server that runs in a thread, and a frame-level HTTP/2 client."""
 
 import asyncio
 import contextlib
@@ -23,13 +23,16 @@ from rusd.wire.server import Limits, Server
 from rusd.wire.service import Call, StreamMethod, UnaryMethod
 
 DEADLINE = 20.0
-"""Seconds until a test gives up on something that should happen at once."""
+"""Maximum wait for an event that should happen immediately."""
 
 Event = tuple[str, str]
 
 
 class Service:
-    """The methods that the tests call, and a record of their calls."""
+    """The gRPC methods that the tests call, and a record of their calls.
+
+    Method paths are derived from the names of the handler methods and stream classes.
+    """
 
     def __init__(self) -> None:
         self.events: queue.Queue[Event] = queue.Queue()
@@ -60,7 +63,7 @@ class Service:
             connection.fail(stream_id, Status(Code.ABORTED, message.decode()))
 
     def hold(self, calls: list[Call]) -> None:
-        """Answers only when the test says so."""
+        """Keeps the calls in `held`, for the test to complete."""
         self.held += calls
         self.events.put(("held", str(len(calls))))
 
@@ -68,12 +71,12 @@ class Service:
         raise RuntimeError(f"broken for {len(calls)}")
 
     def large(self, calls: list[Call]) -> None:
-        """Answers with as many bytes as the request's text says."""
+        """Responds with the number of bytes that the request specifies in decimal."""
         for connection, stream_id, _, message in calls:
             connection.reply(stream_id, bytes(int(message)))
 
     def listing(self, calls: list[Call]) -> None:
-        """As `large`, and asks before it makes an answer."""
+        """Responds like `large`, but respects the client's backpressure on large responses."""
         for connection, stream_id, head, message in calls:
             if connection.may_make(stream_id):
                 self.events.put(("made", str(stream_id)))
@@ -83,12 +86,12 @@ class Service:
                 connection.defer(stream_id, again)
 
     def metadata(self, calls: list[Call]) -> None:
-        """Answers with the value of the header that the request names."""
+        """Responds with the value of the header that the request names."""
         for connection, stream_id, head, message in calls:
             connection.reply(stream_id, head.metadata.get(message, b"-"))
 
     def expect(self, *wanted: Event) -> None:
-        """Wait until these events have happened, in this order, other events between them."""
+        """Waits for these events, in this order, skipping any others."""
         deadline = time.monotonic() + DEADLINE
         for event in wanted:
             while self.events.get(timeout=max(0.01, deadline - time.monotonic())) != event:
@@ -96,7 +99,7 @@ class Service:
 
 
 class Silent:
-    """A stream that sends nothing, and tells the test about each event."""
+    """A stream handler that sends nothing, and records each callback as an event."""
 
     def __init__(self, service: Service, stream: Stream) -> None:
         self.service = service
@@ -121,7 +124,7 @@ class Silent:
 
 
 class Bidi(Silent):
-    """Sends each message back, and ends when the client does."""
+    """A stream handler that echoes each message, and finishes when the client half-closes."""
 
     def message(self, data: bytes) -> None:
         self.stream.send(data[: len(data) // 2], data[len(data) // 2 :])
@@ -131,7 +134,9 @@ class Bidi(Silent):
 
 
 class Push(Silent):
-    """Sends "count size" messages, with respect for congestion."""
+    """A stream handler that responds to "COUNT SIZE" with that many messages, pausing while
+    congested.
+    """
 
     left = 0
     size = 0
@@ -162,13 +167,15 @@ def http(request: HttpRequest, exchange: HttpExchange) -> None:
 
 
 class Serving(NamedTuple):
+    """A running test server, with its service, event loop and port."""
+
     server: Server
     service: Service
     loop: asyncio.AbstractEventLoop
     port: int
 
     def run(self, action: Callable[[], Any]) -> Any:
-        """The result of `action`, called on the server's event loop."""
+        """Calls `action` on the server's event loop, and returns its result."""
 
         async def call() -> Any:
             return action()
@@ -176,7 +183,7 @@ class Serving(NamedTuple):
         return asyncio.run_coroutine_threadsafe(call(), self.loop).result(DEADLINE)
 
     def start(self, coroutine: Any) -> Any:
-        """A future of `coroutine`, run on the server's event loop."""
+        """Runs `coroutine` on the server's event loop, and returns its future."""
         return asyncio.run_coroutine_threadsafe(coroutine, self.loop)
 
 
@@ -185,7 +192,7 @@ def serving(
     limits: Limits | None = None,
     http: HttpHandler = http,
 ) -> Iterator[Serving]:
-    """A server on a free port, on an event loop in a thread of its own."""
+    """Runs a server on a free port, with its event loop in a separate thread."""
     loop = uvloop.new_event_loop()
     thread = threading.Thread(target=loop.run_forever, daemon=True)
     thread.start()
@@ -211,7 +218,7 @@ def dial(port: int) -> socket.socket:
 
 
 def ends(raw: socket.socket) -> bytes:
-    """All bytes until the server closes the connection."""
+    """Reads and returns all bytes until the server closes the connection."""
     data = b""
     try:
         while piece := raw.recv(1 << 16):
@@ -231,11 +238,11 @@ class Frame(NamedTuple):
 class Answer(NamedTuple):
     messages: list[bytes]
     headers: dict[str, str]
-    """Headers and trailers together."""
+    """The response's headers and trailers, merged."""
 
 
 class RawClient:
-    """An HTTP/2 client that sends any frames, right or wrong."""
+    """An HTTP/2 client that can send arbitrary frames, including invalid ones."""
 
     def __init__(self, port: int, *, greet: bool = True, **settings: int) -> None:
         self.socket = dial(port)
@@ -250,7 +257,7 @@ class RawClient:
         if greet:
             wanted = {Setting[name.upper()]: value for name, value in settings.items()}
             self.send(frames.PREFACE, frames.settings(wanted), frames.frame(4, 1, 0))
-            # Everything from here on is the server's answer to the test.
+            # Consume the handshake, so that later frames are responses to the test.
             self.until(lambda f: f.kind == frames.SETTINGS and f.flags == 1)
 
     def close(self) -> None:
@@ -268,7 +275,7 @@ class RawClient:
     def block(
         self, target: str = "/test.Test/Echo", *more: tuple[str, str], **changes: str
     ) -> bytes:
-        """A request's header block; `changes` are of pseudo-headers."""
+        """Encodes a request's header block. `changes` overrides pseudo-headers."""
         pseudo = {"method": "POST", "scheme": "http", "path": target, "authority": "test"}
         pseudo |= changes
         fields = [(f":{name}", value) for name, value in pseudo.items() if value]
@@ -278,7 +285,7 @@ class RawClient:
         return self.encoder.encode([*fields, *more])
 
     def stream_id(self) -> int:
-        """A fresh stream's id."""
+        """Allocates a new stream ID."""
         self._next_stream += 2
         return self._next_stream - 2
 
@@ -296,7 +303,7 @@ class RawClient:
         return self.answer(stream_id)
 
     def next(self) -> Frame | None:
-        """The next frame; None when the server closed the connection."""
+        """Reads the next frame, or returns None if the server has closed the connection."""
         while True:
             if len(self._buffer) >= 9:
                 length = int.from_bytes(self._buffer[:3], "big")
@@ -321,14 +328,14 @@ class RawClient:
             self._buffer += data
 
     def until(self, wanted: Callable[[Frame], object]) -> Frame:
-        """Read up to the first such frame."""
+        """Reads frames until one satisfies `wanted`, and returns it."""
         while (frame := self.next()) is not None:
             if wanted(frame):
                 return frame
         raise AssertionError(f"connection closed after {self.received[-5:]}")
 
     def answer(self, stream_id: int) -> Answer:
-        """Read a stream's response to its end; windows are not replenished."""
+        """Reads a stream's complete response, without sending WINDOW_UPDATE frames."""
         if not any(f.stream_id == stream_id and self._ends(f) for f in self.received):
             self.until(lambda f: f.stream_id == stream_id and self._ends(f))
         own = [f for f in self.received if f.stream_id == stream_id]
@@ -342,12 +349,14 @@ class RawClient:
         return frame.kind in (frames.HEADERS, frames.DATA) and bool(frame.flags & 1)
 
     def reset_code(self, stream_id: int) -> ErrorCode:
-        """The code with which the server resets a stream."""
+        """Waits for the server to reset a stream, and returns the error code."""
         frame = self.until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream_id)
         return ErrorCode(int.from_bytes(frame.payload, "big"))
 
     def goaway(self) -> tuple[ErrorCode, str]:
-        """Code and debug data with which the server ends the connection; it must then close it."""
+        """Waits for GOAWAY and for the connection to close. Returns the error code and
+        debug data.
+        """
         frame = self.until(lambda f: f.kind == frames.GOAWAY)
         while (rest := self.next()) is not None:
             assert rest.kind != frames.DATA
@@ -355,17 +364,17 @@ class RawClient:
         return code, frame.payload[8:].decode()
 
     def sync(self) -> None:
-        """Wait until the server has handled everything sent so far."""
+        """Waits until the server has handled everything sent so far, using a PING."""
         self.send(frames.frame(frames.PING, 0, 0, bytes(8)))
         self.until(lambda f: f.kind == frames.PING)
 
     def sync_or_end(self) -> None:
-        """The same, or until the server has had enough."""
+        """Sends a PING, and waits for its ACK or for GOAWAY."""
         self.send(frames.frame(frames.PING, 0, 0, bytes(8)))
         self.until(lambda f: f.kind in (frames.PING, frames.GOAWAY))
 
     def next_kinds(self) -> list[int]:
-        """The types of the frames that come before the server closes the connection."""
+        """Returns the types of the frames received until the server closes the connection."""
         kinds = []
         while (frame := self.next()) is not None:
             kinds.append(frame.kind)
@@ -376,12 +385,12 @@ class RawClient:
 
 
 def prefixed(message: bytes, compressed: int = 0) -> bytes:
-    """A gRPC message as it travels."""
+    """Returns a gRPC message with its length prefix."""
     return bytes((compressed,)) + len(message).to_bytes(4, "big") + message
 
 
 def messages(data: bytes) -> list[bytes]:
-    """The gRPC messages in a response's body."""
+    """Splits a response body into its gRPC messages."""
     found = []
     position = 0
     while position < len(data):

@@ -1,4 +1,4 @@
-"""rusd/wire/address.py"""
+"""Grouping client addresses into networks."""
 
 import pytest
 

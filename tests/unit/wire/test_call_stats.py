@@ -1,6 +1,4 @@
-"""rusd/wire/call_stats.py: every call counts once when it begins, and once when it ends,
-however.
-"""
+"""Call statistics: each call is counted once when it starts and once when it finishes."""
 
 from collections.abc import Callable
 
@@ -25,7 +23,7 @@ def counts(running: Serving) -> Counts:
 
 
 def begin(client: RawClient, path: str, message: bytes, *more: tuple[str, str]) -> int:
-    """A unary call, whose answer is not waited for."""
+    """Starts a unary call without waiting for the response, and returns its stream ID."""
     stream = client.open(path, *more)
     client.data(stream, prefixed(message))
     return stream
@@ -36,7 +34,7 @@ def until(done: Callable[[], object]) -> None:
 
 
 def ended(found: Counts, path: bytes) -> dict[int, int]:
-    """How a method's calls ended."""
+    """Returns the number of a method's finished calls, by status code."""
     return {code: n for (each, code), n in found.ended.items() if each == path and n}
 
 
@@ -130,11 +128,11 @@ def test_a_call_that_waits_and_comes_again_counts_once() -> None:
         until(lambda: len(parked) == 1)
         assert counts(running).open[ECHO] == counts(running).started[ECHO] == 1
 
-        def go_on() -> None:
+        def resume() -> None:
             turn.set_gate(None)
             turn.add("/test.Test/Echo", parked[0])
 
-        running.run(go_on)
+        running.run(resume)
         client.answer(stream)
         assert ended(counts(running), ECHO) == {Code.OK: 1}
         assert counts(running).started[ECHO] == 1

@@ -1,4 +1,4 @@
-"""rusd/wire/fd_budget.py: the shares of clients, members and the database in file descriptors."""
+"""How file descriptors are divided among clients, metrics, peers and the database."""
 
 import json
 import resource
@@ -14,7 +14,7 @@ from rusd.wire.fd_budget import Descriptors, database_files
 
 @pytest.fixture
 def limited(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> int:
-    """A process that may have so many."""
+    """Makes the process report the parameter as its file descriptor limit."""
     limit: int = request.param
     monkeypatch.setattr(resource, "getrlimit", lambda _: (limit, limit))
     return limit
@@ -25,9 +25,9 @@ def test_clients_leave_enough_for_all_others(limited: int) -> None:
     shares = Descriptors(SILENT)
     assert limited / 2 <= shares.clients.below
     assert shares.clients.below < shares.monitoring.below < shares.peers.below
-    # A snapshot that arrives is a second database.
+    # An incoming snapshot is a second database.
     assert shares.peers.below + 2 * database_files() < limited
-    assert database_files() >= 20, "RocksDB takes no less"
+    assert database_files() >= 20, "RocksDB's minimum"
 
 
 @pytest.mark.parametrize("limited", [150], indirect=True)

@@ -1,4 +1,4 @@
-"""rusd/wire/listener.py: connections wait while there is no file descriptor for them."""
+"""Listeners: binding, pausing while file descriptors are exhausted, and detecting TLS."""
 
 import asyncio
 import os
@@ -16,7 +16,7 @@ from rusd.wire.listener import Factory, Listener, Share, accepting
 
 
 class Echo(asyncio.Protocol):
-    """Says a word to each connection, and repeats the bytes that it gets."""
+    """Sends a greeting to each connection, and then echoes what it receives."""
 
     def __init__(self, word: bytes) -> None:
         self._word = word
@@ -38,7 +38,7 @@ async def test_connections_wait_while_descriptors_are_short() -> None:
     words = [asyncio.ensure_future(reader.read(1)) for reader, _ in clients]
     while not share.full_seconds:
         await asyncio.sleep(0.01)
-    # Some were taken before the listener could stop; the others are connected all the same.
+    # A few were accepted before the listener paused. The others wait in the backlog.
     assert sum(word.done() for word in words) <= 4
     assert stops == [1]
     share.below = sys.maxsize
@@ -83,7 +83,7 @@ async def test_a_unix_socket_is_replaced_when_nothing_listens(tmp_path: Path) ->
     share = Share(below=0)
     with private_files():
         listener = Listener(path, 0, lambda: Echo(b"x"), share)
-    assert Path(path).stat().st_mode & 0o777 == 0o777 & ~umask, "as if it were no private file"
+    assert Path(path).stat().st_mode & 0o777 == 0o777 & ~umask, "the original umask applies"
     await listener.start()
     first = await asyncio.open_unix_connection(path)
     while not share.full_seconds:

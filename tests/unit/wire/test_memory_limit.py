@@ -1,4 +1,6 @@
-"""All connections together hold a bounded amount of memory; the one that holds most is closed."""
+"""Client connections share a memory limit, and the largest consumer is closed when it is
+exceeded.
+"""
 
 from contextlib import suppress
 
@@ -11,7 +13,9 @@ from tests.unit.wire.harness import RawClient, dial, ends, prefixed, serving
 HELD = Limits(max_held_bytes=2 * MIB)
 
 
-@pytest.mark.parametrize("greedy", ["reads no answer", "sends no end", "sends HTTP/1.1"])
+@pytest.mark.parametrize(
+    "greedy", ["reads no response", "sends partial messages", "sends HTTP/1.1"]
+)
 def test_the_connection_that_holds_most_is_closed_and_the_others_stay(greedy: str) -> None:
     with serving(HELD) as running, RawClient(running.port) as modest:
         asked = modest.open("/test.Test/Large")
@@ -27,7 +31,7 @@ def test_the_connection_that_holds_most_is_closed_and_the_others_stay(greedy: st
                 assert less.recv(12) == b"HTTP/1.1 200"
         else:
             with RawClient(running.port) as stranger:
-                if greedy == "reads no answer":
+                if greedy == "reads no response":
                     stranger.data(stranger.open("/test.Test/Large"), prefixed(b"3000000"))
                 else:
                     with suppress(ConnectionError):  # it may be closed before all is sent
@@ -42,7 +46,7 @@ def test_the_connection_that_holds_most_is_closed_and_the_others_stay(greedy: st
 
 
 def test_a_request_counts_until_it_is_answered() -> None:
-    """A streaming call of the JSON gateway keeps its messages while the client reads no answers."""
+    """A JSON gateway stream retains its request body while the client reads no responses."""
     unanswered = serving(HELD, http=lambda _request, _exchange: None)
     with unanswered as running, dial(running.port) as more, dial(running.port) as less:
         for client, size in ((less, 900_000), (more, 1_300_000)):

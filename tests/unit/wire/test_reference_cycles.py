@@ -1,5 +1,5 @@
-"""Clients that are gone leave no objects behind. Reference cycles are leaks here, because a member
-runs the garbage collector so rarely.
+"""Disconnected clients leave no reference cycles, which would leak because a member rarely runs the
+garbage collector.
 """
 
 import gc
@@ -22,8 +22,8 @@ ROUNDS = 5
 
 
 @pytest.fixture(scope="module")
-def uncollected() -> Iterator[Serving]:
-    """A server without a collector."""
+def server_without_gc() -> Iterator[Serving]:
+    """A server that runs with the garbage collector disabled."""
     logging.disable(logging.CRITICAL)  # pytest keeps records, and these keep tracebacks
     with serving() as running:
         gc.disable()
@@ -33,7 +33,7 @@ def uncollected() -> Iterator[Serving]:
 
 
 def http2(act: Callable[[RawClient], object]) -> Callable[[int], None]:
-    """A connection on which `act` happens."""
+    """Returns a function that opens an HTTP/2 connection and runs `scenario` on it."""
 
     def connect(port: int) -> None:
         with RawClient(port) as client:
@@ -43,7 +43,7 @@ def http2(act: Callable[[RawClient], object]) -> Callable[[int], None]:
 
 
 def http1(request: bytes) -> Callable[[int], None]:
-    """A connection with one request, or a part of one."""
+    """Returns a function that sends one complete or partial HTTP/1.1 request."""
 
     def connect(port: int) -> None:
         with socket.create_connection(("127.0.0.1", port), DEADLINE) as connection:
@@ -56,7 +56,7 @@ def http1(request: bytes) -> Callable[[int], None]:
 
 
 def streams(client: RawClient) -> None:
-    """One is reset, the others are lost."""
+    """Opens five streams and resets one. The others close with the connection."""
     ids = [client.open("/test.Test/Bidi") for _ in range(5)]
     for each in ids:
         client.data(each, prefixed(b"x"), end=False)
@@ -79,7 +79,7 @@ def too_late(client: RawClient) -> None:
 
 
 def malformed(client: RawClient) -> None:
-    """The router remembers the refusal for all connections."""
+    """Sends malformed headers, whose rejection the router caches for all connections."""
     client.reset_code(client.open("/test.Test/Echo", ("connection", "close")))
 
 
@@ -107,33 +107,35 @@ def fault(client: RawClient) -> None:
         http1(b"PRI"),
     ],
     ids=[
-        *("a call", "streams", "half a message", "an unread answer", "a call too late"),
-        *("a call that fails", "a malformed request", "a connection fault", "half a header block"),
+        *("a call", "streams", "half a message", "an unread response", "an expired call"),
+        *("a call that fails", "a malformed request", "a connection error", "half a header block"),
         *("a request", "a request that fails", "a bad request", "half a request", "no protocol"),
     ],
 )
 def test_a_client_that_is_gone_leaves_nothing(
-    uncollected: Serving, client: Callable[[int], None]
+    server_without_gc: Serving, client: Callable[[int], None]
 ) -> None:
     def left() -> Counter[str]:
-        uncollected.service.forget()
+        server_without_gc.service.forget()
         kinds = (type(each) for each in gc.get_objects())
         return Counter(
             kind.__qualname__ for kind in kinds if str(kind.__module__).startswith("rusd.")
         )
 
-    client(uncollected.port)  # fills the caches for all connections
-    wait_for(lambda: not uncollected.server._connections, DEADLINE, "the connection's end")
+    client(server_without_gc.port)  # fills the caches for all connections
+    wait_for(lambda: not server_without_gc.server._connections, DEADLINE, "the connection's end")
     gc.collect()
     before = left()
     for _ in range(ROUNDS):
-        client(uncollected.port)
+        client(server_without_gc.port)
     wait_for(lambda: not left() - before, DEADLINE, "nothing to be left")
 
 
-def test_a_caller_inside_the_process_may_keep_its_call_without_a_leak(uncollected: Serving) -> None:
+def test_a_caller_inside_the_process_may_keep_its_call_without_a_leak(
+    server_without_gc: Serving,
+) -> None:
     class Holder:
-        """As the gateway, and the services that watch for their callers."""
+        """An observer that keeps a reference to its stream, as the gateway does."""
 
         congested = False
         stream: LoopbackStream
@@ -143,14 +145,14 @@ def test_a_caller_inside_the_process_may_keep_its_call_without_a_leak(uncollecte
 
     def call() -> None:
         holder = Holder()
-        holder.stream = uncollected.server.loopback.stream(
+        holder.stream = server_without_gc.server.loopback.stream(
             RequestHead(b"/test.Test/Bidi", {}), holder
         )
         holder.stream.cancel()
-        uncollected.service.forget()
+        server_without_gc.service.forget()
 
     def holders() -> int:
         return sum(type(each) is Holder for each in gc.get_objects())
 
-    uncollected.run(call)
+    server_without_gc.run(call)
     wait_for(lambda: not holders(), DEADLINE, "nothing to be left")

@@ -1,4 +1,4 @@
-"""The server's life: two protocols on a port, keep-alive, time-outs, drain and close."""
+"""The server's lifecycle: protocol detection, keepalive, timeouts, drain and close."""
 
 import time
 
@@ -33,7 +33,7 @@ def test_the_protocol_is_known_from_bytes_that_come_one_by_one() -> None:
 
 
 @pytest.mark.parametrize(
-    ("sent", "answer"),
+    ("sent", "response"),
     [
         (b"", b""),
         (b"PRI * HT", b""),
@@ -43,41 +43,41 @@ def test_the_protocol_is_known_from_bytes_that_come_one_by_one() -> None:
     ],
     ids=["nothing", "half a preface", "a preface", "half a request", "a request"],
 )
-def test_a_connection_that_does_not_go_on_is_closed(sent: bytes, answer: bytes) -> None:
+def test_a_connection_that_does_not_go_on_is_closed(sent: bytes, response: bytes) -> None:
     with serving(SOON) as running, dial(running.port) as raw:
         raw.sendall(sent)
-        assert ends(raw).startswith(answer)
+        assert ends(raw).startswith(response)
 
 
 def test_a_client_that_acknowledges_no_settings_is_served() -> None:
     with serving(SOON) as running, RawClient(running.port, greet=False) as client:
         client.send(frames.PREFACE, frames.settings({}))
-        client.until(lambda f: f.kind == frames.PING and not f.flags)  # looked at after a while
+        client.until(lambda f: f.kind == frames.PING and not f.flags)  # a timeout check has run
         client.works()
 
 
-def test_a_late_check_ends_no_connection_for_silence() -> None:
-    """Bytes that clients sent while the loop was held up are still to be read."""
+def test_timeout_check_is_skipped_after_blocked_loop() -> None:
+    """Data that clients sent while the event loop was blocked has not been read yet."""
 
     class Silent:
-        looks = held = 0
+        checks = held = 0
 
         def check(self, _now: float) -> None:
-            self.looks += 1
+            self.checks += 1
 
-    def look() -> list[int]:
+    def run_checks() -> list[int]:
         server, silent = running.server, Silent()
         server._connections = {silent}  # type: ignore[arg-type]
         server._checked = time.monotonic() - 60.0
         seen = []
         for _ in range(2):
             server._check()
-            seen.append(silent.looks)
+            seen.append(silent.checks)
         server._connections = set()
         return seen
 
     with serving() as running:
-        assert running.run(look) == [0, 1]
+        assert running.run(run_checks) == [0, 1]
 
 
 def test_a_header_block_must_be_finished() -> None:
@@ -108,10 +108,10 @@ def test_drain_lets_calls_finish_and_takes_no_more() -> None:
         first = client.until(lambda f: f.kind == frames.GOAWAY)
         assert int.from_bytes(first.payload[:4], "big") == 2**31 - 1
         ping = client.until(lambda f: f.kind == frames.PING)
-        stream = client.open("/test.Test/Silent")  # it would last
+        stream = client.open("/test.Test/Silent")  # could delay the shutdown
         refusal = client.until(lambda f: f.kind == frames.RST_STREAM and f.stream_id == stream)
         assert int.from_bytes(refusal.payload, "big") == ErrorCode.REFUSED_STREAM
-        client.works()  # a unary call that was on its way is served
+        client.works()  # an in-flight unary call is still served
         client.send(frames.frame(frames.PING, 1, 0, ping.payload))
         second = client.until(lambda f: f.kind == frames.GOAWAY)
         last = int.from_bytes(second.payload[:4], "big")

@@ -1,4 +1,4 @@
-"""HTTP/1.1: requests are answered in order, and those that can be read in two ways are refused."""
+"""HTTP/1.1 connections: responses are sent in order, and ambiguous requests are rejected."""
 
 import contextlib
 import queue
@@ -15,13 +15,13 @@ from ..harness import DEADLINE, Serving, dial, ends, serving
 
 
 @pytest.fixture
-def raw(shared: Serving) -> Iterator[socket.socket]:
-    with dial(shared.port) as connection:
+def raw(shared_server: Serving) -> Iterator[socket.socket]:
+    with dial(shared_server.port) as connection:
         yield connection
 
 
 def exchange(raw: socket.socket, *pieces: bytes) -> bytes:
-    """Everything that comes back until the server closes."""
+    """Sends the chunks, and returns everything received until the server closes the connection."""
     for piece in pieces:
         raw.sendall(piece)
     return ends(raw)
@@ -54,9 +54,9 @@ def test_a_request_gets_its_answer(
     assert answer.endswith(end)
 
 
-def test_http_10_closes_and_keeps_when_asked(shared: Serving, raw: socket.socket) -> None:
+def test_http_10_closes_and_keeps_when_asked(shared_server: Serving, raw: socket.socket) -> None:
     assert exchange(raw, b"GET /a HTTP/1.0\r\n\r\n").startswith(b"HTTP/1.1 200")
-    with dial(shared.port) as other:
+    with dial(shared_server.port) as other:
         keep = b"GET /a HTTP/1.0\r\nConnection: keep-alive\r\n\r\n"
         assert exchange(other, keep, b"GET /b HTTP/1.0\r\n\r\n").count(b"HTTP/1.1 200") == 2
 
@@ -200,7 +200,7 @@ def test_a_large_body_may_take_its_time() -> None:
         dial(hasty.port) as raw,
     ):
         raw.sendall(POST + b"Content-Length: 100001\r\nConnection: close\r\n\r\n" + bytes(100_000))
-        time.sleep(0.8)  # at 16 KiB a second, 100,000 bytes have six seconds
+        time.sleep(0.8)  # at 1 KiB a second, 100,000 bytes are allowed 98 s
         assert exchange(raw, b"!").startswith(b"HTTP/1.1 200 ")
 
 
@@ -220,11 +220,11 @@ def test_a_client_that_does_not_read_its_answers_is_not_read() -> None:
                 if time.monotonic() - stuck_since > 0.3:
                     break
                 time.sleep(0.01)
-        assert stuck_since, f"the server took {sent} bytes though its answers were not read"
+        assert stuck_since, f"the server took {sent} bytes though its responses were not read"
 
 
 class Slow:
-    """Requests to a server that wait for the test to answer them."""
+    """An HTTP handler that leaves requests open for the test to respond to."""
 
     running: Serving
 
@@ -246,13 +246,13 @@ class Slow:
         self.events.put("writable")
 
     def ask(self, raw: socket.socket, *paths: bytes) -> HttpExchange:
-        """Sends requests, and returns the first exchange that waits."""
+        """Sends pipelined requests, and returns the first exchange that the handler leaves open."""
         raw.sendall(b"".join(b"GET /%b HTTP/1.1\r\nHost: x\r\n\r\n" % path for path in paths))
         return self.open.get(timeout=DEADLINE)
 
 
 @pytest.fixture
-def slow() -> Iterator[Slow]:
+def manual() -> Iterator[Slow]:
     made = Slow()
     limits = Limits(stream_high_water=100_000, stream_low_water=10_000)
     with serving(limits, http=made.handle) as made.running:
@@ -260,32 +260,32 @@ def slow() -> Iterator[Slow]:
 
 
 def head_of(raw: socket.socket) -> bytes:
-    """The head of the next answer."""
+    """Reads the status line and headers of the next response."""
     data = b""
     while b"\r\n\r\n" not in data:
         data += raw.recv(1)
     return data
 
 
-def test_a_client_that_has_ended_its_side_gets_its_answers_in_order(slow: Slow) -> None:
-    """As `printf ... | nc -N` does, and socat."""
-    with dial(slow.running.port) as raw:
-        exchange = slow.ask(raw, b"alone", b"now")
+def test_a_client_that_has_ended_its_side_gets_its_answers_in_order(manual: Slow) -> None:
+    """`printf ... | nc -N` and socat half-close like this."""
+    with dial(manual.running.port) as raw:
+        exchange = manual.ask(raw, b"alone", b"now")
         raw.shutdown(socket.SHUT_WR)
         raw.settimeout(0.1)
         with pytest.raises(TimeoutError):
             raw.recv(1)
         raw.settimeout(DEADLINE)
-        slow.running.run(lambda: exchange.respond(HttpResponse(200, b"late")))
+        manual.running.run(lambda: exchange.respond(HttpResponse(200, b"late")))
         late, now = ends(raw).split(b"late")
         assert late.startswith(b"HTTP/1.1 200")
         assert now.startswith(b"HTTP/1.1 200")
 
 
-def test_an_answer_in_parts_is_chunked(slow: Slow) -> None:
-    run = slow.running.run
-    with dial(slow.running.port) as raw:
-        exchange = slow.ask(raw, b"parts")
+def test_an_answer_in_parts_is_chunked(manual: Slow) -> None:
+    run = manual.running.run
+    with dial(manual.running.port) as raw:
+        exchange = manual.ask(raw, b"parts")
         exchange.headers.append(("X-More", "yes"))
         run(lambda: exchange.begin(201, [("Content-Type", "a/b")]))
         assert not run(lambda: exchange.answered)
@@ -302,11 +302,11 @@ def test_an_answer_in_parts_is_chunked(slow: Slow) -> None:
         assert head_of(raw).startswith(b"HTTP/1.1 200 OK\r\n")
 
 
-def test_parts_for_http_10_end_with_the_connection(slow: Slow) -> None:
-    run = slow.running.run
-    with dial(slow.running.port) as raw:
+def test_parts_for_http_10_end_with_the_connection(manual: Slow) -> None:
+    run = manual.running.run
+    with dial(manual.running.port) as raw:
         raw.sendall(b"GET /parts HTTP/1.0\r\nConnection: keep-alive\r\n\r\n")
-        exchange = slow.open.get(timeout=DEADLINE)
+        exchange = manual.open.get(timeout=DEADLINE)
         run(lambda: exchange.begin(200, []))
         run(lambda: exchange.write(b"all"))
         run(exchange.end)
@@ -316,23 +316,23 @@ def test_parts_for_http_10_end_with_the_connection(slow: Slow) -> None:
 
 
 @pytest.mark.parametrize("begun", [True, False])
-def test_a_handler_learns_that_its_client_has_left(slow: Slow, begun: bool) -> None:
-    run = slow.running.run
-    with dial(slow.running.port) as raw:
-        exchange = slow.ask(raw, b"parts", b"behind")
+def test_a_handler_learns_that_its_client_has_left(manual: Slow, begun: bool) -> None:
+    run = manual.running.run
+    with dial(manual.running.port) as raw:
+        exchange = manual.ask(raw, b"parts", b"behind")
         if begun:
             run(lambda: exchange.begin(200, []))
-    assert slow.events.get(timeout=DEADLINE) == "closed"
+    assert manual.events.get(timeout=DEADLINE) == "closed"
     assert run(lambda: exchange.answered)
     run(lambda: exchange.respond(HttpResponse(200)))
     run(exchange.end)
-    assert slow.open.empty()
+    assert manual.open.empty()
 
 
-def test_a_handler_learns_that_its_client_reads_again(slow: Slow) -> None:
-    run = slow.running.run
-    with dial(slow.running.port) as raw:
-        exchange = slow.ask(raw, b"parts")
+def test_a_handler_learns_that_its_client_reads_again(manual: Slow) -> None:
+    run = manual.running.run
+    with dial(manual.running.port) as raw:
+        exchange = manual.ask(raw, b"parts")
         run(lambda: exchange.begin(200, []))
         written = 0
         deadline = time.monotonic() + DEADLINE
@@ -342,15 +342,15 @@ def test_a_handler_learns_that_its_client_reads_again(slow: Slow) -> None:
             assert time.monotonic() < deadline
         while written > 0:
             written -= len(raw.recv(1 << 20))
-        assert slow.events.get(timeout=DEADLINE) == "writable"
+        assert manual.events.get(timeout=DEADLINE) == "writable"
         assert not run(lambda: exchange.congested)
 
 
-def test_requests_without_end_behind_an_answer_without_end_are_too_much(slow: Slow) -> None:
-    with dial(slow.running.port) as raw:
-        exchange = slow.ask(raw, b"parts")
-        slow.running.run(lambda: exchange.begin(200, []))
+def test_requests_without_end_behind_an_answer_without_end_are_too_much(manual: Slow) -> None:
+    with dial(manual.running.port) as raw:
+        exchange = manual.ask(raw, b"parts")
+        manual.running.run(lambda: exchange.begin(200, []))
         with contextlib.suppress(ConnectionError):
             for _ in range(100):
                 raw.sendall(b"GET /now HTTP/1.1\r\nHost: x\r\n\r\n" * 100)
-        assert slow.events.get(timeout=DEADLINE) == "closed"
+        assert manual.events.get(timeout=DEADLINE) == "closed"

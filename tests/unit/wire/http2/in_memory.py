@@ -1,4 +1,4 @@
-"""A connection without a socket, for tests that decide which bytes arrive together."""
+"""An HTTP/2 connection without a socket, for tests that control which bytes arrive together."""
 
 import asyncio
 import logging
@@ -19,11 +19,13 @@ from ..harness import Service, prefixed
 FIELDS = [(":method", "POST"), (":scheme", "http"), (":authority", "somewhere")]
 USUAL = [("content-type", "application/grpc"), ("te", "trailers")]
 OPEN = frames.window_update(0, 2**31 - 1 - frames.DEFAULT_WINDOW)
-"""Opens the client's window for the connection as far as it goes."""
+"""A WINDOW_UPDATE that raises the connection-level send window to its maximum."""
 
 
 class Pipe(asyncio.Transport):
-    """Keeps the written bytes; `stuck` makes it a client that does not read."""
+    """A fake transport that records written bytes. Set `stalled` to simulate a client that does not
+    read.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,11 +44,11 @@ class Pipe(asyncio.Transport):
             self.unread += len(data)
 
     def get_write_buffer_size(self) -> int:
-        """Bytes that the client has not read."""
+        """Returns the number of bytes that the client has not read."""
         return self.unread
 
     def set_write_buffer_limits(self, high: int | None = None, low: int | None = None) -> None:
-        """Not needed: the test calls `resume_writing` itself."""
+        """Does nothing: tests call `resume_writing` themselves."""
 
     def pause_reading(self) -> None:
         self.reading = False
@@ -67,20 +69,22 @@ class Pipe(asyncio.Transport):
 
 
 class Registry:
-    """A server that takes no notice."""
+    """A connection owner that ignores all calls."""
 
     def joined(self, connection: Connection) -> None: ...
 
     def left(self, connection: Connection) -> None: ...
 
     def expect(self, deadline: float) -> None:
-        """The test calls `expire` itself."""
+        """Does nothing: tests call `expire` themselves."""
 
     def holds(self, size: int) -> None: ...
 
 
 class Memory:
-    """A connection, its transport and its service; make it inside a running event loop."""
+    """An in-memory connection with its transport and service. Create it inside a running event
+    loop.
+    """
 
     def __init__(
         self,
@@ -90,8 +94,8 @@ class Memory:
         greet: bool = True,
         window: int = frames.DEFAULT_WINDOW,
     ) -> None:
-        """`beside` is another connection of the same server. `window` is the client's, for each
-        stream.
+        """`beside` is another connection whose server this one shares. `window` is the client's
+        initial stream window.
         """
         limits = limits or Limits()
         log = logging.getLogger("wire")
@@ -111,19 +115,21 @@ class Memory:
             self.connection.data_received(settings + frames.frame(4, 1, 0))
 
     def headers(self, number: int, method: str, *more: tuple[str, str]) -> bytes:
-        """A call's HEADERS frame."""
+        """Returns the HEADERS frame of a call."""
         fields = [*FIELDS, (":path", f"/test.Test/{method}"), *USUAL, *more]
         return frames.frame(1, 4, number, self._encoder.encode(fields))
 
     def call(
         self, number: int, message: bytes = b"", method: str = "Echo", *more: tuple[str, str]
     ) -> bytes:
-        """The frames of a whole unary call; `number` is the stream's."""
+        """Returns the frames of a complete unary call."""
         data = frames.frame(0, 1, number, prefixed(message, "grpc-encoding" in dict(more)))
         return self.headers(number, method, *more) + data
 
     async def feed(self, *pieces: bytes) -> bytes:
-        """The bytes that the server writes when the pieces arrive one after another."""
+        """Delivers the chunks one at a time, and returns the bytes that the server writes
+        meanwhile.
+        """
         start = len(self.pipe.written)
         for piece in pieces:
             if not self.pipe.closed:
@@ -133,13 +139,15 @@ class Memory:
 
 
 async def settle() -> None:
-    """Let the turns that are scheduled happen."""
+    """Runs a few event loop iterations, so that scheduled work completes."""
     for _ in range(4):
         await asyncio.sleep(0)
 
 
 def answers(data: bytes) -> dict[int, tuple[bytes, bytes]]:
-    """By stream: the bytes of its header blocks and of its body."""
+    """Returns the concatenated header blocks and the body of each stream in `data`, by
+    stream ID.
+    """
     found: dict[int, tuple[bytes, bytes]] = {}
     position = 0
     while position < len(data):

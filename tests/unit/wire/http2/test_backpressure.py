@@ -1,4 +1,6 @@
-"""A connection with more to do, or to say, than fits one turn: slices, and calls that wait."""
+"""Time slicing and backpressure, when a connection has more work than fits in one event loop
+iteration.
+"""
 
 import asyncio
 import gzip
@@ -27,7 +29,7 @@ async def test_decompression_counts_as_work() -> None:
 
 
 async def test_a_client_that_does_not_read_is_neither_read_nor_pinged() -> None:
-    """The server would not see the answer to its ping."""
+    """The server would not see the ACK of its ping while reading is paused."""
     memory = Memory(Limits(send_buffer_high=1000))
     memory.pipe.stuck = True
     await memory.feed(memory.call(1, bytes(2000)))
@@ -47,7 +49,7 @@ async def test_calls_behind_too_many_unread_answers_wait_and_none_is_refused() -
     written = await memory.feed(*(memory.call(each, b"90000", "Large") for each in ids))
     assert memory.turn.tally.started[b"/test.Test/Large"] == 3
     assert outgoing.waiting == 3 * 90_005
-    # Other frames are handled all the same, and a call that waits can be cancelled.
+    # Other frames are still handled, and a held call can be cancelled.
     written += await memory.feed(frames.frame(6, 0, 0, b"are here"))
     assert written.endswith(b"are here")
     written += await memory.feed(frames.rst_stream(ids[-1], ErrorCode.CANCEL), OPEN)

@@ -1,4 +1,6 @@
-"""Properties of the byte stream: how it is cut does not matter, and no damage to it does harm."""
+"""Property tests of HTTP/2 input: chunk boundaries do not matter, and corrupt bytes are handled
+safely.
+"""
 
 import asyncio
 import random
@@ -18,7 +20,7 @@ HELLO = frames.settings({}) + frames.frame(4, 1, 0)
 
 
 def conversation(rng: random.Random) -> bytes:
-    """Bytes of a correct client: calls of all kinds, in frames of all shapes."""
+    """Returns the bytes of a valid random client session, with varied calls and framing."""
     encoder = Encoder()
     queues: list[list[bytes]] = []
     for index in range(rng.randint(1, 8)):
@@ -79,7 +81,7 @@ def test_how_the_bytes_are_cut_does_not_matter(seed: int, data: st.DataObject) -
         return await whole.feed(stream), await cut.feed(*pieces)
 
     whole, cut = asyncio.run(both())
-    # Whether a cancelled call was answered before depends on the turn; all else must agree.
+    # Whether a cancelled call gets a response depends on batching. Everything else must match.
     reset = {
         int.from_bytes(stream[i + 5 : i + 9], "big")
         for i in range(len(stream) - 12)
@@ -88,7 +90,7 @@ def test_how_the_bytes_are_cut_does_not_matter(seed: int, data: st.DataObject) -
     in_whole, in_cut = answers(whole), answers(cut)
     assert in_whole.keys() - reset == in_cut.keys() - reset
     assert all(in_whole[i] == in_cut[i] for i in in_whole.keys() - reset)
-    assert 0 not in answers(whole), "a correct client was sent away"
+    assert 0 not in answers(whole), "a valid client received GOAWAY"
 
 
 @settings(max_examples=150, deadline=None)
@@ -121,13 +123,13 @@ def test_damaged_bytes_end_in_an_answer_or_a_named_error(seed: int, flips: int, 
     assert ErrorCode.INTERNAL_ERROR not in codes
 
 
-def test_damage_on_one_connection_does_not_harm_another(shared: Serving) -> None:
+def test_damage_on_one_connection_does_not_harm_another(shared_server: Serving) -> None:
     seed = random.randrange(2**32)
     print(f"seed {seed}")
     rng = random.Random(seed)
-    with RawClient(shared.port) as healthy:
+    with RawClient(shared_server.port) as healthy:
         for _ in range(60):
-            with RawClient(shared.port, greet=False) as damaged:
+            with RawClient(shared_server.port, greet=False) as damaged:
                 stream = bytearray(frames.PREFACE + conversation(rng))
                 stream[rng.randrange(len(stream))] ^= 1 << rng.randrange(8)
                 damaged.send(bytes(stream[: rng.randint(1, len(stream))]))

@@ -1,4 +1,4 @@
-"""HTTP/2 as RFC 9113 has it, frame by frame over a socket: calls, states, errors and codes."""
+"""RFC 9113 conformance, frame by frame over a socket: calls, stream states and error codes."""
 
 import gzip
 from collections.abc import Callable
@@ -36,22 +36,22 @@ def test_the_reserved_bit_of_a_stream_id_is_ignored(client: RawClient) -> None:
     assert client.answer(stream_id).messages == [b"bit"]
 
 
-def test_an_answer_after_the_connection_is_lost_is_no_error(shared: Serving) -> None:
-    service = shared.service
-    with RawClient(shared.port) as client:
+def test_an_answer_after_the_connection_is_lost_is_no_error(shared_server: Serving) -> None:
+    service = shared_server.service
+    with RawClient(shared_server.port) as client:
         client.data(client.open("/test.Test/Hold"), prefixed(b""))
         service.expect(("held", "1"))
     call = service.held.pop()
-    while shared.server._connections:
-        shared.run(lambda: None)
-    shared.run(lambda: call[0].reply(call[1], b"too late"))
+    while shared_server.server._connections:
+        shared_server.run(lambda: None)
+    shared_server.run(lambda: call[0].reply(call[1], b"too late"))
 
 
 # --- send windows -------------------------------------------------------------------------------
 
 
-def test_streams_share_the_connections_window_fairly(shared: Serving) -> None:
-    with RawClient(shared.port, initial_window_size=1 << 20) as client:
+def test_streams_share_the_connections_window_fairly(shared_server: Serving) -> None:
+    with RawClient(shared_server.port, initial_window_size=1 << 20) as client:
         ids = [client.open("/test.Test/Large") for _ in range(4)]
         for stream_id in ids:
             client.data(stream_id, prefixed(b"400000"))
@@ -71,12 +71,12 @@ def test_streams_share_the_connections_window_fairly(shared: Serving) -> None:
         assert max(got.values()) - min(got.values()) <= 16384
 
 
-def test_a_new_initial_window_adjusts_open_streams(shared: Serving) -> None:
-    with RawClient(shared.port, initial_window_size=10) as client:
+def test_a_new_initial_window_adjusts_open_streams(shared_server: Serving) -> None:
+    with RawClient(shared_server.port, initial_window_size=10) as client:
         stream_id = client.open("/test.Test/Large")
         client.data(stream_id, prefixed(b"100"))
         client.until(lambda f: f.kind == 0)
-        # 10 of 10 are spent: a window of 4 means that 6 are overdrawn, one of 30 leaves 20.
+        # All 10 bytes are used, so an initial window of 4 leaves -6, and one of 30 leaves 20.
         client.send(frames.settings({frames.Setting.INITIAL_WINDOW_SIZE: 4}))
         client.until(lambda f: f.kind == 4 and f.flags == 1)
         client.send(frames.settings({frames.Setting.INITIAL_WINDOW_SIZE: 30}))
@@ -91,7 +91,7 @@ def test_a_new_initial_window_adjusts_open_streams(shared: Serving) -> None:
 def test_overrunning_a_streams_window_is_a_stream_error(client: RawClient) -> None:
     stream_id = client.open()
     body = prefixed(bytes(200_000))
-    # The length is known from the first frame, and the window opens for so much and no more.
+    # The first frame gives the message length, and the window opens for exactly that much.
     for _ in range(13):
         client.data(stream_id, body[:16384], end=False)
     assert client.reset_code(stream_id) == ErrorCode.FLOW_CONTROL_ERROR
@@ -270,8 +270,8 @@ def test_a_changed_initial_window_that_overflows_a_stream_is_a_connection_error(
     assert client.goaway()[0] == ErrorCode.FLOW_CONTROL_ERROR
 
 
-def test_the_first_frame_must_be_settings(shared: Serving) -> None:
-    with RawClient(shared.port, greet=False) as client:
+def test_the_first_frame_must_be_settings(shared_server: Serving) -> None:
+    with RawClient(shared_server.port, greet=False) as client:
         client.send(frames.PREFACE, FRAME(6, 0, 0, bytes(8)))
         assert client.goaway()[0] == ErrorCode.PROTOCOL_ERROR
 
@@ -369,7 +369,7 @@ def test_a_malformed_timeout_fails_the_call(client: RawClient) -> None:
 
 
 def test_requests_on_their_way_to_streams_that_were_refused_are_ignored(client: RawClient) -> None:
-    """As when thousands of watches are opened again while the member has no leader."""
+    """This happens when thousands of watches are reopened while the member has no leader."""
     ids = [client.stream_id() for _ in range(3000)]
     client.send(*(frames.frame(1, 4, each, client.block("/test.Test/None")) for each in ids))
     client.sync()

@@ -1,4 +1,4 @@
-"""The token bucket: a burst at once, a rate in the long run."""
+"""The rate limiter for control frames."""
 
 from rusd.wire.http2.control import TokenBucket
 

@@ -1,4 +1,4 @@
-"""Each limit that keeps one client from taking more than its share, met by a client that tries."""
+"""Abusive clients against each limit that keeps one client from monopolising the server."""
 
 import time
 
@@ -18,13 +18,13 @@ FEW = Limits(control_burst=50, control_rate=0.1)
 
 @pytest.fixture(scope="module")
 def strict() -> "Serving":  # type: ignore[misc]
-    """A server that loses its patience soon."""
+    """A server with a low limit on control frames."""
     with serving(FEW) as running:
         yield running
 
 
 def reset_at_once(memory: Memory, count: int) -> bytes:
-    """Calls that the client takes back at once."""
+    """Returns the frames of `count` calls that are each reset immediately."""
     ids = range(1, 2 * count, 2)
     cancel = ErrorCode.CANCEL
     return b"".join(memory.call(i, b"", "Hold") + frames.rst_stream(i, cancel) for i in ids)
@@ -49,7 +49,9 @@ async def test_calls_that_never_begin_count_as_memory() -> None:
 
 
 async def test_calls_that_were_reset_count_until_they_are_answered() -> None:
-    """Else a client could have any number of them under way, despite its limit of open streams."""
+    """Otherwise a client could have unlimited calls in flight, despite the limit on open
+    streams.
+    """
     memory = Memory(Limits(max_concurrent_streams=10))
     held = memory.service.held
     for number in range(1, 41):
@@ -68,8 +70,8 @@ async def test_calls_that_were_reset_count_until_they_are_answered() -> None:
 
 @pytest.mark.parametrize("provoked", [False, True])
 def test_streams_may_be_reset_in_any_number(strict: Serving, provoked: bool) -> None:
-    """Thousands of watches closed at once, or calls out of time: as with etcd, the connection and
-    its other streams go on.
+    """Thousands of watches may close or expire together. As with etcd, the connection and its other
+    streams survive.
     """
     with RawClient(strict.port) as client:
         other = client.open("/test.Test/Bidi")
@@ -155,7 +157,7 @@ def test_pings_without_need_are_too_many(strict: Serving) -> None:
 
 @pytest.mark.parametrize("kind", [frames.PING, frames.SETTINGS, 0xEE])
 def test_control_frames_with_answers_between_them_are_welcome(strict: Serving, kind: int) -> None:
-    """Go's gRPC sends a PING a round trip while data flows, to measure the bandwidth."""
+    """grpc-go sends one PING per round trip while data flows, to estimate the bandwidth."""
     with RawClient(strict.port) as client:
         for _ in range(100):
             client.send(frames.frame(kind, 0, 0, bytes(8) if kind == frames.PING else b""))

@@ -1,4 +1,6 @@
-"""The official Python client against this server: long messages, and many calls at once."""
+"""Interoperability with the grpcio client: large messages, compression and many
+concurrent calls.
+"""
 
 from collections.abc import Iterator
 
@@ -9,9 +11,9 @@ from ..harness import DEADLINE, Serving
 
 
 @pytest.fixture
-def channel(shared: Serving) -> Iterator[grpc.Channel]:
+def channel(shared_server: Serving) -> Iterator[grpc.Channel]:
     options = [("grpc.max_receive_message_length", -1), ("grpc.use_local_subchannel_pool", 1)]
-    with grpc.insecure_channel(f"127.0.0.1:{shared.port}", options) as opened:
+    with grpc.insecure_channel(f"127.0.0.1:{shared_server.port}", options) as opened:
         yield opened
 
 
@@ -42,22 +44,22 @@ def test_calls_and_streams_beside_a_long_list_are_answered(channel: grpc.Channel
     assert beside
 
 
-def test_gzip(shared: Serving) -> None:
+def test_gzip(shared_server: Serving) -> None:
     gzip = grpc.Compression.Gzip
-    with grpc.insecure_channel(f"127.0.0.1:{shared.port}", compression=gzip) as channel:
+    with grpc.insecure_channel(f"127.0.0.1:{shared_server.port}", compression=gzip) as channel:
         assert unary(channel, "Echo")(b"q" * 100_000, timeout=DEADLINE) == b"q" * 100_000
 
 
-def test_a_thousand_streams_at_once(shared: Serving, channel: grpc.Channel) -> None:
+def test_a_thousand_streams_at_once(shared_server: Serving, channel: grpc.Channel) -> None:
     echo = unary(channel, "Echo")
     held = [unary(channel, "Hold").future(b"%d" % n, timeout=DEADLINE) for n in range(1000)]
-    while len(shared.service.held) < 1000:
+    while len(shared_server.service.held) < 1000:
         assert echo(b"between", timeout=DEADLINE) == b"between"
-    calls, shared.service.held = shared.service.held, []
+    calls, shared_server.service.held = shared_server.service.held, []
 
-    def answer() -> None:
+    def respond() -> None:
         for connection, stream_id, _, message in calls:
             connection.reply(stream_id, message)
 
-    shared.run(answer)
+    shared_server.run(respond)
     assert [call.result() for call in held] == [b"%d" % n for n in range(1000)]

@@ -1,4 +1,4 @@
-"""Header blocks: the quick decoder beside hpack, its caches, and the headers of real clients."""
+"""The fast HPACK decoder and its caches, compared with the `hpack` library."""
 
 import random
 
@@ -73,7 +73,7 @@ def test_equal_blocks_give_the_same_opening() -> None:
 
 
 def test_calls_that_differ_in_their_timeout_share_their_metadata() -> None:
-    """As grpc-go does it: inserted into the table with every call, evicting old entries."""
+    """grpc-go inserts a new grpc-timeout into the table with every call, evicting old entries."""
     encoder, ours = Encoder(), decoder()
     metadata = set()
     for millis in range(500):
@@ -94,7 +94,7 @@ def test_the_caches_are_bounded() -> None:
 @settings(deadline=None, max_examples=20)
 @given(st.integers(0, 2**32), st.booleans(), st.sampled_from([0, 100, 300, 1000, 4096]))
 def test_the_caches_never_give_another_calls_headers(seed: int, huffman: bool, size: int) -> None:
-    """Hundreds of calls with timeouts, so that the entries' numbers come round more than once."""
+    """Makes hundreds of calls with timeouts, so that the entry IDs wrap around more than once."""
     rng = random.Random(seed)
     encoder, ours, theirs = Encoder(), decoder(), Decoder()
     for index in range(450):
@@ -120,7 +120,7 @@ def test_an_entry_that_was_evicted_is_gone_from_the_caches_too() -> None:
     ours.decode(static + b"\x44\x06/a.B/C" + timeout)
     assert ours.decode(b"\x83\x86\xbe\xbf" + timeout).batch is BATCH
     assert ours.decode(b"\x83\x86\xbe\xbf" + timeout).batch is BATCH
-    ours.fields(b"\x40\x01x\x7f\xa9\x1e" + bytes(4008))  # leaves no room for them
+    ours.fields(b"\x40\x01x\x7f\xa9\x1e" + bytes(4008))  # evicts both entries
     with pytest.raises(ConnectionFault) as fault:
         ours.decode(b"\x83\x86\xbf\xc0" + timeout)
     assert fault.value.code == ErrorCode.COMPRESSION_ERROR

@@ -1,4 +1,4 @@
-"""Plain requests over HTTP/2, where TLS has let the client choose it."""
+"""Plain HTTP requests over HTTP/2, which TLS clients can negotiate."""
 
 from collections.abc import Iterator
 
@@ -16,7 +16,9 @@ WINDOW = 65_535
 
 
 class Site:
-    """Answers at once, or in parts when the test says so."""
+    """An HTTP handler that responds immediately, except on /parts, where the test streams the
+    response.
+    """
 
     def __init__(self) -> None:
         self.open: list[HttpExchange] = []
@@ -40,15 +42,15 @@ class Site:
         self.events.append("writable")
 
 
-@pytest.fixture(name="site")
-def one_site() -> Site:
+@pytest.fixture(name="handler")
+def recording_handler() -> Site:
     return Site()
 
 
 @pytest.fixture(name="running")
-def running_site(site: Site) -> Iterator[Serving]:
-    """A server whose connections are as those over TLS."""
-    with serving(Limits(max_http1_body_bytes=100_000), http=site.handle) as running:
+def running_server(handler: Site) -> Iterator[Serving]:
+    """A plaintext server that routes requests as it would over TLS."""
+    with serving(Limits(max_http1_body_bytes=100_000), http=handler.handle) as running:
         running.server.router = running.server.routers[Protocols.ALL]
         yield running
 
@@ -57,11 +59,11 @@ def running_site(site: Site) -> Iterator[Serving]:
 def connected(running: Serving) -> Iterator[RawClient]:
     with RawClient(running.port) as client:
         yield client
-        client.works()  # gRPC goes on beside it
+        client.works()  # gRPC still works on the same connection
 
 
 def body(client: RawClient, stream: int) -> bytes:
-    """The body of an answer that is complete."""
+    """Waits for a stream's response to complete, and returns its body."""
     ends = any(frame.stream_id == stream and frame.flags & 1 for frame in client.received)
     if not ends:
         client.until(lambda frame: frame.stream_id == stream and frame.flags & 1)
@@ -117,14 +119,14 @@ def test_a_handler_that_raises_is_http_500(client: RawClient) -> None:
 
 
 def test_an_answer_in_parts_waits_for_the_window(
-    client: RawClient, running: Serving, site: Site
+    client: RawClient, running: Serving, handler: Site
 ) -> None:
     stream = client.open("/parts", JSON)
     client.data(stream, b"{}")
     client.sync()
-    (exchange,) = site.open
+    (exchange,) = handler.open
 
-    def answer() -> None:
+    def respond() -> None:
         exchange.begin(200, [("Content-Type", "application/json")])
         for letter in (b"a", b"b", b"c"):
             exchange.write(letter * 40_000)
@@ -135,33 +137,33 @@ def test_an_answer_in_parts_waits_for_the_window(
         own = [frame for frame in client.received if frame.stream_id == stream]
         return sum(len(frame.payload) for frame in own if frame.kind == frames.DATA)
 
-    running.run(answer)
+    running.run(respond)
     client.sync()
     assert sent() == WINDOW
     client.send(frames.window_update(0, WINDOW), frames.window_update(stream, WINDOW))
     assert body(client, stream) == b"a" * 40_000 + b"b" * 40_000 + b"c" * 40_000
     assert client._headers[stream]["content-type"] == "application/json"
-    assert site.events == []
+    assert handler.events == []
 
 
 def test_a_handler_learns_that_its_client_has_left(
-    client: RawClient, running: Serving, site: Site
+    client: RawClient, running: Serving, handler: Site
 ) -> None:
     stream = client.open("/parts", JSON)
     client.data(stream, b"{}")
     client.sync()
-    (exchange,) = site.open
+    (exchange,) = handler.open
     running.run(lambda: exchange.begin(200, []))
     client.send(frames.rst_stream(stream, ErrorCode.CANCEL))
     client.sync()
-    assert site.events == ["closed"]
+    assert handler.events == ["closed"]
     assert running.run(lambda: exchange.answered)
     running.run(lambda: exchange.write(b"too late"))
     running.run(exchange.end)
 
 
-def test_without_tls_only_grpc_is_answered(site: Site) -> None:
-    with serving(http=site.handle) as plain, RawClient(plain.port) as client:
+def test_without_tls_only_grpc_is_answered(handler: Site) -> None:
+    with serving(http=handler.handle) as plain, RawClient(plain.port) as client:
         stream = client.open("/x", JSON)
         frame: Frame = client.until(lambda f: f.stream_id == stream and f.kind == frames.HEADERS)
         assert frame.flags & 1

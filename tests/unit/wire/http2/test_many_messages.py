@@ -1,5 +1,5 @@
-"""A client that sends thousands of messages at once does not decide how long a turn takes, or how
-much memory the answers need.
+"""A burst of thousands of stream messages neither blocks the event loop nor uses unbounded
+memory.
 """
 
 import asyncio
@@ -17,20 +17,20 @@ _BODY = b"".join(map(prefixed, _MESSAGES))
 
 
 def data(stream_id: int, body: bytes, *, last: bool = False) -> bytes:
-    """DATA frames with several messages in each."""
+    """Splits `body` into DATA frames of the maximum size."""
     pieces = [body[at : at + 16_384] for at in range(0, len(body), 16_384)]
     sent = [frames.frame(0, 0, stream_id, piece) for piece in pieces]
     return b"".join((*sent, frames.frame(0, 1, stream_id) if last else b""))
 
 
 def echoed(memory: Memory, stream_id: int) -> bytes:
-    """The answers of a stream that the client has got."""
+    """Returns the response bytes that the client has received on a stream."""
     return answers(bytes(memory.pipe.written)).get(stream_id, (b"", b""))[1]
 
 
 async def until_idle(memory: Memory) -> None:
-    """Until all calls have ended. The frame that ends a request may be parsed a turn after the
-    last answer.
+    """Waits until all calls have finished. END_STREAM may be parsed one iteration after the last
+    response.
     """
     async with asyncio.timeout(20):
         while not memory.calls.streams.idle:
@@ -39,7 +39,7 @@ async def until_idle(memory: Memory) -> None:
 
 @pytest.mark.parametrize("together", [True, False])
 async def test_others_are_served_between_the_messages_and_none_is_lost(together: bool) -> None:
-    """Whether a frame has many messages, or each message a frame."""
+    """Covers both many messages per frame and one frame per message."""
     memory = Memory(window=2**20)
     other = Memory(beside=memory)
     await memory.feed(OPEN, memory.headers(1, "Bidi"))
@@ -66,7 +66,7 @@ async def test_messages_wait_while_their_answers_are_not_read() -> None:
     await memory.feed(data(1, prefixed(bytes(3000))))
     await _handled(stream)
     assert stream.queue.size > most
-    # No message is handled any more, and the client's window stays as it is.
+    # No further message is delivered, and the stream's window is not extended.
     await memory.feed(data(1, _BODY[:21_000], last=True))
     before = stream.received
     await settle()

@@ -1,4 +1,4 @@
-"""gRPC's framing of messages, and the bounds of decompression."""
+"""gRPC message framing, and the limits on decompression."""
 
 import gzip
 import tracemalloc
@@ -15,7 +15,7 @@ from ..harness import prefixed
 
 
 def fed(reader: MessageReader, data: bytes) -> Iterator[bytes]:
-    """The messages that `data` completes."""
+    """Feeds `data` to the reader, and yields the messages that it completes."""
     reader.add(data)
     while reader.ready:
         message = reader.take()

@@ -1,4 +1,4 @@
-"""Header blocks of responses: percent-encoding of texts, trailers that any HPACK decoder reads."""
+"""Response header blocks: percent-encoding of status messages, and valid HPACK trailers."""
 
 from urllib.parse import unquote
 

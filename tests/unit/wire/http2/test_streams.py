@@ -1,4 +1,4 @@
-"""Streaming calls: messages both ways, half-close, reset, errors, and back-pressure."""
+"""Streaming calls: messages in both directions, half-close, reset, errors and backpressure."""
 
 import asyncio
 
@@ -17,76 +17,76 @@ from .in_memory import Memory, settle
 TIMEOUT = ("grpc-timeout", "1H")
 
 
-def test_messages_that_end_alike_are_messages_of_their_own(shared: Serving) -> None:
-    def answer() -> None:
+def test_messages_that_end_alike_are_messages_of_their_own(shared_server: Serving) -> None:
+    def respond() -> None:
         stream.send_alike([b"1", b"", b"22"], b"rest")
         stream.finish()
         stream.send_alike([b"too"], b"late")
 
-    with RawClient(shared.port) as client:
+    with RawClient(shared_server.port) as client:
         stream_id = client.open("/test.Test/Silent")
-        shared.service.expect(("open", ""))
-        stream = shared.service.streams[-1]
-        shared.run(answer)
+        shared_server.service.expect(("open", ""))
+        stream = shared_server.service.streams[-1]
+        shared_server.run(respond)
         assert client.answer(stream_id).messages == [b"1rest", b"rest", b"22rest"]
 
 
-def test_a_reset_closes_the_stream_once(shared: Serving) -> None:
-    def answer_too_late() -> None:
+def test_a_reset_closes_the_stream_once(shared_server: Serving) -> None:
+    def respond_too_late() -> None:
         stream.send(b"x")
         stream.finish()
 
-    with RawClient(shared.port) as client:
+    with RawClient(shared_server.port) as client:
         stream_id = client.open("/test.Test/Silent")
         client.data(stream_id, prefixed(b"abc"), end=False)
-        shared.service.expect(("open", ""), ("message", "3"))
+        shared_server.service.expect(("open", ""), ("message", "3"))
         client.send(frames.rst_stream(stream_id, ErrorCode.CANCEL))
-        shared.service.expect(("closed", ""))
-        stream = shared.service.streams[-1]
-        shared.run(answer_too_late)
+        shared_server.service.expect(("closed", ""))
+        stream = shared_server.service.streams[-1]
+        shared_server.run(respond_too_late)
         client.works()
         assert not [f for f in client.received if f.stream_id == stream_id]
-    while shared.server._connections:
-        shared.run(lambda: None)
-    assert ("closed", "") not in list(shared.service.events.queue)
+    while shared_server.server._connections:
+        shared_server.run(lambda: None)
+    assert ("closed", "") not in list(shared_server.service.events.queue)
 
 
-def test_a_lost_connection_and_the_deadline_close_streams(shared: Serving) -> None:
-    with RawClient(shared.port) as client:
+def test_a_lost_connection_and_the_deadline_close_streams(shared_server: Serving) -> None:
+    with RawClient(shared_server.port) as client:
         client.open("/test.Test/Silent", ("grpc-timeout", "10m"))
-        shared.service.expect(("open", ""), ("closed", ""))
+        shared_server.service.expect(("open", ""), ("closed", ""))
         client.open("/test.Test/Silent")
         client.open("/test.Test/Silent")
-        shared.service.expect(("open", ""), ("open", ""))
-    shared.service.expect(("closed", ""), ("closed", ""))
+        shared_server.service.expect(("open", ""), ("open", ""))
+    shared_server.service.expect(("closed", ""), ("closed", ""))
 
 
-def test_a_stream_finished_by_the_server_hears_no_more(shared: Serving) -> None:
+def test_a_stream_finished_by_the_server_hears_no_more(shared_server: Serving) -> None:
     def finish() -> None:
         stream.send(b"last")
         stream.finish(Status(Code.ABORTED, "enough"))
 
-    with RawClient(shared.port) as client:
+    with RawClient(shared_server.port) as client:
         stream_id = client.open("/test.Test/Silent")
-        shared.service.expect(("open", ""))
-        stream = shared.service.streams[-1]
-        shared.run(finish)
+        shared_server.service.expect(("open", ""))
+        stream = shared_server.service.streams[-1]
+        shared_server.run(finish)
         answer = client.answer(stream_id)
         assert answer.messages == [b"last"]
         assert (answer.headers["grpc-status"], answer.headers["grpc-message"]) == ("10", "enough")
         assert client.reset_code(stream_id) == ErrorCode.NO_ERROR
         client.data(stream_id, prefixed(b"on its way"))
         client.works()
-    assert not {e[0] for e in list(shared.service.events.queue)} & {"message", "closed"}
+    assert not {e[0] for e in list(shared_server.service.events.queue)} & {"message", "closed"}
 
 
-def test_a_handler_that_raises_ends_its_stream_alone(shared: Serving) -> None:
-    with RawClient(shared.port) as client:
+def test_a_handler_that_raises_ends_its_stream_alone(shared_server: Serving) -> None:
+    with RawClient(shared_server.port) as client:
         stream_id = client.open("/test.Test/Raising")
         client.data(stream_id, prefixed(b"abc") * 2, end=False)
         assert client.answer(stream_id).headers["grpc-status"] == "13"
         client.works()
-    shared.service.expect(("open", ""), ("closed", ""))
+    shared_server.service.expect(("open", ""), ("closed", ""))
 
 
 def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
@@ -96,8 +96,8 @@ def test_a_stream_that_is_congested_is_told_when_it_may_send() -> None:
         client.data(stream_id, prefixed(b"100 10000"), end=False)
         service = running.service
         service.expect(("open", ""))
-        # 65,535 bytes are let through, then the stream's own queue fills to the mark; on the way
-        # there the kernel may hold it up.
+        # The window admits 65,535 bytes, and then the stream's queue fills to the high-water mark.
+        # The kernel may slow it down before that.
         left = 100
         while left > 89:
             _, text = service.events.get(timeout=DEADLINE)
@@ -124,14 +124,14 @@ def test_a_stream_is_congested_while_its_peer_does_not_read() -> None:
         service = running.service
         service.expect(("open", ""))
         _, left = service.events.get(timeout=DEADLINE)
-        assert int(left) > 0, "20 MB fitted nowhere, yet nothing held them back"
+        assert int(left) > 0, "20 MB were sent without backpressure"
         stream = service.streams[-1]
         assert running.run(lambda: stream.backlog) < 150_000
         assert client.answer(stream_id).messages == [bytes(10000)] * 2000
 
 
-def test_a_slow_stream_does_not_slow_another(shared: Serving) -> None:
-    with RawClient(shared.port, initial_window_size=100) as client:
+def test_a_slow_stream_does_not_slow_another(shared_server: Serving) -> None:
+    with RawClient(shared_server.port, initial_window_size=100) as client:
         slow = client.open("/test.Test/Push")
         client.data(slow, prefixed(b"3 1000"), end=False)
         quick = client.open("/test.Test/Bidi")
@@ -151,7 +151,7 @@ def test_an_aborted_stream_drops_its_queued_messages() -> None:
 
 @pytest.mark.parametrize(("path", "asked"), [("Large", b"100000"), ("Push", b"100 10000")])
 def test_a_deadline_cuts_no_message_in_two(path: str, asked: bytes) -> None:
-    """Clients in Go would call that an internal error: "unexpected EOF"."""
+    """Go clients would report a truncated message as an internal error, "unexpected EOF"."""
     limits = Limits(stream_high_water=100_000, stream_low_water=50_000)
     with serving(limits) as running, RawClient(running.port) as client:
         stream_id = client.open(f"/test.Test/{path}", ("grpc-timeout", "100m"))
@@ -182,4 +182,4 @@ async def test_thousands_of_streams_of_a_lost_connection_are_closed_in_slices() 
         left.append(sum(not stream.closed for stream in memory.service.streams))
         await asyncio.sleep(0)
     assert memory.service.events.qsize() == 2000, "each was opened and closed"
-    assert left[0] == 950, "the others wait for their turn"
+    assert left[0] == 950, "only the first batch is closed immediately"

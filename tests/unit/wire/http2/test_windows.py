@@ -1,4 +1,4 @@
-"""Flow control: windows, the queue that waits for them, the budget for large messages."""
+"""Flow control primitives: receive windows, send queues and the budget for large messages."""
 
 from hypothesis import given
 from hypothesis import strategies as st
