@@ -24,6 +24,7 @@ from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.peers.transport import Peers
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
+from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.epochs import EPOCH_PREFIX
 from rusd.wire.grpc import Code, Status
@@ -227,9 +228,7 @@ class Served:
 def _is_permanent(task: "asyncio.Task[object]") -> bool:
     """Whether a task is the caller, or runs for as long as the member does."""
     name = getattr(task.get_coro(), "__qualname__", "")
-    return task is asyncio.current_task() or name.startswith(
-        ("HistoryMonitor.", "CorruptionRepair.")
-    )
+    return task is asyncio.current_task() or name.startswith(f"{PeriodicTask.__name__}.")
 
 
 async def _at_rest(member: Running) -> None:
