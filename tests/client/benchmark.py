@@ -25,7 +25,7 @@ _CALLS: Final = 1600
 _TASKS: Final = 32
 _EVENTS: Final = 20_000
 Figures = dict[str, tuple[float, float]]
-"""By workload: operations per second, and per second of the client's CPU time."""
+"""Throughput by workload: operations per second, and per second of the client's CPU time."""
 
 
 @contextmanager

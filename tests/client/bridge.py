@@ -10,17 +10,19 @@ from rusd.client.resource import AsyncResource
 
 
 class Loop:
-    """An event loop in a thread of its own."""
+    """An event loop that runs in its own thread."""
 
     def __init__(self) -> None:
         self._loop = asyncio.new_event_loop()
         self.errors: list[dict[str, Any]] = []
-        """What the loop would have logged, such as the exception of a background task."""
+        """The errors that the loop would have logged, such as exceptions of background tasks."""
         self._loop.set_exception_handler(lambda _, context: self.errors.append(context))
         threading.Thread(target=self._loop.run_forever, daemon=True).start()
 
     def call(self, function: Callable[[], Any]) -> Any:
-        """Calls `function` in the loop and awaits its result. Wraps objects of the client."""
+        """Calls `function` on the loop and waits for its result. Async client objects are
+        wrapped.
+        """
 
         async def main() -> Any:
             result = function()
@@ -35,7 +37,7 @@ class Loop:
 
 
 class Bridge:
-    """Forwards to an asyncio object, and blocks for the result."""
+    """A blocking wrapper that forwards calls to an asyncio object and waits for their results."""
 
     def __init__(self, core: Any, loop: Loop) -> None:
         self._core, self._loop = core, loop

@@ -1,4 +1,6 @@
-"""Shared servers, and clients of both kinds. Each test has a namespace of its own."""
+"""Fixtures for shared servers and for sync and async clients. Each test has its own key
+namespace.
+"""
 
 import itertools
 from collections.abc import Callable, Iterator
@@ -14,9 +16,9 @@ from tests.client.proxy import Proxy
 from tests.members import Member, running, rusd_command
 
 WAIT_S: Final = 60.0
-"""The deadline of whatever is expected to happen."""
+"""The deadline for any event that a test expects."""
 LONG_TTL: Final = 3000
-"""A lease that no stall of the machine lets expire."""
+"""A lease TTL, in seconds, that is long enough to survive any stall of the machine."""
 Connect = Callable[..., Client]
 
 _PATIENT: Final = {"timeout": WAIT_S, "dial_timeout": WAIT_S, "keepalive_timeout": WAIT_S}

@@ -50,21 +50,25 @@ _FAULTS: Final = ("kill", "freeze", "partition", "isolate", "kill-two", "kill-al
 
 
 def _connect(endpoints: list[str], number: int) -> Client:
-    """Clients begin at different members, and every other one uses asyncio."""
+    """Creates a client. Clients start at different members, and every second one uses asyncio."""
     rotated = endpoints[number % 3 :] + endpoints[: number % 3]
     client: Client = Loop().wrap(AsyncClient(rotated)) if number % 2 else Client(rotated)
     return client
 
 
 class _Worker:
-    """One client process. It reports in a file when the file "stop" appears."""
+    """One client process. It runs until the file "stop" appears, then writes its report to
+    a file.
+    """
 
     def __init__(self, endpoints: list[str], directory: Path, number: int, seed: int) -> None:
         self.db, self.random = _connect(endpoints, number), Random(seed + number)
         self.directory, self.number = directory, number
         self.counts: Counter[str] = Counter()
         self.intervals: list[tuple[float, float, int]] = []
-        """From when until when a lock claimed to be valid, and its token."""
+        """The start and end of each interval in which a lock claimed to be valid, and its fencing
+        token.
+        """
         self.items: list[tuple[str, str, int]] = []
 
     def is_stopped(self) -> bool:
@@ -256,7 +260,7 @@ def run(command: tuple[str, ...], minutes: float, seed: int, directory: Path) ->
                 victim.resume()
             machines.network.heal()
             cluster.start()
-            # As far as the watchers have come. Paused caches and lock waiters fall behind it.
+            # Compact up to the slowest watcher. Paused caches and lock waiters fall behind that.
             with suppress(CompactedError, OutcomeUnknownError, UnavailableError):
                 db.compact(min(log[-1].revision for log in logs if log))
             for pid in paused:

@@ -1,5 +1,5 @@
-"""A TCP proxy that stands for one endpoint, and fails on demand. Several proxies of one server act
-like the members of a cluster.
+"""A TCP proxy that injects failures. Several proxies for one server act as a cluster's
+endpoints.
 """
 
 import socket
@@ -9,7 +9,7 @@ from queue import SimpleQueue
 
 
 class Proxy:
-    """Forwards connections to a server until it is told otherwise."""
+    """Forwards connections to a server, and can delay or drop them on demand."""
 
     def __init__(self, host: str, port: int) -> None:
         self._target = host, port
@@ -21,7 +21,7 @@ class Proxy:
         self._requests, self._responses = threading.Event(), threading.Event()
         self.restore()
         self.sent = bytearray()
-        """What clients have sent, including what is being held."""
+        """All bytes that clients have sent, including those that are being delayed."""
         threading.Thread(target=self._accept, daemon=True).start()
 
     def hold_responses(self) -> None:
@@ -34,7 +34,7 @@ class Proxy:
         self._responses.clear()
 
     def kill(self) -> None:
-        """Closes all connections, and new ones at once, as a dead member does."""
+        """Closes all connections and rejects new ones, as a dead member does."""
         with self._lock:
             self._is_down, sockets, self._sockets = True, self._sockets, []
         for each in sockets:
@@ -44,6 +44,7 @@ class Proxy:
         self._responses.set()
 
     def restore(self) -> None:
+        """Ends all failures, and forwards the delayed data."""
         self._is_down = False
         self._requests.set()
         self._responses.set()

@@ -1,4 +1,4 @@
-"""The shape of the package: both clients, their imports, asyncio's idioms, and the fixture."""
+"""The client package's public API: sync and async parity, imports, validation and the fixture."""
 
 import asyncio
 import inspect

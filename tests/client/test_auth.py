@@ -1,4 +1,4 @@
-"""Passwords, token renewal and TLS."""
+"""Client authentication: passwords, token renewal and TLS."""
 
 import re
 from collections.abc import Iterator
@@ -15,7 +15,7 @@ from tests.members import Member, wait_for
 
 @pytest.fixture(scope="session")
 def secured(command: tuple[str, ...], tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
-    """A member with mTLS and auth."""
+    """A member with mutual TLS and authentication enabled."""
     directory = tmp_path_factory.mktemp("secured")
     certificates = Certificates.made(directory / "certificates")
     member = Member(command, directory, FAST_FLAGS, certificates=certificates)
@@ -43,7 +43,9 @@ def root(connect: Connect, secured: Member) -> Client:
 
 @pytest.fixture
 def user(connect: Connect, secured: Member, root: Client, namespace: str) -> Client:
-    """A client whose user and role are named after the namespace, and may use its "own/"."""
+    """A client whose user and role are named after the namespace, with access to its prefix
+    "own/".
+    """
     root.auth.add_role(namespace)
     root.auth.grant_permission(namespace, "READWRITE", f"{namespace}own/", prefix=True)
     root.auth.add_user(namespace, "password")
@@ -97,7 +99,7 @@ def test_password_is_ignored_while_auth_is_disabled(connect: Connect, member: Me
 
 
 def assert_rejects(db: Client, reason: str) -> None:
-    """Requires that calls fail, and repeats them until one has got far enough to say why."""
+    """Asserts that requests fail, and retries until one gets far enough to report `reason`."""
 
     def has_reason() -> bool:
         with pytest.raises(UnavailableError) as raised:

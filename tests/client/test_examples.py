@@ -12,9 +12,9 @@ from rusd.testing import Member
 
 _ROOT: Final = Path(__file__).parents[2]
 _EXAMPLES: Final = {
-    f"{page.replace('-', '_')}_{number}": (bool(excuse), code)
+    f"{page.replace('-', '_')}_{number}": (bool(skip_marker), code)
     for page in ("python", "python-recipes")
-    for number, (excuse, code) in enumerate(
+    for number, (skip_marker, code) in enumerate(
         re.findall(
             r"(<!-- not run[^\n]*\n)?```python\n(.*?)^```",
             (_ROOT / "docs" / f"{page}.md").read_text(),
@@ -24,7 +24,9 @@ _EXAMPLES: Final = {
 }
 
 
-@pytest.mark.parametrize("name", [name for name, (excused, _) in _EXAMPLES.items() if not excused])
+@pytest.mark.parametrize(
+    "name", [name for name, (is_skipped, _) in _EXAMPLES.items() if not is_skipped]
+)
 def test_example_runs(
     name: str, rusd_shared_server: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:

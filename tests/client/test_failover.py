@@ -87,7 +87,7 @@ def test_slow_write_is_not_abandoned_unless_another_member_is_healthy(
     client.get("k")
     first.freeze()
     put = background.submit(client.put, "k", "slow-value")
-    wait_for(lambda: b"slow-value" in first.sent and bool(second.sent), WAIT_S, "the suspicion")
+    wait_for(lambda: b"slow-value" in first.sent and bool(second.sent), WAIT_S, "the health check")
     first.restore()
     assert put.result(WAIT_S).revision
 

@@ -1,4 +1,4 @@
-"""Sessions, locks, elections, caches and services."""
+"""The client's recipes: sessions, locks, elections, caches and service discovery."""
 
 import subprocess
 from collections.abc import Iterator
@@ -28,7 +28,7 @@ from tests.members import Member, wait_for
 
 
 class Clock:
-    """The sessions' clock. It moves only when a test moves it."""
+    """A fake clock for sessions, which only the test advances."""
 
     def __init__(self) -> None:
         self.now = 0.0
@@ -44,7 +44,7 @@ def clock(monkeypatch: pytest.MonkeyPatch) -> Clock:
 
 @pytest.fixture
 def unguarded(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Contenders do not see the deletion of their own key, as if that watch lagged."""
+    """Hides the deletion of a contender's own key from it, as if that watch lagged."""
 
     async def nothing(*_: object) -> None:
         pass
@@ -145,7 +145,7 @@ def test_lock_is_granted_in_order_with_increasing_tokens(
     for count, each in enumerate(locks[1:], 2):
         waiting.append(background.submit(each.acquire))
         keys = contenders(db, count)
-    db.delete(keys[1])  # the third must not take its predecessor's departure for its own turn
+    db.delete(keys[1])  # the third must not acquire the lock just because its predecessor left
     with pytest.raises(SessionLostError, match="deleted"):
         waiting[0].result(WAIT_S)
     assert not db.lock("q", LONG_TTL).acquire(timeout=0.1)

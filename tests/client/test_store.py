@@ -1,4 +1,4 @@
-"""Keys, transactions, leases, and the administrative calls."""
+"""The client's key-value, transaction, lease, cluster and maintenance requests."""
 
 import hashlib
 from concurrent.futures import ThreadPoolExecutor

@@ -22,7 +22,7 @@ from tests.members import Member, wait_for
 
 
 def values(watch: Watch, count: int) -> list[bytes]:
-    """Returns the values of at least `count` events."""
+    """Waits for at least `count` events, and returns their values."""
     found: list[bytes] = []
     while len(found) < count:
         events = watch.poll(WAIT_S / 2)

@@ -1,4 +1,6 @@
-"""Responses that real etcd sends only in rare races, from a scripted server."""
+"""Tests watches against a scripted server, for responses that real etcd sends only in
+rare races.
+"""
 
 import queue
 from collections.abc import Iterator
@@ -16,7 +18,9 @@ from tests.members import wait_for
 
 
 class Script:
-    """A Watch service that confirms each watcher at revision 100, and sends what a test says."""
+    """A fake Watch service that confirms each watcher at revision 100 and sends what the test
+    queues.
+    """
 
     def __init__(self) -> None:
         self.version = "3.7.0"
@@ -120,7 +124,7 @@ def test_progress_is_not_requested_from_a_release_that_reports_it_early(
     watches = client._core._watches
     with client.watch("k"):
         wait_for(lambda: script.status_calls > 0, WAIT_S, "the version check")
-        for _ in range(2):  # the second is taken up only after the first has been handled
+        for _ in range(2):  # the second request starts only after the first has been handled
             watches.request_progress()
             wait_for(lambda: not watches._needs_progress, WAIT_S, "the next round")
         client.watch("ordered after any progress request").close()

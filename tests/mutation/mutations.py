@@ -9,10 +9,10 @@ from typing import Final
 
 @dataclass(frozen=True, slots=True)
 class Mutation:
-    """A replacement of source text."""
+    """A replacement of the source text `old` with `new`, and the tests that must catch it."""
 
     file: str
-    """Relative to the package `rusd`."""
+    """The path of the source file, relative to the package `rusd`."""
     old: str
     new: str
     tests: tuple[str, ...]

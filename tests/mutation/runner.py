@@ -40,7 +40,9 @@ def run(mutations: Mapping[str, Mutation], copy: Path) -> bool:
 
 
 def _is_caught(copy: Path, name: str, mutation: Mutation) -> bool:
-    """Only a failed test counts. An error while tests are collected or set up does not."""
+    """Returns whether a test fails with the mutation. A collection or setup error does
+    not count.
+    """
     path = copy / "rusd" / mutation.file
     original = path.read_text()
     _write_source(path, mutation.apply(original))

@@ -1,3 +1,5 @@
-"""Deterministic simulation of a whole Raft cluster: network, disks and clocks in one process, from
-one seed, with the core as it is. `python -m tests.sim --seed N` replays one.
+"""Deterministic simulation of a cluster of complete rusd members.
+
+The network, disks and clocks are simulated in one process and driven by one seed. `python -m
+tests.sim --seed N` replays a run.
 """

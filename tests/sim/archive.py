@@ -1,4 +1,4 @@
-"""A simulated object store, and a judge of an archive's keys for `cluster.py`."""
+"""A simulated object store with faults, and the archive checker that `cluster.py` uses."""
 
 from __future__ import annotations
 
@@ -30,9 +30,9 @@ if TYPE_CHECKING:
 
 URL: Final = "s3://simulated/archive"
 START: Final = 1.75e9
-"""The Unix time at which a simulation begins."""
+"""The Unix time at which every simulation starts."""
 FIVE_MINUTES_S: Final = 30.0
-"""What five minutes are in `FAST_ARCHIVE`."""
+"""The simulated seconds that stand for five minutes under `FAST_ARCHIVE_PATCHES`."""
 FAST_ARCHIVE: Final[tuple[tuple[Any, str, float], ...]] = (
     (status, "MAX_RECOVERY_POINT_AGE_S", FIVE_MINUTES_S),
     (leader, "_HEARTBEAT_INTERVAL_S", 6.0),
@@ -49,7 +49,7 @@ FAST_ARCHIVE: Final[tuple[tuple[Any, str, float], ...]] = (
     (retention, "_MERGED_SEGMENTS", 4),
     (retention, "_UNMERGED_SEGMENTS", 3),
 )
-"""The archive's intervals at about a tenth, and small merged objects."""
+"""Patches that cut the archive's intervals to about a tenth and keep merged objects small."""
 _LATENCY_S: Final = 0.02
 _TIMEOUT_S: Final = 2.0
 
@@ -62,7 +62,7 @@ class StoredObject:
 
 
 class ObjectStore:
-    """The store itself. The judge uses it directly, and members through a `StoreConnection`."""
+    """An in-memory object store. Checkers use it directly, members through a `StoreConnection`."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -71,11 +71,11 @@ class ObjectStore:
         self.lost = 0.0
         """The probability that a request gets no response."""
         self.clock_error = 0.0
-        """Seconds."""
+        """The offset of the store's clock, in seconds."""
         self.is_conditional = True
-        """Whether it has conditional puts. Otherwise, a put overwrites."""
+        """Whether the store supports conditional puts. If not, a put overwrites."""
         self.denied: set[str] = set()
-        """The machines whose credentials it rejects."""
+        """The names of the machines whose credentials the store rejects."""
         self.on_write: Callable[[Machine, str, bytes], None] = lambda *_: None
         self.on_delete: Callable[[Machine, Sequence[str]], None] = lambda *_: None
         self._writes = 0
@@ -95,10 +95,10 @@ class ObjectStore:
         return ObjectInfo(name, len(stored.content), stored.modified, stored.version)
 
     def create(self, name: str, data: bytes) -> None:
-        raise AssertionError(f"the judge writes {len(data)} bytes to {name}")
+        raise AssertionError(f"the checker writes {len(data)} bytes to {name}")
 
     def writer(self, name: str) -> AbstractContextManager[Writer]:
-        raise AssertionError(f"the judge writes to {name}")
+        raise AssertionError(f"the checker writes to {name}")
 
     def reader(self, name: str) -> AbstractContextManager[Reader]:
         return nullcontext(io.BytesIO(self._get(name).content))
@@ -117,7 +117,7 @@ class ObjectStore:
 
 
 class StoreConnection:
-    """The store as a machine's threads reach it: requests arrive at once, late, twice or never."""
+    """One machine's connection to the store. Requests may be delayed, duplicated or lost."""
 
     def __init__(self, store: ObjectStore, machine: Machine) -> None:
         self._store, self._machine = store, machine
@@ -137,7 +137,7 @@ class StoreConnection:
             world.after(world.draw.expovariate(1 / 5), change)
 
     def _put(self, name: str, data: bytes, is_conditional: bool) -> bool:
-        """Returns whether the first arrival of the request has written the object."""
+        """Sends a put, and returns whether its first delivery wrote the object."""
         store, written = self._store, list[bool]()
 
         def change() -> None:
@@ -180,8 +180,9 @@ class StoreConnection:
 
 
 def judge(store: ObjectStore, timeline: str, history: History, revisions: list[int]) -> int:
-    """Requires that the archive has the keys of each revision, or reports that it lacks it. It must
-    have the last one. Returns how many it has.
+    """Checks that the archive has the correct keys at each revision, or reports it as unavailable.
+
+    The latest revision must be available. Returns the number of available revisions.
     """
     found = 0
     for revision in revisions:
@@ -191,7 +192,7 @@ def judge(store: ObjectStore, timeline: str, history: History, revisions: list[i
             with closing(archived):
                 contiguous, reached = archived.locate(target, history.revision)
         except (GapError, TargetError) as error:
-            require(revision < history.revision, "the archive lacks the end:", error)
+            require(revision < history.revision, "the archive lacks the latest revision:", error)
             continue
         require(reached == revision, "the archive has", reached, "for", revision)
         keys, expected = (

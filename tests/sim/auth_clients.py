@@ -1,4 +1,4 @@
-"""Users of the simulated cluster whose rights are given and taken."""
+"""The auth workload: users whose permissions are granted and revoked while they send requests."""
 
 from __future__ import annotations
 
@@ -27,10 +27,10 @@ if TYPE_CHECKING:
 
 
 class Guest:
-    """A user who may use one key, or may not. What was taken is gone at every member, at once.
+    """A client that checks that a revoked permission is denied immediately, on every member.
 
-    When the outcome of a change is not known, another user takes the place: the change may still
-    come.
+    When the outcome of a permission change is unknown, it switches to a new user, because the
+    change may still be applied.
     """
 
     def __init__(self, cluster: Cluster, name: str) -> None:
@@ -38,7 +38,7 @@ class Guest:
         self._lives = self._count = 0
 
     def go_on(self) -> None:
-        """Makes a user."""
+        """Creates a new user with a role of its own."""
         if self._cluster.resting:
             return
         self._lives += 1
@@ -52,7 +52,7 @@ class Guest:
         )
 
     def _change(self, *requests: Message) -> None:
-        """Makes changes as root, one after the other."""
+        """Sends auth requests as root, one after another."""
         if not requests or self._cluster.resting:
             self._rest()
             return
@@ -85,7 +85,7 @@ class Guest:
             self._change(AuthRoleGrantPermissionRequest(name=self._user, perm=permission))
 
     def _use(self) -> None:
-        """Reads or writes the key, allowed or not."""
+        """Reads or writes the user's key, whether or not that is permitted."""
         cluster, may = self._cluster, self._may
         self._count += 1
         value = f"{self._user}:{self._count}".encode()
@@ -95,7 +95,7 @@ class Guest:
 
         def answered(answer: bytes | Status) -> None:
             if isinstance(answer, bytes):
-                require(may, self._user, "may do what was forbidden before:", request)
+                require(may, self._user, "was served without permission:", request)
                 cluster.count("allowed")
             elif answer.message == PERMISSION_DENIED.message:
                 cluster.refused.append(value)
@@ -114,9 +114,9 @@ class Guest:
 
         def take(answer: bytes | Status) -> None:
             shown = answer if isinstance(answer, Status) else "OK"
-            self._cluster.trace(self._user, "is told", shown)
+            self._cluster.trace(self._user, "receives", shown)
             answered(answer)
 
-        self._cluster.trace(user, "asks", member, type(request).__name__, request)
+        self._cluster.trace(user, "sends to", member, type(request).__name__, request)
         path = UNARY[type(request)].path
         member.call(path, request.SerializeToString(), take, user=user)

@@ -1,4 +1,7 @@
-"""Clients of the simulated cluster. Each judges its own answers, with the cluster's history."""
+"""The workloads of the simulated cluster: key-value, watch and lease clients.
+
+Each client checks its responses against the cluster's history.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +37,7 @@ if TYPE_CHECKING:
 KEYS: Final = tuple(b"key/%d" % number for number in range(10))
 _PREFIX, _END = b"key/", b"key0"
 LEASED: Final = b"lease/"
-"""Before the keys that have a lease."""
+"""The prefix of the keys that are attached to a lease."""
 _MAX_OVERDUE_WRITES: Final = 5
 """Writes, each begun a second or more after the previous one was acknowledged, that one leader may
 acknowledge while it keeps a lease whose TTL has run out. Two prove that the outage is over, two
@@ -42,18 +45,20 @@ span the grace period, and one allows for a revocation that has to be proposed a
 
 
 class Writer:
-    """Reads and writes some keys that all writers share. The next call follows when the last one is
-    answered, or has taken longer than the writer's patience. Late answers are judged too.
+    """A client that reads and writes keys which all such clients share.
+
+    It sends the next request when the previous one completes or exceeds
+    `Schedule.client_timeout_s`. Late responses are checked too.
     """
 
     def __init__(self, cluster: Cluster, name: str, is_read_only: bool = False) -> None:
         self._cluster, self.name, self._is_read_only = cluster, name, is_read_only
         self._count = 0
         self._seen: dict[bytes, int] = {}
-        """The mod revision that it last read of each key."""
+        """The last mod revision that this client has seen, by key."""
 
     def go_on(self) -> None:
-        """Makes the next call."""
+        """Sends a random request to a random member."""
         cluster, draw = self._cluster, self._cluster.world.draw
         member = cluster.some_member()
         if cluster.resting:
@@ -82,7 +87,7 @@ class Writer:
         self.call(member, request, value, self._rest)
 
     def _update(self, key: bytes, value: bytes) -> TxnRequest:
-        """As Kubernetes writes: only if the key is as it was read."""
+        """Returns a compare-and-swap on the key's mod revision, as Kubernetes sends it."""
         seen = self._seen.get(key, 0)
         return TxnRequest(
             compare=[Compare(key=key, target=Compare.MOD, mod_revision=seen)],
@@ -91,15 +96,18 @@ class Writer:
         )
 
     def _rest(self) -> None:
-        pause = self._cluster.world.draw.expovariate(1 / self._cluster.schedule.pause)
+        pause = self._cluster.world.draw.expovariate(1 / self._cluster.schedule.client_pause_s)
         self._cluster.world.after(pause, self.go_on)
 
     def call(
         self, member: SimulatedMember, request: Any, value: bytes, then: Callable[[], None]
     ) -> None:
-        """Makes a call, which may write a value, and judges its answer. `then` is called once."""
+        """Sends a request and checks its response. `value` is the value that the request may write.
+
+        `on_done` is called once: at the response or at the client timeout, whichever comes first.
+        """
         cluster, began = self._cluster, self._cluster.world.now
-        cluster.trace(self.name, "asks", member, type(request).__name__, request)
+        cluster.trace(self.name, "sends to", member, type(request).__name__, request)
         method = UNARY[type(request)]
         following = [then]
 
@@ -114,22 +122,22 @@ class Writer:
                 if isinstance(request, PutRequest):
                     cluster.check_overdue_leases(member, began)
             else:
-                cluster.trace(self.name, "is told", answer)
+                cluster.trace(self.name, "receives", answer)
                 cluster.count("errors")
                 if answer.message.startswith(NO_SPACE.message):
-                    cluster.count("refused")
+                    cluster.count("rejected")
                     cluster.refused.append(value)
                     cluster.operator.make_room()
             go_on()
 
-        cluster.world.after(cluster.schedule.patience, go_on)
+        cluster.world.after(cluster.schedule.client_timeout_s, go_on)
         member.call(method.path, request.SerializeToString(), answered)
 
     def _take(self, request: Any, response: Any, began: float) -> None:
         cluster = self._cluster
-        cluster.trace(self.name, "is told revision", response.header.revision)
+        cluster.trace(self.name, "receives revision", response.header.revision)
         cluster.history.judge(request, response, began, cluster.world.now)
-        cluster.count("answers")
+        cluster.count("responses")
         if isinstance(request, TxnRequest):
             if response.succeeded:
                 self._seen[request.compare[0].key] = response.header.revision
@@ -141,11 +149,14 @@ class Writer:
 
 
 _PROGRESS: Final = WatchRequest(progress_request=WatchProgressRequest()).SerializeToString()
-"""With this, the watch caches of Kubernetes' API servers find out whether they are up to date."""
+"""A progress request, which the watch cache of kube-apiserver uses to check that it is current."""
 
 
 class Watcher:
-    """Watches all keys, or some. It gets every event once, in order, also across members."""
+    """A client that watches a key range and checks that it gets every event once and in order.
+
+    The check also covers reconnections to other members.
+    """
 
     congested = False
 
@@ -153,12 +164,12 @@ class Watcher:
         self._cluster, self.name = cluster, name
         self._start, self._end = start, end
         self.next = 2
-        """The first revision of which it may lack events."""
+        """The first revision whose events this client may not have received yet."""
         self._stream: Any = None
         self._life = 0
 
     def go_on(self) -> None:
-        """Watches at a member, from where it was."""
+        """Opens a watch on a random member, starting at `next_revision`."""
         cluster = self._cluster
         member = cluster.some_member()
         if member is None or not member.serving:
@@ -182,7 +193,7 @@ class Watcher:
         cluster.world.after(0.5, self._look, self._life)
 
     def _look(self, life: int) -> None:
-        """Notices that the member has ended, and now and then changes to another."""
+        """Reconnects if the member has crashed, and occasionally for no reason."""
         world = self._cluster.world
         if life != self._life:
             return
@@ -197,8 +208,10 @@ class Watcher:
         else:
             world.after(0.5, self._look, life)
 
-    def take(self, life: int, data: bytes) -> None:
-        """A response arrives. One without events tells that there were none up to its revision."""
+    def on_message(self, life: int, data: bytes) -> None:
+        """Checks a watch response. One without events asserts that none exist up to its
+        revision.
+        """
         if life != self._life:
             return
         cluster = self._cluster
@@ -209,9 +222,9 @@ class Watcher:
             require(response.compact_revision > self.next, self.name, "was cancelled:", response)
             cluster.count("watches compacted")
             self.next = response.compact_revision
-            self.ended(life)
+            self.on_stream_closed(life)
             return
-        # A long request may still be under way in the entry that has the last of these events.
+        # The entry with the last of these events may still be applying a long request.
         cluster.observe(self._member)
         events = list(response.events)
         last = events[-1].kv.mod_revision if events else response.header.revision
@@ -223,13 +236,14 @@ class Watcher:
         ]
         require(
             events == expected,
-            self.name, "at", self._member, "gets", events, "after", self.next, "and not", expected,
+            self.name, "at", self._member, "gets", events,
+            "after", self.next, "instead of", expected,
         )  # fmt: skip
         cluster.count("events", len(events))
         self.next = last + 1
 
-    def ended(self, life: int) -> None:
-        """The stream has ended."""
+    def on_stream_closed(self, life: int) -> None:
+        """Reconnects after the stream has closed."""
         if life == self._life:
             self._life += 1
             world = self._cluster.world
@@ -237,7 +251,7 @@ class Watcher:
 
 
 class _Receiver:
-    """Passes on what arrives on a stream, as a client far away would get it."""
+    """Forwards a stream's messages to its client, tagged with the stream's generation."""
 
     congested = False
 
@@ -245,16 +259,17 @@ class _Receiver:
         self._owner, self._life = owner, life
 
     def message(self, data: bytes, /) -> None:
-        self._owner.take(self._life, data)
+        self._owner.on_message(self._life, data)
 
     def finished(self, _status: Status | None, /) -> None:
-        self._owner.ended(self._life)
+        self._owner.on_stream_closed(self._life)
 
 
 class Holder:
-    """Keeps a lease with a key, lets it go, and begins anew. The key stays as was promised.
+    """A client that repeatedly grants a lease, attaches a key, renews the lease and abandons it.
 
-    Each lease has a key of its own: a put that was not answered may still be applied later.
+    It checks that the key does not expire early. Each lease has its own key, because a put without
+    a response may still be applied later.
     """
 
     def __init__(self, cluster: Cluster, name: str, lease: int) -> None:
@@ -265,26 +280,30 @@ class Holder:
         self._asked = 0.0
 
     def go_on(self) -> None:
-        """Asks for a lease."""
+        """Requests a new lease."""
         cluster, draw = self._cluster, self._cluster.world.draw
         if cluster.resting:
             return
         self._lease += 1000
         self._key = LEASED + b"%s/%d" % (self.name.encode(), self._lease)
         cluster.holders[self._key] = self
-        self._ttl = draw.choice(cluster.schedule.ttls)
+        self._ttl = draw.choice(cluster.schedule.lease_ttls_s)
         self._renewals = draw.randint(0, 10)
         self._gone = inf
-        """When its key was deleted."""
+        """The time at which the lease's key was deleted."""
         self.promised = 0.0
-        """The lease lasts at least until then."""
+        """The time before which the lease must not expire."""
         self.lapses = 0.0
-        """When it runs out, if its next renewal comes too late."""
+        """The time at which the lease expires if the next renewal is scheduled too late; otherwise
+        0.
+        """
         self.state = "new"
         self._unanswered = 1
-        """Grants and renewals of this lease without a response: they may take effect any time."""
+        """The number of grants and renewals without a response. They may take effect at
+        any time.
+        """
         self._confirmed_at = inf
-        """When the last grant or renewal was answered."""
+        """The time of the last successful response to a grant or renewal."""
         self._overdue_writes: list[float] = []
         member = cluster.some_member()
         if member is None:
@@ -304,7 +323,7 @@ class Holder:
             self._unanswered, self._confirmed_at = 0, cluster.world.now
             self._put()
 
-        cluster.trace(self.name, "asks", member, "for a lease of", self._ttl)
+        cluster.trace(self.name, "sends to", member, "a lease grant with TTL", self._ttl)
         request = LeaseGrantRequest(ID=self._lease, TTL=self._ttl)
         member.call("/etcdserverpb.Lease/LeaseGrant", request.SerializeToString(), granted)
 
@@ -329,7 +348,7 @@ class Holder:
         cluster, world = self._cluster, self._cluster.world
         if not self._renewals or cluster.resting:
             self.state = "left" if self.state == "kept" else self.state
-            cluster.trace(self.name, "leaves its lease, promised until", round(self.promised, 3))
+            cluster.trace(self.name, "abandons its lease, valid until", round(self.promised, 3))
             if self.state != "left":
                 world.after(self._ttl, self.go_on)
             return
@@ -351,8 +370,8 @@ class Holder:
 
         member.machine.post(begin)
 
-    def take(self, life: int, data: bytes) -> None:
-        """A renewal is answered."""
+    def on_message(self, life: int, data: bytes) -> None:
+        """Handles a keep-alive response."""
         response = LeaseKeepAliveResponse.FromString(data)
         if self._lease == response.ID:
             self._unanswered -= 1
@@ -363,11 +382,11 @@ class Holder:
             self._judge()
             self._cluster.count("renewals")
 
-    def ended(self, life: int) -> None:
-        """A stream has ended."""
+    def on_stream_closed(self, life: int) -> None:
+        """Ignores the end of a keep-alive stream: each renewal opens its own."""
 
     def expired(self, key: bytes, now: float) -> None:
-        """A key was deleted."""
+        """Records the deletion of a key, and checks that the lease has not expired early."""
         if key != self._key:
             return
         self._gone = now
@@ -377,27 +396,29 @@ class Holder:
         self.state = "ended"
 
     def check_overdue(self, inherited_at: float, began: float) -> None:
-        """Checks the bound on late expiry (docs/guarantees.md) when the leader acknowledges a
+        """Checks the bound on late expiry (docs/guarantees.md) after the leader acknowledges a
         write.
 
-        `inherited_at` is when that leader restarted all TTLs, and `began` when the write was sent.
+        `inherited_at` is when that leader restarted all TTLs, and `sent_at` when the write was
+        sent.
         """
         if self.state not in ("kept", "left") or self._unanswered:
             return
         cluster = self._cluster
-        ttl = self._ttl * (1 + 2 * cluster.schedule.drift)
+        ttl = self._ttl * (1 + 2 * cluster.schedule.clock_drift)
         runs_out = max(self._confirmed_at, inherited_at) + ttl
         writes = self._overdue_writes = [each for each in self._overdue_writes if each > runs_out]
         if began > (writes[-1] + 1 if writes else runs_out):
             writes.append(cluster.world.now)
         require(
             len(writes) <= _MAX_OVERDUE_WRITES,
-            self.name, "still has a lease that ran out at", runs_out, "despite writes at", writes,
+            self.name, "still has a lease that expired at", runs_out, "despite writes at", writes,
         )  # fmt: skip
 
     def _judge(self) -> None:
-        tolerance = self._ttl * self._cluster.schedule.drift * 2 + 0.01
+        tolerance = self._ttl * self._cluster.schedule.clock_drift * 2 + 0.01
         require(
             self._gone >= self.promised - tolerance,
-            self.name, "lost its lease at", self._gone, "though it had it until", self.promised,
+            self.name, "lost its lease at", self._gone,
+            "although it was valid until", self.promised,
         )  # fmt: skip

@@ -1,7 +1,8 @@
-"""A simulated cluster of real members: what goes wrong, what clients do, and what must hold.
+"""The main simulation: a cluster of real members, a nemesis, client workloads and final checks.
 
-Faults happen as the seed says. Then all heals, and within a bound every member serves again; all
-members have the same state, every watcher every event, and the leases that nobody kept have ended.
+The nemesis injects faults according to the seed's fault schedule. Then all faults heal, and every
+member must serve again within a time limit. Finally, all members must have the same state, every
+watcher must have received every event, and every abandoned lease must have expired.
 """
 
 from __future__ import annotations
@@ -52,15 +53,15 @@ from tests.sim.violation import ViolationError, require
 from tests.unit.mvcc.keyspace_harness import finished
 
 HEALED: Final = 30.0
-"""Seconds after the last fault in which every member serves again."""
+"""The time after the last fault within which every member must serve again."""
 _BEGINNING: Final = 90
-"""Seconds for a cluster to start, and to turn auth on. Each message that is lost costs seven."""
+"""The time limit for starting a cluster, and for enabling auth. Each lost message costs 7 s."""
 _ELECTION_TIMEOUT_S: Final = 1.0
 _UNLISTED: Final = "the cluster serves without this member, and does not list it"
 _UNDIALED: Final = 4
-"""In one run of so many, the first member cannot be dialed."""
+"""In one of this many runs, the first member accepts no inbound peer connections."""
 _OVER_QUOTA: Final = 20_000
-"""Bytes by which the data may grow over the quota, before and after the alarm."""
+"""The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
 _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (wal, "SEGMENT_BYTES", 4 << 10),
     (incremental_txn, "LARGE", 3),
@@ -71,77 +72,85 @@ _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (log_truncation, "_KEPT_MARKS", 1),
     (log_truncation, "_KEPT_MARKS_AT_MOST", 10),
 )
-"""Limits, and what they are in place of thousands. So the log has several files, a delete takes
-steps, and a member that was away for a while needs a snapshot."""
+"""Patches that shrink production limits. With them, the WAL has several segments, a range delete
+takes several steps, and a member that was down briefly needs a snapshot.
+"""
 
 _EXPECTED: Final = ("the WAL's disk is full",)
-"""Beginnings of errors that a member may log."""
+"""The prefixes of the error messages that a member may log."""
 _DIVERGED: Final = "member has diverged from the cluster"
-"""In the errors of one that has old data, and of its leader."""
+"""A fragment of the errors that a member with outdated data and its leader log."""
 _EXCLUDED: Final = "another member has a conflicting history"
-"""The others' error while a member's old data has no identity, and so waits for the operator."""
+"""The error that peers log while a member's outdated data has no history identity, and so needs the
+operator.
+"""
 
 
 @dataclass(frozen=True)
 class Schedule:
-    """What happens in a run. Times are in seconds, rates are probabilities."""
+    """The fault schedule and workload of one run. Times are in seconds; rates are probabilities."""
 
     seconds: float
     members: int
     writers: int
-    pause: float
-    """Between two calls of a writer."""
-    patience: float
-    """After so long, a writer makes its next call, answered or not."""
+    client_pause_s: float
+    """The mean pause between two requests of a key-value client."""
+    client_timeout_s: float
+    """The time after which a key-value client sends its next request without a response."""
     watchers: int
-    holders: int
-    ttls: tuple[int, ...]
-    """Of the holders' leases."""
-    delay: float
-    """Of a message, on average."""
-    snapshot_delay: float
-    """Of each part of a snapshot."""
-    late: float
-    """How many messages are held up, with all behind them, for half a second on average."""
-    lost: float
-    repeated: float
-    sync: float
-    turn: float
-    """From one turn of a member's event loop to the next."""
-    drift: float
-    """By which part clocks are wrong."""
-    guests: int
-    """Users with rights that change; 0 leaves auth off."""
+    lease_clients: int
+    lease_ttls_s: tuple[int, ...]
+    """The TTLs from which lease clients choose."""
+    latency_s: float
+    """The mean latency of a message."""
+    snapshot_latency_s: float
+    """The latency of each snapshot chunk."""
+    long_delay_rate: float
+    """The share of messages that are delayed by 0.5 s on average, with all messages behind them."""
+    loss_rate: float
+    duplicate_rate: float
+    fsync_s: float
+    loop_interval_s: float
+    """The interval between two iterations of a member's event loop."""
+    clock_drift: float
+    """The maximum clock drift, as a fraction."""
+    auth_clients: int
+    """The number of clients whose permissions change. 0 leaves auth disabled."""
     snapshot_count: int
     has_archive: bool
-    is_old: bool
-    """Whether the members begin with the release before, which knows one feature level less."""
-    quota: int
-    """Bytes of rows, as --quota-backend-bytes; 0 for none that is ever met."""
-    is_small: bool
-    """Whether what is rare with little data happens with it too: see `_SMALL`."""
-    gap: float
-    """Between two faults, on average."""
+    starts_on_previous_version: bool
+    """Whether members start on the previous version, whose feature level is lower by one."""
+    quota_bytes: int
+    """The value of --quota-backend-bytes, compared with the size of the rows. With 0 it is never
+    reached.
+    """
+    has_small_limits: bool
+    """Whether to shrink limits so that little data reaches rare code paths (`_SMALL_LIMITS`)."""
+    fault_interval_s: float
+    """The mean interval between two faults."""
     faults: tuple[str, ...]
-    """Each as often as it is named."""
+    """The fault kinds to draw from. A kind's weight is the number of times it is listed."""
     readers: int = 0
     """Clients that make only linearizable reads, at the writers' pace."""
 
 
 def draw_schedule(draw: Random) -> Schedule:
-    """Each run has only some kinds of faults, so that none hides another every time."""
+    """Draws a schedule with a random subset of the fault kinds (swarm testing).
+
+    With all kinds enabled, one could mask another in every run.
+    """
     faults: list[str] = []
     for kind, chance, most in (
         ("kill", 0.7, 4),
         ("kill all", 0.3, 2),
         ("kill while writing", 0.3, 2),
-        ("cut off", 0.5, 3),
+        ("isolate", 0.5, 3),
         ("cut one way", 0.3, 2),
-        ("deafen", 0.3, 2),
-        ("deafen and depose", 0.3, 3),
+        ("drop inbound", 0.3, 2),
+        ("drop inbound and fail over", 0.3, 3),
         ("pause", 0.3, 2),
-        ("disk stands still", 0.4, 3),
-        ("stall and depose", 0.3, 3),
+        ("stall disk", 0.4, 3),
+        ("stall and fail over", 0.3, 3),
         ("write fails", 0.2, 1),
         ("disk is full", 0.3, 2),
         ("clock jumps", 0.3, 2),
@@ -152,8 +161,8 @@ def draw_schedule(draw: Random) -> Schedule:
         ("old disk", 0.3, 3),
         ("grow", 0.2, 1),
         ("shrink", 0.2, 1),
-        ("other release", 0.3, 6),
-        ("store fails", 0.3, 2),
+        ("upgrade or roll back", 0.3, 6),
+        ("store outage", 0.3, 2),
     ):
         if draw.random() < chance:
             faults += [kind] * draw.randint(1, most)
@@ -162,80 +171,84 @@ def draw_schedule(draw: Random) -> Schedule:
         seconds=seconds,
         members=draw.choice((1, 3, 3, 3, 3, 5)),
         writers=writers,
-        pause=seconds * writers / draw.choice((200, 500, 1500)),
-        patience=draw.choice((0.2, 1.0, 10.0)),
+        client_pause_s=seconds * writers / draw.choice((200, 500, 1500)),
+        client_timeout_s=draw.choice((0.2, 1.0, 10.0)),
         watchers=draw.randint(0, 4),
-        holders=draw.randint(0, 6),
-        ttls=draw.choice(((2, 2, 5, 20), (12, 20))),
-        delay=draw.choice((0.0002, 0.001, 0.02)),
-        snapshot_delay=draw.choice((0.001, 0.05, 0.3)),
-        late=draw.choice((0.0, 0.0, 0.002, 0.01)),
-        lost=draw.choice((0.0, 0.0, 0.01, 0.1)),
-        repeated=draw.choice((0.0, 0.05)),
-        sync=draw.choice((0.0001, 0.002, 0.02)),
-        turn=draw.choice((0.0, 0.0, 0.005, 0.02, 0.1)),
-        drift=draw.choice((0.0, 0.0, 0.02)),
+        lease_clients=draw.randint(0, 6),
+        lease_ttls_s=draw.choice(((2, 2, 5, 20), (12, 20))),
+        latency_s=draw.choice((0.0002, 0.001, 0.02)),
+        snapshot_latency_s=draw.choice((0.001, 0.05, 0.3)),
+        long_delay_rate=draw.choice((0.0, 0.0, 0.002, 0.01)),
+        loss_rate=draw.choice((0.0, 0.0, 0.01, 0.1)),
+        duplicate_rate=draw.choice((0.0, 0.05)),
+        fsync_s=draw.choice((0.0001, 0.002, 0.02)),
+        loop_interval_s=draw.choice((0.0, 0.0, 0.005, 0.02, 0.1)),
+        clock_drift=draw.choice((0.0, 0.0, 0.02)),
         snapshot_count=draw.choice((20, 100, 10_000)),
-        is_old="other release" in faults,
-        quota=draw.choice((0, 0, 10_000, 50_000)),
-        is_small=draw.random() < 0.7,
-        gap=draw.choice((0.5, 2.0, 4.0, 8.0)),
+        starts_on_previous_version="upgrade or roll back" in faults,
+        quota_bytes=draw.choice((0, 0, 10_000, 50_000)),
+        has_small_limits=draw.random() < 0.7,
+        fault_interval_s=draw.choice((0.5, 2.0, 4.0, 8.0)),
         faults=tuple(faults),
-        guests=draw.choice((0, 0, 1, 3)),
+        auth_clients=draw.choice((0, 0, 1, 3)),
         has_archive=draw.random() < 0.3,
     )
 
 
 class Cluster:
-    """One run."""
+    """One simulation run: the members, the nemesis, the clients and the final checks."""
 
     def __init__(self, seed: int, show: Callable[[str], None] | None = None, **given: Any) -> None:
-        """`show` gets each line of the trace. `given`: parts of the schedule that are not drawn."""
+        """`on_trace` receives each trace line. `overrides` replaces fields of the drawn
+        schedule.
+        """
         self.seed, self._show = seed, show
         self.world = world = World(seed)
         self.schedule = replace(draw_schedule(world.draw), **given)
         self.network = network = Network(world)
-        network.delay, network.lost = self.schedule.delay, self.schedule.lost
-        network.stream_delay = self.schedule.snapshot_delay
-        network.repeated, network.late = self.schedule.repeated, self.schedule.late
+        network.delay, network.lost = self.schedule.latency_s, self.schedule.loss_rate
+        network.stream_delay = self.schedule.snapshot_latency_s
+        network.repeated, network.late = self.schedule.duplicate_rate, self.schedule.long_delay_rate
         self.history = History()
         self.counts: Counter[str] = Counter()
         self.waits: list[float] = []
-        """Seconds of each call that was answered."""
+        """The latency of each completed request, in seconds."""
         self.resting = False
-        """Clients begin nothing new."""
+        """Whether the faults have healed. Clients then start no new operations."""
         self._heals_at = 0.0
-        """When the last fault ends."""
+        """The time at which all faults heal."""
         self.refused: list[bytes] = []
-        """Values of writes that were refused for good."""
+        """The values of writes that were definitely rejected, and so must never be applied."""
         self._digest = hashlib.sha256()
-        self._folder = Path("no folder yet")
+        self._folder = Path("no directory yet")
         self._seen: dict[str, int] = {}
         self._names = 0
         self.members: dict[str, SimulatedMember] = {}
         self._retired: list[SimulatedMember] = []
         self._lost: SimulatedMember | None = None
-        """The member whose disk was emptied or replaced last, until it has a vote again."""
+        """The member whose disk was last wiped or rolled back, until it is a voter again."""
         self._promised = 0
-        """The last entry that it may have acknowledged before."""
+        """The highest log index that that member may have acknowledged before it lost its data."""
         self._emptied = 0
-        """Its id before, if it has no data."""
+        """That member's previous ID if its disk was wiped; otherwise 0."""
         self._is_unidentified = False
-        """Whether its old data is from before the finalization of the upgrade from 0.1.0."""
+        """Whether that member's outdated data predates the finalization of the upgrade
+        from 0.1.0.
+        """
         self._upgraded: SimulatedMember | None = None
-        """The member that was upgraded last, unless it went back."""
+        """The member that was upgraded last, unless it was rolled back."""
         self.holders: dict[bytes, Holder] = {}
-        """By the keys of their leases."""
+        """The lease clients, by the keys attached to their leases."""
         self._starved: set[Machine] = set()
         self._led_since: dict[str, float] = {}
         """When each member last became the leader."""
 
-    # What is seen of it.
+    # Trace and statistics.
 
     def trace(self, who: object, *what: object) -> None:
-        """A line of what happens."""
+        """Appends a line to the trace, and adds it to the run's digest."""
         text = " ".join(" ".join(str(each) for each in (who, *what)).split())
-        text = text.replace(str(self._folder), "")  # it has another name in each run
+        text = text.replace(str(self._folder), "")  # the path differs between runs
         line = f"{self.world.now:10.4f} {text}"
         self._digest.update(line.encode())
         if self._show is not None:
@@ -251,7 +264,7 @@ class Cluster:
     # The run.
 
     def run(self) -> Result:
-        """Runs to the end. Raises ViolationError."""
+        """Runs the simulation to completion. Raises ViolationError if an invariant is violated."""
         world, schedule = self.world, self.schedule
         self.trace("schedule", schedule)
         ViolationError.first = None
@@ -262,12 +275,12 @@ class Cluster:
             ) as folder,
             one_clock(lambda: world.current),
             patch.object(Engine, "size", _size),
-            # RocksDB's writes need not give way: all wait for them.
+            # Do not lower the priority of RocksDB's threads: the whole simulation waits for them.
             patch.object(engine, "_modest_threads", Env),
             patch.object(OpenBackup, "begin", self._begin_slowly),
             ExitStack() as limits,
         ):
-            for module, name, value in _SMALL if schedule.is_small else _SMALL[:1]:
+            for module, name, value in _SMALL if schedule.has_small_limits else _SMALL[:1]:
                 limits.enter_context(patch.object(module, name, value))
             try:
                 self._start(Path(folder))
@@ -288,7 +301,7 @@ class Cluster:
 
     @property
     def _begin_slowly(self) -> Callable[[OpenBackup], None]:
-        """In place of `OpenBackup.begin`: others write before and after the backup's moment."""
+        """A replacement for `OpenBackup.begin` that lets writes happen just before and after it."""
         begin, world = OpenBackup.begin, self.world
 
         def slowly(backup: OpenBackup) -> None:
@@ -310,28 +323,28 @@ class Cluster:
             self.world.run_until(lambda: all(map(_serves, self.members.values())), _BEGINNING),
             "the cluster does not start",
         )  # fmt: skip
-        if self.schedule.guests:
+        if self.schedule.auth_clients:
             self.operator.turn_auth_on()
             is_on = self.world.run_until(lambda: not self.operator.under_way, _BEGINNING)
-            require(is_on, "auth cannot be turned on")
+            require(is_on, "auth cannot be enabled")
 
     def new_name(self) -> str:
-        """The name of a member that never was."""
+        """Returns a member name that has not been used in this run."""
         self._names += 1
         return f"m{self._names}"
 
     @staticmethod
     def url(name: str) -> str:
-        """A member's peer URL."""
+        """Returns a member's peer URL."""
         return f"http://127.0.0.1:{2000 + int(name[1:])}"
 
     @staticmethod
     def name_at(url: str) -> str:
-        """The name of the member with a peer URL."""
+        """Returns the name of the member that has the given peer URL."""
         return f"m{int(url.rpartition(':')[2]) - 2000}"
 
     def add(self, name: str, known: str, *more: str) -> None:
-        """Starts a member. `known` is its --initial-cluster."""
+        """Creates and starts a member. `initial_cluster` is the value of its --initial-cluster."""
         url = self.url(name)
         flags = [
             *more,
@@ -340,7 +353,7 @@ class Cluster:
             f"--initial-advertise-peer-urls={url}",
             f"--listen-peer-urls={url}",
             f"--snapshot-count={self.schedule.snapshot_count}",
-            f"--quota-backend-bytes={self.schedule.quota}",
+            f"--quota-backend-bytes={self.schedule.quota_bytes}",
             "--watch-progress-notify-interval=1s",
             "--compaction-batch-limit=5",
             "--compaction-sleep-interval=100ms",
@@ -357,7 +370,7 @@ class Cluster:
                 case ["raft.node:", candidate, "elected", "leader", leader, *_]:
                     self.count("elections", candidate == leader)
             if text.startswith(_UNLISTED) and self._is_removed(member):
-                return  # it is true: the member was cut off when the operator removed it
+                return  # correct: the member was partitioned when it was removed
             if level in ("error", "panic", "fatal") and not text.startswith(_EXPECTED):
                 is_told = text.startswith("a member's") or (self._lost and self._lost.name == name)
                 is_excluded = self._is_unidentified and text.startswith(_EXCLUDED)
@@ -366,10 +379,10 @@ class Cluster:
                 self.count("diverged")
 
         member = SimulatedMember(self.network, name, self._folder, flags, SimulatedLog(log))
-        member.turn = 0.0 if self.resting else self.schedule.turn
-        if self.schedule.is_old and not self.resting:
+        member.turn = 0.0 if self.resting else self.schedule.loop_interval_s
+        if self.schedule.starts_on_previous_version and not self.resting:
             member.level = LEVEL - 1
-        member.rate = 1 + self.schedule.drift * self.world.draw.uniform(-1, 1)
+        member.rate = 1 + self.schedule.clock_drift * self.world.draw.uniform(-1, 1)
         member.on_open.append(self._opened)
         member.on_answer.append(self.observe)
         member.on_end.append(lambda: self.world.after(1, self._restart, member))
@@ -383,7 +396,7 @@ class Cluster:
         return own is not None and any(own.replica.id in each.membership.removed for each in others)
 
     def retire(self, name: str) -> None:
-        """A member was removed: it ends, now or when it knows."""
+        """Stops tracking a removed member, and kills it within 5 s unless it exits first."""
         member = self.members.pop(name)
         if self._lost is member:
             self._lost = None
@@ -397,7 +410,7 @@ class Cluster:
             member.kill()
 
     def _opened(self, simulated: SimulatedMember) -> None:
-        """Looks at what a member applies, from now on."""
+        """Starts checking the entries that a newly opened member applies."""
         member = simulated.member
         assert member is not None
         if simulated is self._lost:
@@ -418,8 +431,9 @@ class Cluster:
         member.replica.on_lead.append(note_leadership)
 
     def _empty_when_stopped(self, simulated: SimulatedMember, id_: int) -> None:
-        """Old data without an identity is never quarantined automatically. The operator moves it
-        away once the member has stopped, as its log says.
+        """Wipes a member's data directory once it has stopped, as its log tells the operator to do.
+
+        Outdated data without a history identity is never quarantined automatically.
         """
         member = simulated.member
         if simulated is not self._lost or self._emptied:
@@ -434,7 +448,7 @@ class Cluster:
             self.world.after(1, self._empty_when_stopped, simulated, id_)
 
     def check_overdue_leases(self, simulated: SimulatedMember, began: float) -> None:
-        """Checks for overdue leases after a member has acknowledged a write sent at `began`."""
+        """Checks for overdue leases after a member has acknowledged a write sent at `sent_at`."""
         if simulated.member is not None and simulated.member.replica.in_charge:
             inherited_at = self._led_since[simulated.name] + _ELECTION_TIMEOUT_S
             for holder in dict.fromkeys(self.holders.values()):
@@ -444,7 +458,7 @@ class Cluster:
         member, history = simulated.member, self.history
         assert member is not None
         level = member.applier.level.number
-        require(level <= simulated.level, simulated, "meets level", level, "of a later release")
+        require(level <= simulated.level, simulated, "has applied unsupported feature level", level)
         before = history.revision
         seen = self._seen[simulated.name]
         self._seen[simulated.name] = history.observe(member, seen, self.world.now)
@@ -463,7 +477,7 @@ class Cluster:
         for number in range(schedule.readers):
             reader = Writer(self, f"reader{number}", is_read_only=True)
             world.after(world.draw.random(), reader.go_on)
-        for number in range(schedule.guests):
+        for number in range(schedule.auth_clients):
             world.after(world.draw.random(), Guest(self, f"guest{number}").go_on)
         self._watchers = [
             Watcher(self, f"watcher{number}", *world.draw.choice(((b"\0", b"\xff"), KEYS[1:3])))
@@ -471,19 +485,19 @@ class Cluster:
         ]
         for watcher in self._watchers:
             world.after(world.draw.random(), watcher.go_on)
-        for number in range(schedule.holders):
+        for number in range(schedule.lease_clients):
             holder = Holder(self, f"holder{number}", 1000 + number)
             world.after(world.draw.random() * schedule.seconds / 2, holder.go_on)
 
     def some_member(self) -> SimulatedMember | None:
-        """A member that runs."""
+        """Returns a random member that is serving, or None."""
         running = [member for member in self.members.values() if member.serving]
         return self.world.draw.choice(running) if running else None
 
-    # Faults.
+    # The nemesis. `_fault` finds each fault's method by its name in the schedule.
 
     def _until_fault(self) -> float:
-        return self.world.draw.expovariate(1 / self.schedule.gap)
+        return self.world.draw.expovariate(1 / self.schedule.fault_interval_s)
 
     def _fault(self) -> None:
         if self.resting:
@@ -511,11 +525,11 @@ class Cluster:
         if member is self._lost and not self._keep_promises():
             self.world.after(0.2, self._restart, member)
             return
-        self.trace(member, "starts again")
+        self.trace(member, "restarts")
         member.start()
 
     def _kill_while_writing(self, member: SimulatedMember, seconds: float) -> None:
-        """A majority ends, as one of it writes to its log."""
+        """Kills a quorum of the members while one of them is writing to its WAL."""
         draw, members = self.world.draw, [each for each in self.members.values() if each.up]
         others = [each for each in members if each is not member]
         dying = [member, *draw.sample(others, min(len(others), len(self.members) // 2))]
@@ -533,7 +547,7 @@ class Cluster:
                 self._kill(member, seconds * self.world.draw.random())
 
     def _cut(self, pairs: set[tuple[int, int]], seconds: float) -> None:
-        if self.resting:  # it was to follow another fault
+        if self.resting:  # this fault was scheduled before the healing
             return
         added = pairs - self.network.cut
         self.network.cut |= added
@@ -545,28 +559,30 @@ class Cluster:
         id_ = member.member.replica.id
         return id_, sorted(set(self.network.hosts.values()) - {id_})
 
-    def _cut_off(self, member: SimulatedMember, seconds: float) -> None:
+    def _isolate(self, member: SimulatedMember, seconds: float) -> None:
         id_, others = self._ids(member)
         self._cut({pair for each in others for pair in ((id_, each), (each, id_))}, seconds)
 
-    def _deafen(self, member: SimulatedMember, seconds: float) -> None:
-        """The others hear a member, and it hears nobody."""
+    def _drop_inbound(self, member: SimulatedMember, seconds: float) -> None:
+        """Drops all messages to a member. Its outbound messages still arrive."""
         id_, others = self._ids(member)
         self._cut({(each, id_) for each in others}, seconds)
 
-    def _deafen_and_depose(self, member: SimulatedMember, _seconds: float) -> None:
-        """What a member proposes is committed without its hearing of it; then another one leads."""
+    def _drop_inbound_and_fail_over(self, member: SimulatedMember, _seconds: float) -> None:
+        """Lets a follower's proposals commit without its knowledge, then kills the leader."""
         draw = self.world.draw
         followers = [each for each in self.members.values() if each.serving and not _leads(each)]
         member = draw.choice(followers) if followers else member
         deaf = draw.uniform(0.3, 1.5)
-        self._deafen(member, deaf)
+        self._drop_inbound(member, deaf)
         self.world.after(deaf + draw.uniform(0.05, 2), self._depose)
 
     def _lag(self, member: SimulatedMember, _seconds: float) -> None:
-        """One follower at a time hears nothing for just long enough to need a snapshot."""
+        """Drops the messages to one follower at a time, just long enough that it needs a
+        snapshot.
+        """
         if not (self.network.cut or _leads(member)):
-            self._deafen(member, self.world.draw.uniform(1.5, 2.5))
+            self._drop_inbound(member, self.world.draw.uniform(1.5, 2.5))
 
     def _depose(self) -> None:
         for member in list(self.members.values()):
@@ -579,14 +595,14 @@ class Cluster:
             other = self.world.draw.choice(others)
             self._cut({(id_, other) if self.world.draw.random() < 0.5 else (other, id_)}, seconds)
 
-    def _store_fails(self, _member: SimulatedMember, seconds: float) -> None:
+    def _store_outage(self, _member: SimulatedMember, seconds: float) -> None:
         self.network.store.down_until = self.world.now + seconds
 
     def _pause(self, member: SimulatedMember, seconds: float) -> None:
         member.machine.paused_until = self.world.now + seconds
 
     def _starve(self, member: SimulatedMember, _seconds: float) -> None:
-        """The process runs for a tenth of a second at a time, until it ends or all faults heal."""
+        """Lets a process run for only 0.1 s at a time, until it exits or all faults heal."""
         machine, stall_s = member.machine, self.world.draw.uniform(0.3, 0.8)
 
         def stall() -> None:
@@ -598,13 +614,14 @@ class Cluster:
             self._starved.add(machine)
             stall()
 
-    def _disk_stands_still(self, member: SimulatedMember, seconds: float) -> None:
-        # An event loop that has begun to wait for its disk cannot be told that all has healed.
+    def _stall_disk(self, member: SimulatedMember, seconds: float) -> None:
+        # An event loop that is blocked on its disk cannot be woken early when faults heal.
         member.machine.disk.still_until = min(self.world.now + seconds, self._heals_at)
 
-    def _stall_and_depose(self, _member: SimulatedMember, _seconds: float) -> None:
-        """As a lease runs out, the leader's disk stands still, and it is cut off. The revocation
-        waits for that disk, and another member leads meanwhile.
+    def _stall_and_fail_over(self, _member: SimulatedMember, _seconds: float) -> None:
+        """Stalls the leader's disk and partitions the leader just as a lease expires.
+
+        The revocation waits for that disk while another member becomes the leader.
         """
         draw, now = self.world.draw, self.world.now
         ends = [each.lapses for each in self.holders.values() if each.lapses > now]
@@ -613,8 +630,8 @@ class Cluster:
         def stall() -> None:
             for member in self.members.values():
                 if _leads(member) and not self.resting:
-                    self._disk_stands_still(member, draw.uniform(1, 4))
-                    self.world.after(0.1, self._cut_off, member, draw.uniform(1.5, 3))
+                    self._stall_disk(member, draw.uniform(1, 4))
+                    self.world.after(0.1, self._isolate, member, draw.uniform(1.5, 3))
 
         self.world.at(moment, stall)
 
@@ -627,10 +644,10 @@ class Cluster:
         self.world.after(seconds, setattr, disk, "is_full", False)
 
     def _clock_jumps(self, member: SimulatedMember, _seconds: float) -> None:
-        """The time of day is set, by seconds or by days."""
+        """Steps a member's wall clock by up to three seconds, or by up to a day."""
         draw = self.world.draw
         member.wall = member.machine.wall = draw.uniform(-1, 1) * draw.choice((3, 86_400))
-        self.trace(member, "has its clock wrong by", round(member.wall, 3))
+        self.trace(member, "has a clock offset of", round(member.wall, 3))
 
     def _move_leader(self, member: SimulatedMember, _seconds: float) -> None:
         _, others = self._ids(member)
@@ -645,7 +662,7 @@ class Cluster:
 
     def _ask(self, member: SimulatedMember, path: str, request: Any) -> None:
         def answered(answer: bytes | Status) -> None:
-            self.trace(member, path, "is answered", answer if isinstance(answer, Status) else "")
+            self.trace(member, path, "responds", answer if isinstance(answer, Status) else "")
 
         member.call(path, request.SerializeToString(), answered)
 
@@ -655,7 +672,7 @@ class Cluster:
         self.operator.replace(member.name)
 
     def _empty_disk(self, member: SimulatedMember, seconds: float) -> None:
-        """The member starts again without its data, and nobody does anything about it."""
+        """Restarts a member with an empty data directory, without any operator action."""
         id_, _ = self._ids(member)
         if self._lose(member):
             self.count("emptied")
@@ -663,8 +680,10 @@ class Cluster:
             self.world.after(seconds, self._restart, member)
 
     def _old_disk(self, member: SimulatedMember, _seconds: float) -> None:
-        """Later the member has the data again that it has now; nobody does anything about it."""
-        if not member.directory.exists():  # it has not made it yet
+        """Copies a member's data now and rolls it back to that copy later, without any operator
+        action.
+        """
+        if not member.directory.exists():  # the member has not created it yet
             return
         copy = self._folder / f"{member}.copy{self.counts['old disk']}"
         copy_at_one_moment(member.directory, copy)
@@ -678,15 +697,18 @@ class Cluster:
         self.world.after(self.world.draw.uniform(0, self.schedule.seconds), replace_disk)
 
     def _lose(self, member: SimulatedMember) -> bool:
-        """Ends a member, and removes its data. Raft bears the loss of few disks: the next one is
-        lost when all have their votes again. Returns whether that is so.
+        """Kills a member and deletes its data, if the cluster can tolerate that. Returns whether it
+        did.
+
+        Raft tolerates few lost disks, so the next one is lost only when all members are voters
+        again.
         """
         if len(self.members) < 3 or self.operator.under_way or not self.has_votes():
             return False
         if not any(
             self.url(name) in " ".join(member.flags) for name in {*self.members} - {member.name}
         ):
-            return False  # its command names none of those who could tell where the cluster is
+            return False  # its flags name no current member through which it could rejoin
         self._lost, self._emptied, self._is_unidentified = member, 0, False
         self._promised = max(
             each.member.raw.last_index for each in self.members.values() if each.member
@@ -696,9 +718,11 @@ class Cluster:
         return True
 
     def _keep_promises(self) -> bool:
-        """Whether the other members have all that one had acknowledged which has lost its data, and
-        follow one leader. Before that, an old copy of a disk could vote once more, and for a member
-        that lacks what was committed: no member can know.
+        """Returns whether the other members agree on a leader and have applied every entry that the
+        member with the lost disk may have acknowledged.
+
+        Before that, an outdated disk could vote twice, and for a candidate that lacks committed
+        entries. No member could detect this.
         """
         others = [each.member for each in self.members.values() if each is not self._lost]
         if any(each is None for each in others):
@@ -712,7 +736,7 @@ class Cluster:
         )
 
     def comes_back(self) -> bool:
-        """Whether a member that has lost its data has no vote yet."""
+        """Returns whether a member that lost its data is not yet a voter again."""
         lost = self._lost
         if lost is not None and lost.serving and lost.member is not None:
             membership = lost.member.membership
@@ -721,7 +745,7 @@ class Cluster:
         return self._lost is not None
 
     def has_votes(self) -> bool:
-        """Whether all members know that each has been started, and has a vote."""
+        """Returns whether all members serve, and each lists all of them as started voters."""
         for each in self.members.values():
             if each.member is None or not each.serving:
                 return False
@@ -736,8 +760,8 @@ class Cluster:
     def _shrink(self, member: SimulatedMember, _seconds: float) -> None:
         self.operator.shrink(member.name)
 
-    def _other_release(self, member: SimulatedMember, seconds: float) -> None:
-        """One member after the other is upgraded. The last of them may go back while it can."""
+    def _upgrade_or_roll_back(self, member: SimulatedMember, seconds: float) -> None:
+        """Upgrades the next member, or rolls back the last upgraded one while that is possible."""
         older = [each for each in self.members.values() if each.level < LEVEL]
         last, goes_back = self._upgraded, self.world.draw.random() < 0.5
         if goes_back and last is not None and last.serving:
@@ -753,16 +777,16 @@ class Cluster:
             claim(member.directory, level)
         except OSError:
             level = LEVEL
-        self.trace(member, "knows level", level, "from now on")
+        self.trace(member, "now supports feature level", level)
         member.level = level
         self.world.after(seconds, self._restart, member)
 
-    # The end.
+    # Healing and final checks.
 
     def _heal(self) -> None:
-        """Nothing goes wrong any more."""
+        """Ends all faults, and requires that every member serves again."""
         world = self.world
-        self.trace("all heals")
+        self.trace("all faults heal")
         self.resting = True
         self.network.cut.clear()
         self.network.undialed.clear()
@@ -778,24 +802,26 @@ class Cluster:
             disk = member.machine.disk
             disk.still_until, disk.failure, disk.is_full = 0.0, None, False
             self._restart(member)
-        if self.schedule.quota:
+        if self.schedule.quota_bytes:
             self._require_quota()
             self.operator.make_room()
         require(
             world.run_until(self._is_whole, HEALED),
             "not all members serve", HEALED, "s after the last fault:", self._looks(),
         )  # fmt: skip
-        # Calls that were under way come to their end.
+        # Let in-flight requests complete.
         world.run_until(lambda: not any(each.unanswered for each in self.members.values()), 10)
         for member in self.members.values():
             self._require_service(member)
 
     def _require_quota(self) -> None:
-        """The data has not outgrown the quota by much."""
-        most = self.schedule.quota + _OVER_QUOTA
+        """Requires that no member's data exceeds the quota by `_QUOTA_SLACK_BYTES` or more."""
+        most = self.schedule.quota_bytes + _OVER_QUOTA
         for member in self.members.values():
             size = member.member.engine.size() if member.member is not None else 0
-            require(size < most, member, "has", size, "bytes, and a quota of", self.schedule.quota)
+            require(
+                size < most, member, "has", size, "bytes, and a quota of", self.schedule.quota_bytes
+            )
 
     def _is_whole(self) -> bool:
         return not self.operator.under_way and self.has_votes()
@@ -807,38 +833,38 @@ class Cluster:
             Writer(self, f"last of {member}").call(member, put, value, lambda: None)
             if self.world.run_until(partial(self._is_written, value), 2):
                 return
-            # The quota was reached, and the operator makes room; or a thread still pauses.
+            # The operator may be recovering from NOSPACE, or a thread may still be paused.
             self.world.run_until(lambda: not self.operator.under_way, 20)
-        raise ViolationError(f"{member} does not take a put: {self._looks()}")
+        raise ViolationError(f"{member} does not accept a put: {self._looks()}")
 
     def _is_written(self, value: bytes) -> bool:
         return self.history.written(value) > 0
 
     def _compare(self) -> None:
         world, members = self.world, list(self.members.values())
-        require(world.run_until(lambda: not self._leased(), 30), "are left:", self._leased())
+        require(world.run_until(lambda: not self._leased(), 30), "unexpired keys:", self._leased())
         require(world.run_until(self._is_finalized, 30), "the upgrade is not finalized")
-        # Compactions are swept, and watchers hear of the latest revision.
+        # Wait for physical compactions, and for watchers to reach the latest revision.
         world.run_until(self._is_settled, 60)
         done = [value for value in self.refused if self.history.written(value)]
-        require(not done, "refused, and written all the same:", done)
+        require(not done, "rejected writes were applied:", done)
         revisions = {each.member.keyspace.revision for each in members if each.member}
         require(revisions == {self.history.revision}, "revisions differ:", self._looks())
         rights = {_rights(each.member) for each in members if each.member}
-        require(len(rights) == 1, "the users' rights differ:", rights)
+        require(len(rights) == 1, "the users' permissions differ:", rights)
         hashes = {
             finished(hash_history(each.member.keyspace, 0)) for each in members if each.member
         }
         require(len(hashes) == 1, "the members' data differ:", hashes)
         if self.schedule.has_archive:
-            # Archivers look once a second, and then go by what their clocks show now.
+            # Archivers poll once a second, and only then use their current clocks.
             world.run(world.now + 3)
             require(
                 world.run_until(partial(self._is_archived, world.now), 60), "the archive is behind"
             )
             last = self.history.revision
             moments = [last, *(self.world.draw.randint(1, last) for _ in range(3))]
-            self.count("archived moments", self._judge_archive(moments))
+            self.count("archived revisions", self._judge_archive(moments))
         for watcher in self._watchers:
             require(
                 watcher.next == self.history.revision + 1,
@@ -846,7 +872,9 @@ class Cluster:
             )  # fmt: skip
 
     def _leased(self) -> list[KeyValue]:
-        """The keys of leases. Nobody keeps them any more, so they end, whatever clock counts."""
+        """Returns the keys that are attached to leases. With no renewals, all of them must
+        expire.
+        """
         return self.history.range(LEASED, LEASED + b"\xff", self.history.revision)
 
     def _is_settled(self) -> bool:
@@ -857,7 +885,7 @@ class Cluster:
         ) and all(watcher.next == revision + 1 for watcher in self._watchers)
 
     def _is_archived(self, moment: float) -> bool:
-        """Whether the archive has all that was there at a moment."""
+        """Returns whether the archive's recovery point is later than the given simulated time."""
         leaders = [each.member for each in self.members.values() if each.member and _leads(each)]
         reports = [each.archiver.report() for each in leaders]
         return any(
@@ -879,7 +907,9 @@ class Cluster:
 
 
 def _size(engine: Engine) -> int:
-    """In place of the size of RocksDB's files, which differs from run to run."""
+    """Returns the total size of the rows. It replaces RocksDB's file sizes, which differ between
+    runs.
+    """
     tables = engine.tables
     return sum(
         len(row) + len(value)

@@ -1,9 +1,10 @@
-"""Random failures beyond Raft's fault model: `python -m tests.sim.disasters`.
+"""Injects random failures beyond Raft's fault model: `python -m tests.sim.disasters`.
 
-`cluster.py` loses one disk at a time, and only when the others can bear it, so that it can require
-linearizability. Here nothing holds back: several disks are lost at once, old copies return at any
-moment, bits flip, and an operator forces new clusters, restores snapshots and adds members, all
-under partitions. Acknowledged writes can be lost, so `safety.py` judges four invariants instead.
+`cluster.py` loses one disk at a time, and only when the cluster can tolerate it, so that it can
+require linearizability. This simulation has no such limits. Several disks are lost at once,
+outdated copies return at any time, bits flip, and an operator forces new clusters, restores
+snapshots and adds members, all under partitions. Acknowledged writes can be lost, so `safety.py`
+checks four safety invariants instead.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ _SETTLE_S: Final = 8.0
 
 
 class Disaster(Site):
-    """One run."""
+    """One run of the disaster simulation."""
 
     def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
         super().__init__(seed, show)
@@ -72,14 +73,14 @@ class Disaster(Site):
                 self._snapshots.append(self.snapshot(name))
 
     def _some(self) -> list[str]:
-        """Returns one or more machines."""
+        """Returns the names of one or more random machines."""
         draw = self.world.draw
         return draw.sample(list(self.members), draw.choice((1, 1, 2, 2, len(self.members))))
 
     def _start_later(self, name: str) -> None:
         self.world.after(self.world.draw.expovariate(1 / 1.5), self.start, name)
 
-    # Faults.
+    # The nemesis. Each fault's method is found by its name in `_FAULTS`.
 
     def _crash(self) -> None:
         for name in self._some():
@@ -110,7 +111,7 @@ class Disaster(Site):
             self._start_later(name)
 
     def _late_volumes(self) -> None:
-        """Machines start without their disks, which return one after another."""
+        """Starts machines with empty disks, and mounts their real disks later, one by one."""
         for name in self._some() if self.world.draw.random() < 0.5 else list(self.members):
             image = self.save(name)
             self.load(name, Image({}))
@@ -149,7 +150,7 @@ class Disaster(Site):
         member.flags.remove(_FORCE)
 
     def _restore(self) -> None:
-        """Some or all members are restored, and not necessarily from the same snapshot."""
+        """Restores some or all members, not necessarily from the same snapshot."""
         draw = self.world.draw
         if self._snapshots:
             common = draw.choice(self._snapshots)
@@ -163,10 +164,10 @@ class Disaster(Site):
         if reporting:
             self.trace("resolve:", self.resolve(self.world.draw.choice(reporting)))
 
-    # The end.
+    # Healing and final checks.
 
     def _heal(self) -> None:
-        self.trace("all heals")
+        self.trace("all faults heal")
         self._is_healing = True
         self.network.partitions.clear()
         self.network.lost = 0.0
@@ -185,8 +186,10 @@ class Disaster(Site):
             self.run_with_writes(_SETTLE_S, self.is_whole)
 
     def _is_settled(self) -> bool:
-        """Invariant 4: each member serves, or gives a reason. A member may also be waiting for
-        another one that has exited, or that reports its corruption and sends no snapshot.
+        """Returns whether invariant 4 holds: each member serves, or reports why it does not.
+
+        A member may also be waiting for a peer that has exited, or that reports corruption and so
+        sends no snapshot.
         """
         is_held_up = any(
             not each.up or (each.member and each.member.damage.found)

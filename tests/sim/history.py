@@ -1,9 +1,9 @@
-"""What the cluster has done, and whether all answers agree with it.
+"""The linearizability checker: records the cluster's history and checks responses against it.
 
-Every answer of etcd names a revision, and so one order of all calls: a write takes place at its own
-revision, a read at the one that it names. The answers are linearizable if each is what the keyspace
-held at its revision, and if no call names a lower revision than one that was answered before it
-began.
+Every etcd response carries a revision, which gives a total order of all requests: a write takes
+effect at its own revision, and a read at the revision that it reports. The responses are
+linearizable if each matches the keyspace at its revision, and no response has a lower revision than
+one that was returned before its request was sent.
 """
 
 from __future__ import annotations
@@ -21,12 +21,12 @@ from rusd.server.member import Member
 from tests.sim.violation import require
 
 _EVENT: Final = 12
-"""Where the event begins in its row."""
+"""The offset of the encoded event within the value of its row."""
 
 
 @dataclass
 class Change:
-    """An event, and when a member first had it."""
+    """An event, and the time at which a member first applied it."""
 
     event: Event
     at: float
@@ -42,14 +42,16 @@ class History:
         default_factory=lambda: defaultdict(list)
     )
     _values: dict[bytes, int] = field(default_factory=dict)
-    """The revision of each value: clients never write one twice."""
+    """The revision that wrote each value. Clients never write the same value twice."""
     _answered: list[int] = field(default_factory=list)
-    """For each answered call in the order of the answers, the highest revision named until then."""
+    """For each response in order, the highest revision that had been returned up to then."""
     _answered_at: list[float] = field(default_factory=list)
 
     def observe(self, member: Member, seen: int, now: float) -> int:
-        """Compares what a member has applied since it was at the revision `seen` with what others
-        have at the same revisions. Returns its revision.
+        """Records a member's revisions after `checked_revision`, or compares them with those of
+        other members.
+
+        Returns the member's current revision.
         """
         keyspace = member.keyspace
         revision = keyspace.revision
@@ -71,7 +73,7 @@ class History:
         return revision
 
     def add(self, revision: int, events: list[Event], now: float = 0.0) -> None:
-        """Notes the changes of the next revision."""
+        """Records the events of the next revision."""
         require(bool(events), "revision", revision, "has no events")
         self.revision = revision
         self.changes[revision] = [Change(event, now) for event in events]
@@ -85,25 +87,27 @@ class History:
                 self._versions[kv.key].append((revision, None))
 
     def at(self, key: bytes, revision: int) -> KeyValue | None:
-        """A key as it was at a revision."""
+        """Returns a key as it was at a revision, or None if it did not exist."""
         versions = self._versions.get(key, [])
         place = bisect_right(versions, revision, key=lambda each: each[0])
         return versions[place - 1][1] if place else None
 
     def range(self, start: bytes, end: bytes, revision: int) -> list[KeyValue]:
-        """All keys of [start, end), or `start` alone, as they were at a revision."""
+        """Returns the keys in [start, end) at a revision; only `start` if `end` is empty."""
         keys = sorted(key for key in self._versions if start <= key < end) if end else [start]
         return [kv for key in keys if (kv := self.at(key, revision)) is not None]
 
     def written(self, value: bytes) -> int:
-        """The revision that wrote a value; 0 if none did."""
+        """Returns the revision that wrote a value, or 0 if none did."""
         return self._values.get(value, 0)
 
-    # Answers.
+    # Checking responses.
 
     def judge(self, request: Any, response: Any, began: float, now: float) -> None:
-        """Holds the answer to a call against the history, and notes that it was given now. A call
-        takes place after all that were answered before it began, unless it is serializable.
+        """Checks a response against the history, and records that it was returned at `now`.
+
+        Unless it is serializable, a request must take effect after all that completed before
+        `sent_at`.
         """
         revision = response.header.revision
         require(revision <= self.revision, request, "is told of a revision to come:", revision)
@@ -118,7 +122,7 @@ class History:
         self.answered(revision, now)
 
     def _explain(self, request: Any, response: Any, revision: int) -> bool:
-        """Compares an answer with the keys at its revision. Returns whether the call wrote."""
+        """Checks a response against the keys at its revision. Returns whether the request wrote."""
         match request:
             case PutRequest(value=value):
                 written = self.written(value)
@@ -135,7 +139,7 @@ class History:
                 left = self.range(key, end, revision)
                 require(not left, left, "is there after its delete at", revision)
                 return wrote
-        # A transaction that compares mod revisions. Each part has one field: what it asks or tells.
+        # A transaction that compares mod revisions. Each operation has exactly one field set.
         branch = request.success if response.succeeded else request.failure
         parts = [
             (asked.ListFields()[0][1], told.ListFields()[0][1])
@@ -151,12 +155,12 @@ class History:
         return wrote
 
     def answered(self, revision: int, now: float) -> None:
-        """A call that names a revision is answered now."""
+        """Records that a response with this revision was returned at `now`."""
         highest = max(revision, self._answered[-1] if self._answered else 0)
         self._answered.append(highest)
         self._answered_at.append(now)
 
     def known_at(self, moment: float) -> int:
-        """The highest revision that any answer had named before a moment."""
+        """Returns the highest revision that any response had reported by the given time."""
         place = bisect_right(self._answered_at, moment)
         return self._answered[place - 1] if place else 0

@@ -1,11 +1,11 @@
-"""Simulated time, and machines on which real members run in it.
+"""The discrete-event scheduler, and the simulated machines on which real members run.
 
-A `World` has one clock and one source of chance. A `Machine` has an event loop, threads and a disk
-of its own; nothing on it happens by itself: the world lets one piece of one machine run at a time,
-the earliest first. So a seed gives the same run every time, and a minute of waiting takes no time.
-The time that a piece spends has passed for it alone: what it sends leaves afterwards.
+A `World` has one clock and one random number generator. Each `Machine` has its own event loop,
+threads and disk. Nothing runs concurrently: the world runs one step of one machine at a time,
+earliest first. A seed therefore always gives the same run, and waiting costs no real time. Time
+spent within a step passes only for that step: the messages that it sends leave afterwards.
 
-Threads are greenlets: one runs until it blocks (for the disk, a queue, a socket, or to sleep).
+Threads are greenlets. Each runs until it blocks on the disk, a queue, a socket or a sleep.
 """
 
 from __future__ import annotations
@@ -28,35 +28,37 @@ from greenlet import GreenletExit, getcurrent, greenlet
 T = TypeVar("T")
 
 _PRECISION: Final = 1e-6
-"""Seconds by which a timer may be early: clocks that drift are not exact."""
+"""The time by which a timer may fire early, to allow for rounding in drifting clocks."""
 _SECTOR: Final = 512
-"""Bytes that a disk writes whole or not at all."""
+"""The unit that a disk writes atomically."""
 _STILL: Final = 0.05
-"""Seconds between two attempts to write to a disk that stands still."""
+"""The interval at which a blocked write checks whether a disk stall is over."""
 _LARGE: Final = 1 << 40
-"""Bytes of a disk."""
+"""The capacity of a simulated disk."""
 _LOOK: Final = 1e-6
-"""Seconds that pass from one look at a clock to the next, so that no loop that waits is endless."""
+"""The time that passes with each clock read, so that busy-wait loops terminate."""
 
 
 class World:
-    """The clock, chance, and all that is going to happen."""
+    """The simulated clock, the random number generator and the queue of future events."""
 
     def __init__(self, seed: int) -> None:
         self.now = 0.0
-        """Seconds since the beginning, as the piece of work that runs has them."""
+        """The seconds since the start of the run, as seen by the step that is running."""
         self.draw = Random(seed)
         self.machines: list[Machine] = []
         self.steps = 0
         self.failed: Callable[[], Exception | None] = lambda: None
-        """Returns what ends the run: members catch errors, also those of who watches them."""
+        """Returns the exception that aborts the run, if any. Members catch exceptions, including
+        those of checkers, so the scheduler polls for it.
+        """
         self.current: Machine | None = None
-        """The machine on which something runs."""
+        """The machine whose code is running."""
         self._events: list[tuple[float, int, Callable[..., Any], tuple[Any, ...]]] = []
         self._count = 0
 
     def at(self, when: float, action: Callable[..., Any], *arguments: Any) -> None:
-        """Does something at a time."""
+        """Schedules an action at a simulated time."""
         self._count += 1
         heapq.heappush(self._events, (max(when, self.now), self._count, action, arguments))
 
@@ -64,7 +66,7 @@ class World:
         self.at(self.now + seconds, action, *arguments)
 
     def run(self, until: float) -> None:
-        """Lets time pass."""
+        """Runs all events and machines up to the simulated time `until`."""
         queue = self._events
         while True:
             if (failure := self.failed()) is not None:
@@ -88,7 +90,9 @@ class World:
                 return
 
     def run_until(self, done: Callable[[], bool], seconds: float) -> bool:
-        """Lets time pass until something holds; returns whether it does after so many seconds."""
+        """Runs until `condition()` is true, for at most `seconds`. Returns whether it
+        became true.
+        """
         until = self.now + seconds
         while not done():
             if self.now >= until:
@@ -98,20 +102,20 @@ class World:
 
 
 class Machine:
-    """A computer on which one process runs, until it is killed."""
+    """A simulated host that runs one process until it is killed."""
 
     def __init__(self, world: World, name: str) -> None:
         self.world, self.name = world, name
         self.alive = True
         self.disk = Disk(self)
         self.rate, self.offset = 1.0, 0.0
-        """Its clock: seconds of its own for each second of the world, and what it was at first."""
+        """The monotonic clock's speed relative to simulated time, and its initial value."""
         self.wall = 0.0
-        """By so many seconds its time of day is wrong."""
+        """The error of the machine's wall clock, in seconds."""
         self.turn = 0.0
-        """Seconds from one turn of the event loop to the next: with more, more arrives together."""
+        """The interval between event loop iterations. A longer one makes batches larger."""
         self.free_at = 0.0
-        """When it has done what its event loop or a thread has begun."""
+        """The time at which the current step of the event loop or of a thread finishes."""
         self.paused_until = 0.0
         self._next_turn = 0.0
         self.is_looping = False
@@ -122,17 +126,17 @@ class Machine:
     # Time.
 
     def clock(self) -> float:
-        """Seconds that only grow."""
+        """Returns the machine's monotonic time, in seconds."""
         self.world.now += _LOOK
         return self.offset + self.world.now * self.rate
 
     def spend(self, seconds: float) -> None:
-        """The event loop is busy, or blocked, for so long."""
+        """Keeps the event loop busy or blocked for the given time."""
         self.world.now += seconds
 
     def due(self) -> float:
-        """When the event loop has something to do next."""
-        # The world asks each machine before each step, so this takes no calls.
+        """Returns the time at which the event loop next has work; infinity if it has none."""
+        # Called for each machine before each step, so it avoids function calls.
         loop = self.loop
         if loop._ready:
             when = self._next_turn
@@ -149,7 +153,7 @@ class Machine:
     # Running.
 
     def step(self) -> None:
-        """One turn of the event loop."""
+        """Runs one iteration of the event loop."""
         world = self.world
         self._next_turn = world.now + self.turn
         self.is_looping, world.current = True, self
@@ -162,19 +166,19 @@ class Machine:
             self.free_at = world.now
 
     def post(self, action: Callable[..., Any], *arguments: Any) -> None:
-        """Lets the event loop do something, if the process is still there."""
+        """Schedules a callback on the event loop, unless the process is dead."""
         if self.alive:
             self.loop.call_soon(action, *arguments)
 
     def kill(self) -> None:
-        """The process ends at once, and nothing on it happens any more."""
+        """Kills the process immediately, as a power loss would."""
         self.alive = False
         self.loop.set_exception_handler(lambda *_: None)
         self.disk.cut_off()
         self.world.machines.remove(self)
 
     def close(self) -> None:
-        """Ends the threads of a process that was killed, and frees what they hold."""
+        """Unwinds the threads of a killed process, to free their resources."""
         self.alive = False
         self.loop.set_exception_handler(lambda *_: None)
         for fiber in self._fibers:
@@ -193,7 +197,7 @@ class Machine:
         return fiber
 
     def wake(self, fiber: Fiber, seconds: float = 0.0) -> None:
-        """Lets a thread go on, after a while."""
+        """Resumes a blocked thread after `seconds`."""
         fiber.ticket += 1
         self.world.after(seconds, self._resume, fiber, fiber.ticket)
 
@@ -209,7 +213,7 @@ class Machine:
         self.free_at = world.now
 
     def block(self, seconds: float | None = None) -> None:
-        """Stops the present thread until it is woken, or until so many seconds have passed."""
+        """Blocks the current thread until it is woken, or until `seconds` have passed."""
         fiber = getcurrent()
         assert isinstance(fiber, Fiber), "the event loop blocks"
         if not self.alive:
@@ -221,7 +225,7 @@ class Machine:
             raise GreenletExit
 
     def sleep(self, seconds: float) -> None:
-        """As time.sleep."""
+        """The simulated `time.sleep`."""
         if isinstance(getcurrent(), Fiber):
             self.block(seconds)
         else:
@@ -235,7 +239,7 @@ class Machine:
 
 
 class Fiber(greenlet):
-    """A thread."""
+    """A simulated thread."""
 
     def __init__(self, machine: Machine, run: Callable[[], None]) -> None:
         super().__init__(run)
@@ -244,7 +248,7 @@ class Fiber(greenlet):
         self._joining: list[Fiber] = []
 
     def go_on(self) -> None:
-        """Lets it run until it blocks."""
+        """Runs the thread until it blocks or exits."""
         self._back = getcurrent()
         self.switch()
         if self.dead:
@@ -252,19 +256,19 @@ class Fiber(greenlet):
                 self.machine.wake(each)
 
     def leave(self) -> None:
-        """Called in the thread: others go on."""
+        """Switches from this thread back to the scheduler."""
         assert self._back is not None
         self._back.switch()
 
     def join(self) -> None:
-        """Waits for its end."""
+        """Blocks the calling thread until this one exits."""
         while not self.dead:
             self._joining.append(getcurrent())
             self.machine.block()
 
 
 class Queue:
-    """As queue.SimpleQueue, for one thread that takes from it."""
+    """A simulated `queue.SimpleQueue` with a single consumer."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine, self._items = machine, deque[Any]()
@@ -290,7 +294,7 @@ class Queue:
 
 
 class _Result(Future[T]):
-    """What a thread returns. To wait for it lets that thread go on."""
+    """The future of a simulated thread's job. Waiting for it lets the job run."""
 
     def __init__(self, machine: Machine) -> None:
         super().__init__()
@@ -314,7 +318,7 @@ class _Result(Future[T]):
 
 
 class Threads(Executor):
-    """As ThreadPoolExecutor."""
+    """A simulated `ThreadPoolExecutor`."""
 
     def __init__(self, machine: Machine, most: int) -> None:
         self._machine, self._free = machine, most
@@ -331,7 +335,7 @@ class Threads(Executor):
         return result
 
     def _take(self, job: tuple[_Result[Any], Callable[[], Any]]) -> None:
-        """The event loop waits for a job that no thread has begun."""
+        """Runs a job inline, because the event loop waits for it and no thread has started it."""
         self._jobs.remove(job)
         self._do(*job)
 
@@ -357,23 +361,23 @@ class Threads(Executor):
 
 
 class Disk:
-    """The disk of a machine's log. A write takes its time; killed halfway, part of it is there."""
+    """The simulated disk of a machine's WAL. Writes take time, and a crash during one tears it."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
         self.seconds = 0.0005
-        """A sync takes so long on average."""
+        """The mean fsync latency."""
         self.still_until = 0.0
-        """It answers nothing before."""
+        """The time before which no fsync completes."""
         self.is_full = False
         self.failure: OSError | None = None
-        """The next sync fails with this."""
+        """The error with which the next fsync fails."""
         self.when_writing: Callable[[], None] | None = None
-        """Called once, when the next sync has begun."""
+        """A callback that runs once, during the next fsync on a thread."""
         self._under_way: list[tuple[int, bytes, int]] = []
 
     def write_synced(self, descriptor: int, data: bytes, offset: int) -> None:
-        """As system.write_synced."""
+        """Simulates a write followed by fsync."""
         machine, draw = self._machine, self._machine.world.draw
         took = draw.expovariate(1 / self.seconds)
         if isinstance(getcurrent(), Fiber):
@@ -394,15 +398,17 @@ class Disk:
         os.pwrite(descriptor, data, offset)
 
     def write(self, descriptor: int, data: bytes, offset: int) -> None:
-        """As system.write."""
+        """Writes without fsync, in no simulated time."""
         os.pwrite(descriptor, data, offset)
 
     def space(self, _: Path) -> tuple[int, int]:
-        """As system.disk_space."""
+        """Returns the free and the total bytes of the disk."""
         return 0 if self.is_full else _LARGE, _LARGE
 
     def cut_off(self) -> None:
-        """The machine stops: of what was being written, some sectors have reached the disk."""
+        """Simulates a power loss: a random subset of the sectors of in-flight writes reaches the
+        disk.
+        """
         draw = self._machine.world.draw
         for descriptor, data, offset in self._under_way:
             at = 0
@@ -418,7 +424,7 @@ class _Loop(asyncio.BaseEventLoop):
 
     _ready: deque[asyncio.Handle]
     _scheduled: list[Any]
-    """Timers, a heap."""
+    """The heap of timers."""
 
     def __init__(self, machine: Machine) -> None:
         self._machine = machine
@@ -426,7 +432,7 @@ class _Loop(asyncio.BaseEventLoop):
         self._threads = Threads(machine, 8)
 
     def turn(self) -> None:
-        """As `_run_once`, without sockets."""
+        """Runs one iteration, like asyncio's `_run_once` but without sockets."""
         ready, scheduled = self._ready, self._scheduled
         while scheduled and scheduled[0]._cancelled:
             heapq.heappop(scheduled)
@@ -445,7 +451,7 @@ class _Loop(asyncio.BaseEventLoop):
         pass
 
     def _check_closed(self) -> None:
-        """What a killed process leaves to the garbage collector may call the loop once more."""
+        """Never raises: finalizers of a killed process's objects may still call the loop."""
 
     def is_running(self) -> bool:
         return self._machine.is_looping
@@ -453,5 +459,5 @@ class _Loop(asyncio.BaseEventLoop):
     def run_in_executor(  # type: ignore[override]
         self, executor: Any, func: Callable[..., Any], *args: Any
     ) -> Any:
-        """Uses the machine's threads."""
+        """Runs a function on the machine's simulated threads."""
         return super().run_in_executor(executor or self._threads, func, *args)

@@ -1,12 +1,13 @@
-"""Starts a cluster from every combination of disks, in every order: `python -m tests.sim.matrix`.
+"""Starts a cluster from every combination of disk states, in every order.
 
-Each member's disk is one of the seven in `Disk`. Members start three seconds apart, and clients
-write to whichever serves. `safety.py` judges the four invariants. Beside an intact quorum, the
-cluster must also recover by itself; wherever it stops, the documented command must resolve that.
+Run it with `python -m tests.sim.matrix`. Each member's disk is in one of the seven states of
+`DiskState`. Members start three seconds apart, and clients write to every member that serves.
+`safety.py` checks the four safety invariants. With an intact quorum, the cluster must also recover
+automatically. Wherever it stops instead, the documented command must resolve the conflict.
 
-A seed is the number of a case. The first `EXHAUSTIVE` cases are all those with three members,
-pruned by symmetry: members that were bootstrapped together are interchangeable, and so are those
-that joined the first one. Higher seeds are random cases with two or five members.
+A seed is the number of a case. The first `EXHAUSTIVE_CASE_COUNT` cases are all those with three
+members, pruned by symmetry: members that were bootstrapped together are interchangeable, and so are
+those that joined the first one. Higher seeds are random cases with two or five members.
 """
 
 from __future__ import annotations
@@ -35,12 +36,12 @@ class Disk(StrEnum):
 
     INTACT = "intact"
     LAGGING = "lagging"
-    """It lacks the last few writes."""
+    """The disk lacks the last few writes."""
     EMPTY = "empty"
     OLD = "old"
     """A copy from an earlier term, before the start of the others' logs."""
     FOREIGN = "foreign"
-    """From another cluster with a higher term: with the same IDs, or with another token."""
+    """A disk of another cluster with a higher term, with either the same IDs or another token."""
     RESTORED = "restored"
     CORRUPT = "corrupt"
     """A bit is flipped in the log, or in a table."""
@@ -48,7 +49,7 @@ class Disk(StrEnum):
 
 @dataclass(frozen=True)
 class Case:
-    """The members' disks, in the order in which they start."""
+    """One combination of disk states, in the order in which the members start."""
 
     is_grown: bool
     disks: tuple[tuple[str, Disk], ...]
@@ -74,11 +75,11 @@ CASES: Final = [
 ]
 EXHAUSTIVE: Final = len(CASES)
 SAMPLED: Final = 120
-"""Cases with two or five members that a run without arguments adds."""
+"""The number of random cases with two or five members that a run without arguments adds."""
 
 
 def case_of(seed: int) -> Case:
-    """Returns the case with a number."""
+    """Returns the case that a seed stands for."""
     if seed < EXHAUSTIVE:
         return CASES[seed]
     draw = Random(seed)
@@ -97,7 +98,7 @@ def _form(site: Site, size: int, is_grown: bool, *flags: str) -> None:
 
 def _write(site: Site, count: int) -> None:
     for _ in range(count):
-        require(site.takes_write("m1", 10), "m1 does not take a write")
+        require(site.takes_write("m1", 10), "m1 does not accept a write")
     site.world.run(site.world.now + 0.3)
 
 
@@ -111,7 +112,7 @@ def _restart_all(site: Site) -> None:
 
 @cache
 def _own_images(size: int, is_grown: bool) -> tuple[dict[Disk, dict[str, Image]], frozenset[bytes]]:
-    """Returns the disks that one cluster's members had in its life, and its acknowledged keys."""
+    """Runs a cluster, and returns its disk images from several stages and its acknowledged keys."""
     site, images = Site(1), dict[Disk, dict[str, Image]]()
     site.key_prefix = "own"
     with site.running():
@@ -145,7 +146,7 @@ def _foreign_images(size: int, is_grown: bool, has_same_ids: bool) -> dict[str, 
 
 
 class MatrixRun(Site):
-    """One case."""
+    """The simulation of one case of the disk matrix."""
 
     def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
         super().__init__(seed, show)
@@ -217,10 +218,10 @@ class MatrixRun(Site):
 
         self._read_everything()
         recovered = self.run_with_writes(_RECOVERY_S, has_recovered)
-        require(recovered, "no automatic recovery beside an intact quorum:", self.describe())
+        require(recovered, "no automatic recovery despite an intact quorum:", self.describe())
         self.run_with_writes(2.0 if strays else 0.0)
         for each in healing:
-            require(self.takes_write(each.name, 10), each, "takes no write:", self.describe())
+            require(self.takes_write(each.name, 10), each, "accepts no write:", self.describe())
         for name in strays:
             copy, image = self.judge.copies[name], self._images[name]
             require(not serves(self.members[name]), name, "serves beside the intact quorum")
@@ -229,13 +230,13 @@ class MatrixRun(Site):
         self.counts["intact quorum"] += 1
 
     def _read_everything(self) -> None:
-        """Does now what the first periodic scrub would do after a minute."""
+        """Requests a scrub now, rather than waiting a minute for the first periodic one."""
         for each in self.members.values():
             if each.member is not None and self.judge.copies[each.name].is_flipped:
                 each.machine.post(each.member.scrubber.request)
 
     def _require_loud_stop(self) -> None:
-        """Invariant 4: whoever does not serve says why."""
+        """Checks invariant 4: every member that does not serve reports why."""
 
         def silent() -> list[str]:
             return [
@@ -251,7 +252,9 @@ class MatrixRun(Site):
         require(is_loud, silent(), "neither serves nor says why:", self.describe())
 
     def _require_resolution(self) -> None:
-        """The operator chooses any history that a member has open; all members then serve it."""
+        """Resolves the conflict in favour of a random member, and requires that all serve its
+        history.
+        """
         candidates = [
             name
             for name, each in self.members.items()
@@ -281,7 +284,9 @@ class MatrixRun(Site):
         self.counts["healed late"] += 1
 
     def _restart_exited(self, keeper: str) -> None:
-        """Follows the advice of members that refused to start: move the data away, and --join."""
+        """Wipes the members that refused to start and restarts them with --join, as their errors
+        advise.
+        """
         for name, each in self.members.items():
             if not each.up:
                 self.trace("operator empties", name, "after:", each.failure)

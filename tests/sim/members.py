@@ -1,4 +1,4 @@
-"""The member that users run, with its services and RocksDB, on a simulated machine."""
+"""Runs the production `Member`, with its services and RocksDB, on a simulated machine."""
 
 from __future__ import annotations
 
@@ -38,17 +38,17 @@ from tests.unit.running import called_inside
 
 _MAX_LIVES: Final = 200
 _VARYING: Final = ("bytes", "path", "size")
-"""Fields that differ from run to run: RocksDB's files have a few bytes more or less."""
+"""Log fields that differ between runs, because RocksDB's file sizes vary by a few bytes."""
 _SIZE: Final = re.compile(r"\d+ bytes|[\d.]+ MiB")
-"""In texts, for the same reason."""
+"""Matches sizes in log messages, which vary for the same reason."""
 
-UNAVAILABLE: Final = Status(Code.UNAVAILABLE, "the member has ended")
+UNAVAILABLE: Final = Status(Code.UNAVAILABLE, "the member has exited")
 Answered = Callable[[bytes | Status], None]
 
 
 @dataclass(frozen=True)
 class SimulatedEnvironment(Environment):
-    """A member's environment on a machine."""
+    """The `Environment` of a member that runs on a simulated machine."""
 
     machine: Machine = field(kw_only=True)
 
@@ -82,7 +82,7 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
 
 
 class _ClientConnection:
-    """In place of `SingleConnection` of `rusd.client`, for a thread of a process that joins."""
+    """Replaces `SingleConnection` of `rusd.client` for the thread of a joining member."""
 
     def __init__(self, network: Network, machine: Machine, endpoint: str) -> None:
         port = int(endpoint.rpartition(":")[2])
@@ -110,7 +110,7 @@ class _ClientConnection:
 
 
 class SimulatedLog(Logger):
-    """Passes a member's log on to the trace."""
+    """A logger that forwards a member's log lines to the trace."""
 
     def __init__(self, write: Callable[[str, str], None]) -> None:
         super().__init__("info")
@@ -122,27 +122,32 @@ class SimulatedLog(Logger):
         shown = " ".join(
             f"{name}={str(value)[:300]}" for name, value in fields.items() if name not in _VARYING
         )
-        if not msg.startswith("reclaimed "):  # whether it says so depends on some bytes, too
+        if not msg.startswith("reclaimed "):  # whether this is logged depends on file sizes
             self._take(level, _SIZE.sub("some bytes", f"{msg} {shown}".strip()))
 
     def of(self, machine: Machine) -> SimulatedLog:
-        """The log of one process. When a killed one is garbage, its coroutines may still write."""
+        """Returns a logger that goes silent when the machine is killed.
+
+        The coroutines of a killed process may still log while they are garbage collected.
+        """
         return SimulatedLog(lambda *line: self._take(*line) if machine.alive else None)
 
 
 class SimulatedMember:
-    """One member of the cluster, through its lives: each is a process on a machine of its own."""
+    """One cluster member across restarts. Each incarnation is a process on a new `Machine`."""
 
     def __init__(
         self, network: Network, name: str, folder: Path, flags: list[str], log: SimulatedLog
     ) -> None:
         self.network, self.name, self.folder, self.log = network, name, folder, log
         self.flags = flags
+        """The command-line flags, which are read at each start."""
         self.level = LEVEL
-        """The highest feature level that its program knows: it may be of an older release."""
-        """Read at each start."""
+        """The highest feature level that the member supports; lower when it simulates the previous
+        version.
+        """
         self.turn, self.rate, self.wall = 0.0, 1.0, 0.0
-        """As in `Machine`, in all its lives."""
+        """The `Machine` settings of the same names, which apply to every incarnation."""
         self.lives = 0
         self.machine: Machine
         self.member: Member | None = None
@@ -151,16 +156,19 @@ class SimulatedMember:
         self.failure: Exception | None = None
         self.was_removed = False
         self.waiting: Wait | None = None
-        """Why its process has not opened the member yet."""
+        """What the process is waiting for before it can open the member."""
         self.on_open: list[Callable[[SimulatedMember], None]] = []
-        """Called when its data is open, before it takes part."""
+        """Callbacks that run when the member has opened its data, before it starts."""
         self.on_answer: list[Callable[[SimulatedMember], None]] = []
-        """Called when it answers a unary call. A read may show a part of the entry that is being
-        applied in steps."""
+        """Callbacks that run when the member responds to a unary request. A read may reveal part of
+        an entry that is being applied incrementally.
+        """
         self.on_end: list[Callable[[], None]] = []
-        """Called when the process has ended by itself: a supervisor may start it again."""
+        """Callbacks that run when the process exits by itself, so that a supervisor can
+        restart it.
+        """
         self.unanswered: dict[int, Answered] = {}
-        """Calls under way, by number."""
+        """The callbacks of in-flight requests, by request number."""
         self._last = 0
         self._graves: list[Any] = []
 
@@ -186,7 +194,7 @@ class SimulatedMember:
         self._task = loop.create_task(self._run(self.machine, restart))
 
     async def _run(self, machine: Machine, restart: Restart | None) -> None:
-        """As `rusd.server.run` does it."""
+        """Opens and starts the member, as `rusd.server.run` does."""
         log = self.log.of(machine)
 
         async def waiting(wait: Wait) -> None:
@@ -216,7 +224,7 @@ class SimulatedMember:
     def _failed(self, machine: Machine, error: Exception) -> None:
         if machine is self.machine and self.failure is None:
             self.failure = error
-            self.log.write("warn", f"ends: {type(error).__name__}: {error}", {}, "", 0)
+            self.log.write("warn", f"exits: {type(error).__name__}: {error}", {}, "", 0)
             restart = restart_after(error, self.member.monitor.summary() if self.member else None)
             if restart is None:
                 self.network.world.after(0.0, self._exit, machine)
@@ -241,7 +249,7 @@ class SimulatedMember:
                 follow_up()
 
     def kill(self) -> None:
-        """Ends the process at once. The files are as they were."""
+        """Kills the process immediately. The next incarnation gets a copy of its files."""
         machine, member = self.machine, self.member
         machine.kill()
         self.up = self.serving = False
@@ -250,7 +258,7 @@ class SimulatedMember:
                 peers.leave()
         before = self.directory
         self.lives += 1
-        if before.exists():  # it may have ended before it made its directory
+        if before.exists():  # it may have exited before creating its directory
             copy_at_one_moment(before, self.directory)
         self._graves.append((member, getattr(self, "_task", None), machine))
         self.member = None
@@ -259,7 +267,7 @@ class SimulatedMember:
             self.network.world.after(self.network.way(), answered, UNAVAILABLE)
 
     def close(self) -> None:
-        """Frees the databases of all lives."""
+        """Closes the databases of all incarnations."""
         if self.up:
             self._graves.append((self.member, self._task, self.machine))
         for member, _, machine in self._graves:
@@ -267,7 +275,7 @@ class SimulatedMember:
             if member is not None:
                 member._opened.close()
 
-    # Calls of clients.
+    # Client requests.
 
     def call(
         self,
@@ -278,7 +286,9 @@ class SimulatedMember:
         user: str = "root",
         metadata: dict[bytes, bytes] | None = None,
     ) -> None:
-        """A unary call with a user's certificate. `answered` gets the answer or the error."""
+        """Sends a unary request with `user`'s certificate. `on_response` gets the response or the
+        error.
+        """
         world = self.network.world
         self._last = number = self._last + 1
         self.unanswered[number] = answered
@@ -304,14 +314,14 @@ class SimulatedMember:
         world.after(self.network.way(), arrive, self.machine)
 
     def stream(self, path: str, receiver: Receiver) -> Any:
-        """Opens a stream; to be called on the member's event loop."""
+        """Opens a gRPC stream as root. It must be called on the member's event loop."""
         head = RequestHead(path.encode(), {})
         return self.server.loopback.stream(head, receiver, Origin("root"))
 
 
 @contextmanager
 def one_clock(machines: Callable[[], Machine | None]) -> Iterator[None]:
-    """Gives simulated time to the modules that measure how long the event loop works."""
+    """Patches `monotonic` in all rusd modules to return the current machine's simulated time."""
 
     def now() -> float:
         machine = machines()

@@ -1,7 +1,7 @@
-"""Faults, each put into rusd alone, which the simulation of members must notice.
+"""Bugs that are planted in rusd one at a time, and that the member simulation must detect.
 
-They concern the order of disk, network and answers, or who may say what about leases, watches and
-members. Unit tests with a hand-written order of events miss such faults.
+They break the ordering of disk writes, messages and responses, or the rules for leases, watches and
+membership. Unit tests with a hand-written order of events miss such bugs.
 """
 
 from typing import Final

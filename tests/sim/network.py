@@ -1,7 +1,7 @@
-"""The network between simulated members, and `Peers` as they see it.
+"""The simulated peer network, and the replacement for `Peers` that members use on it.
 
-A message arrives after a while, once, or is lost. Those of a lane (with entries, or without) stay
-in order, and some arrive twice. A link can be cut one way or both ways.
+Messages are delayed, and may be lost or duplicated. They stay in order within each peer stream (one
+for messages with entries, one for the rest). A link can be cut in one or both directions.
 """
 
 from __future__ import annotations
@@ -32,14 +32,13 @@ from tests.sim.machines import Fiber, Machine, World
 Handler = Callable[[int, bytes], Awaitable[bytes]]
 
 _HEAD: Final = 5
-"""Bytes of a frame before its payload."""
-_PIECE: Final = 64 << 10
+"""The size of a frame's header."""
 _NOTICED: Final = 0.5
-"""Seconds after which a member knows that another one cannot be reached."""
+"""The time that a member takes to detect that a peer is unreachable."""
 
 
 class Network:
-    """Connects members by their ids and peer URLs."""
+    """Routes messages and RPCs between simulated members, by member ID and peer URL."""
 
     def __init__(self, world: World) -> None:
         self.world = world
@@ -47,20 +46,20 @@ class Network:
         self.client_ports: dict[int, Any] = {}
         """The `SimulatedMember` at each client port, for `--join`."""
         self.members: dict[int, SimulatedPeers] = {}
-        """Those that run now."""
+        """The transports of the running members, by member ID."""
         self.hosts: dict[str, int] = {}
-        """Members by peer URL."""
+        """Member IDs by peer URL."""
         self.cut: set[tuple[int, int]] = set()
-        """Sender and receiver between which nothing arrives."""
+        """The (sender, receiver) pairs of member IDs whose messages are dropped."""
         self.partitions: set[frozenset[str]] = set()
         """Pairs of machine names between which nothing arrives, whatever runs on them."""
         self.shaken: set[frozenset[SimulatedPeers]] = set()
-        """Pairs of processes that have passed the handshake, and have been connected since."""
+        """Pairs of processes that have completed the handshake and have stayed connected since."""
         self.undialed: set[str] = set()
-        """Peer URLs that lead nowhere. Their members dial the others, and lend them connections."""
+        """Peer URLs that cannot be dialed. Their members dial out and offer reverse connections."""
         self.delay, self.lost, self.repeated, self.late = 0.0005, 0.0, 0.0, 0.0
         self.stream_delay = 0.0005
-        """Of what a stream carries: of snapshots."""
+        """The latency of the byte streams that carry snapshots, in seconds."""
         self._last: defaultdict[tuple[int, int, bool], float] = defaultdict(float)
         self.sent = 0
 
@@ -78,8 +77,9 @@ class Network:
         return not self.partitions or frozenset((one.name, other.name)) not in self.partitions
 
     def _shakes(self, one: SimulatedPeers, other: SimulatedPeers) -> bool:
-        """Whether two processes have a connection. As in `Peers`, histories are compared only when
-        one is opened.
+        """Returns whether two processes are connected, performing the handshake if necessary.
+
+        As in `Peers`, histories are compared only when a connection is opened.
         """
         pair = frozenset((one, other))
         if not self.reaches(one.machine, other.machine):
@@ -101,11 +101,11 @@ class Network:
         return self.passes(one, other) and self.passes(other, one)
 
     def way(self) -> float:
-        """Seconds that a message takes."""
+        """Draws the latency of one message, in seconds."""
         return self.world.draw.expovariate(1 / self.delay)
 
     def send(self, sender: SimulatedPeers, message: Message) -> None:
-        """One Raft message."""
+        """Sends one Raft message, which may be delayed, lost or duplicated."""
         draw, world = self.world.draw, self.world
         self.sent += 1
         if not self.passes(sender.id, message.to) or draw.random() < self.lost:
@@ -132,7 +132,7 @@ class Network:
     async def call(
         self, caller: Machine, sender: int, receiver: int, method: int, body: bytes, timeout: float
     ) -> bytes:
-        """A call of a member's method, from the event loop of `caller`."""
+        """Performs a peer RPC from the event loop of `caller`, and returns the response."""
         answer: asyncio.Future[bytes] = caller.loop.create_future()
 
         def finish(result: bytes | Exception) -> None:
@@ -186,18 +186,20 @@ class Network:
         timeout: float,
         **_: Any,
     ) -> bytes:
-        """As `rusd.peers.bootstrap_client.ask`, for a machine whose member has no id yet."""
+        """Performs a peer RPC for a member that has no ID yet, as `rusd.peers.bootstrap_client`
+        does.
+        """
         for url in urls:
             member = self.hosts.get(url.rstrip("/"))
             if member in self.members and url not in self.undialed:
                 if self.reaches(machine, self.members[member].machine):
                     return await self.call(machine, 0, member, method, body, timeout)
                 await asyncio.sleep(_NOTICED)
-        raise PeerUnreachableError(f"{urls}: nobody is there")
+        raise PeerUnreachableError(f"{urls}: no member is reachable")
 
 
 class SimulatedPeers:
-    """In place of `Peers`, for one member."""
+    """One member's peer transport on the simulated network. It mirrors the interface of `Peers`."""
 
     def __init__(
         self,
@@ -238,7 +240,7 @@ class SimulatedPeers:
         self._look()
 
     def _look(self) -> None:
-        """Notices who can be reached."""
+        """Periodically updates which peers are reachable."""
         for other in sorted(self._others):
             if not self.network.connected(self.id, other):
                 self._since.pop(other, None)
@@ -246,7 +248,7 @@ class SimulatedPeers:
                 self._since[other] = self.machine.loop.time()
                 self._on_connect(other)
         for url in self.urls:
-            # Another member than this one knows may be there now.
+            # The URL may now belong to a member that this one does not know.
             there = self.network.members.get(self.network.hosts[url])
             if there is None or not self.network.reaches(self.machine, there.machine):
                 continue
@@ -331,7 +333,7 @@ class SimulatedPeers:
         self.leave()
 
     def leave(self) -> None:
-        """The process has ended: the others notice that its connections are closed."""
+        """Unregisters an exited process. Its peers notice that its connections have closed."""
         if self.network.members.get(self.id) is self:
             del self.network.members[self.id]
             for other in self.network.members.values():
@@ -342,7 +344,9 @@ class SimulatedPeers:
 
 
 class Stream:
-    """One end of a stream: an asyncio.StreamWriter, its transport, and later a blocking socket."""
+    """One end of a byte stream. It acts as a StreamWriter and its transport, and later as a
+    socket.
+    """
 
     def __init__(self, network: Network, owner: SimulatedPeers, peer: SimulatedPeers) -> None:
         self._network, self.owner, self.peer = network, owner, peer
@@ -359,7 +363,7 @@ class Stream:
 
     def write(self, data: bytes | memoryview) -> None:
         world = self._network.world
-        # No chance, and no time for each byte: RocksDB's files differ a little from run to run.
+        # The delay is neither random nor per byte: RocksDB's file sizes vary between runs.
         self._arrives = max(self._arrives, world.now + self._network.stream_delay)
         world.at(self._arrives, self.other._arrive, bytes(data))
 
@@ -398,7 +402,9 @@ class Stream:
     # The socket, for a thread.
 
     def take_over(self) -> Stream:
-        """As a transport with TLS: from now on a thread reads."""
+        """Detaches the stream from the event loop, as a TLS transport does, so that a thread can
+        read it.
+        """
         self._is_taken = True
         return self
 

@@ -1,4 +1,6 @@
-"""Whoever runs the simulated cluster: adds, removes and replaces members, with etcd's calls."""
+"""The simulated operator, who changes membership, clears alarms and enables auth through etcd's
+API.
+"""
 
 from __future__ import annotations
 
@@ -34,7 +36,9 @@ _PAUSE: Final = 0.3
 
 
 class Operator:
-    """Does one thing after the other, and repeats each call until it has had its effect."""
+    """Runs administrative tasks one at a time, and retries each request until it has taken
+    effect.
+    """
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -42,7 +46,7 @@ class Operator:
         self._work: asyncio.Queue[Callable[[], Coroutine[Any, Any, None]]] = asyncio.Queue()
         self.under_way = 0
         self._has_room = True
-        """Whether no work waits to disarm an alarm."""
+        """False while a task that disarms the NOSPACE alarm is queued or running."""
         self._machine.post(self._start)
 
     def close(self) -> None:
@@ -64,7 +68,7 @@ class Operator:
         self._machine.post(self._work.put_nowait, work)
 
     def replace(self, name: str) -> None:
-        """Puts a new member in the place of another one."""
+        """Queues a task that removes a member and adds a new one."""
 
         async def work() -> None:
             if len(self._cluster.members) > 2 and name in self._cluster.members:
@@ -88,12 +92,12 @@ class Operator:
         self._do(work)
 
     def make_room(self) -> None:
-        """Compacts, and disarms the alarm of a quota that is used up."""
+        """Queues a task that compacts the keyspace and disarms the NOSPACE alarm."""
 
         async def work() -> None:
             while not self._has_room:
                 revision = self._cluster.history.revision
-                # The answer is an error where a compaction went as far already.
+                # This fails harmlessly if the revision is already compacted.
                 compaction = CompactionRequest(revision=revision, physical=True)
                 await self._call(compaction)
                 disarmed = AlarmRequest(action=AlarmRequest.DEACTIVATE, alarm=NOSPACE)
@@ -108,7 +112,10 @@ class Operator:
             self._do(work)
 
     def turn_auth_on(self) -> None:
-        """Makes the user root, whose certificate all but guests have."""
+        """Queues a task that creates the user root and enables auth.
+
+        All clients except those of the auth workload use root's certificate.
+        """
 
         async def work() -> None:
             is_on = False
@@ -129,20 +136,20 @@ class Operator:
         return None if answer is None else list(answer.alarms)
 
     async def _call(self, request: Message) -> Any:
-        """The answer; None where there was none, or an error."""
+        """Sends a request to a random member. Returns the response, or None after any failure."""
         member = self._cluster.some_member()
         if member is None:
             await asyncio.sleep(_PAUSE)
             return None
         answer: asyncio.Future[bytes | Status] = self._machine.loop.create_future()
         method, message = UNARY[type(request)], request.SerializeToString()
-        self._cluster.trace("operator", "asks", member, method.name, request)
+        self._cluster.trace("operator", "sends to", member, method.name, request)
         member.call(
             method.path, message, lambda found: self._machine.post(answer.set_result, found)
         )
         found = await answer
         if isinstance(found, Status):
-            self._cluster.trace("operator", "is told", found)
+            self._cluster.trace("operator", "receives", found)
             await asyncio.sleep(_PAUSE)
             return None
         return method.response.FromString(found)

@@ -1,12 +1,12 @@
-"""Archives under failures and attacks: `python -m tests.sim.restores`.
+"""Simulates the backup archive under failures and attacks: `python -m tests.sim.restores`.
 
-The property: every restore returns the state that the cluster really had at the log position and in
-the timeline that it prints, or it fails. And a healthy status means that everything older than five
-minutes was restorable when it was last checked. The judge uses the real command line.
+It checks two properties through the real command line. Every restore either fails, or returns the
+state that the cluster really had at the log position and in the timeline that it prints. A healthy
+status means that everything older than five minutes was restorable when it was last checked.
 
-Objects are lost, corrupted, duplicated, replayed and (with a key) forged. Clocks are wrong, members
-are rolled back or cloned, drills use the same URL, and members have differing flags. The archive's
-intervals run at about a tenth (`FAST_ARCHIVE`).
+Objects are lost, corrupted, duplicated, replayed and (if the archive has a key) forged. Clocks are
+wrong, members are rolled back or cloned, restore drills use the production URL, and members have
+differing flags. The archive's intervals are cut to about a tenth (`FAST_ARCHIVE_PATCHES`).
 """
 
 from __future__ import annotations
@@ -64,7 +64,9 @@ _FAULTS: Final = (
 _KEYS: Final = 8
 _KEEP_S: Final = 25
 _MAX_CLOCK_ERROR_S: Final = 0.05
-"""Between a write's commit, and the first member that applies it."""
+"""The tolerated difference between a write's commit time and the time when a member first applies
+it.
+"""
 _RESTORED: Final = re.compile(r"Restored timeline (\S+) at log index (\d+), revision (\d+)")
 _BUGS: Final = ("an archive task failed", "unhandled exception", "call of remote peer failed")
 
@@ -78,19 +80,21 @@ class Restored:
     revision: int
     state: State
     histories: list[History]
-    """Those of the timeline's writers in which that position has this state."""
+    """The histories of the timeline's writers that have this state at this position."""
 
 
 class Restores(Site):
-    """One run. The machines named m1 to m3 are the production cluster."""
+    """One run of the archive simulation. The machines m1 to m3 are the production cluster."""
 
     def __init__(
         self, seed: int, show: Callable[[str], None] | None = None, faults: Sequence[str] = ()
     ) -> None:
-        """Without `faults`, some are drawn."""
+        """`faults` names the fault kinds to inject. If it is empty, they are drawn from
+        the seed.
+        """
         super().__init__(seed, show)
         draw = self.world.draw
-        self.judge = Mock(copies=defaultdict(Copy))  # `disasters.py` judges the membership
+        self.judge = Mock(copies=defaultdict(Copy))  # `disasters.py` checks membership
         self.store, self.truth = self.network.store, Truth(self.world)
         self.faults = faults or draw.sample(_FAULTS, draw.randint(2, 5))
         self.production = [f"m{number + 1}" for number in range(draw.choice((1, 1, 3)))]
@@ -104,11 +108,11 @@ class Restores(Site):
         self._written: dict[str, tuple[bytes, float]] = {}
         """The last content that a member has written to each name, and when."""
         self._disturbed_at = 0.0
-        """The last time at which an object was changed behind the back of its writer."""
+        """The last time at which an object was changed without its writer's knowledge."""
         self._timed_restores: list[tuple[str, str, State]] = []
-        """Timeline, `--at` and result of earlier restores to a time."""
+        """The timeline, `--at` flag and result of each earlier restore to a point in time."""
 
-    # The setting.
+    # Setup.
 
     @contextmanager
     def running(self) -> Iterator[None]:
@@ -145,7 +149,9 @@ class Restores(Site):
         return [f"--archive-key-file={self._folder / 'key'}"] if self._has_key else []
 
     def _archive_flags(self, is_complete: bool) -> list[str]:
-        """Returns the flags that the operator intends, or else perhaps only some of them."""
+        """Returns the intended archive flags, or a random variation of them unless
+        `is_complete`.
+        """
         draw = self.world.draw
         keep = _KEEP_S if is_complete else draw.choice((_KEEP_S, 0, 2 * _KEEP_S))
         flags = [f"--archive-url={URL}", f"--archive-keep={keep}s", "--archive-base-interval=14s"]
@@ -203,7 +209,7 @@ class Restores(Site):
     # Clients.
 
     def _work(self, seconds: float) -> None:
-        """Lets time pass while clients use every cluster, with pauses."""
+        """Runs for `seconds` while clients send random requests to every cluster."""
         world, draw = self.world, self.world.draw
         end, is_idle = world.now + seconds, draw.random() < 0.15
         while world.now < end:
@@ -243,7 +249,7 @@ class Restores(Site):
     # Faults of the store.
 
     def _some_object(self) -> str | None:
-        """Returns an object's name, more likely a recent one."""
+        """Returns a random object's name, favouring recent objects, and records a disturbance."""
         names = sorted(self.store.objects, key=lambda name: int(self.store.objects[name].version))
         self._disturbed_at = max(self._disturbed_at, self.world.now)
         recent = names[-self.world.draw.choice((1, 3, 10, len(names))) :]
@@ -269,14 +275,16 @@ class Restores(Site):
             self.store.put(name, self._corrupted(self.store.objects[name].content))
 
     def _rot_object(self) -> None:
-        """Corruption that the store's metadata does not show. It is found within five minutes."""
+        """Corrupts an object without changing its metadata. This must be detected within five
+        minutes.
+        """
         if name := self._some_object():
             stored = self.store.objects[name]
             self.store.objects[name] = replace(stored, content=self._corrupted(stored.content))
             self._disturbed_at = self.world.now + FIVE_MINUTES_S
 
     def _name_like(self, name: str) -> str:
-        """Returns another object's name, or one that comes later."""
+        """Returns the name of a random object, or `name` with its sequence numbers increased."""
         if self.world.draw.random() < 0.5:
             return self._some_object() or name
         step = self.world.draw.choice((1, 1, 2, 50))
@@ -287,14 +295,14 @@ class Restores(Site):
             self.store.put(self._name_like(name), self.store.objects[name].content)
 
     def _replay_object(self) -> None:
-        """Objects that were deleted come back."""
+        """Recreates objects that were deleted."""
         self._some_object()
         gone = sorted(self._written.keys() - self.store.objects.keys())
         for name in self.world.draw.sample(gone, min(len(gone), self.world.draw.randint(1, 9))):
             self.store.put(name, self._written[name][0])
 
     def _forge_object(self) -> None:
-        """An attacker without the key extends or replaces an object, as well as it can."""
+        """Appends or replaces a segment, as an attacker without the key could."""
         name = self._some_object()
         if name is None or name not in self._written or ".db." in name:
             return
@@ -349,7 +357,7 @@ class Restores(Site):
         self.world.after(self.world.draw.uniform(1, 9), self.network.partitions.clear)
 
     def _change_flags(self) -> None:
-        """A member restarts with other archive flags. One of them keeps the key."""
+        """Restarts a member with different archive flags. A member that has the key keeps it."""
         name = self.world.draw.choice(self.production)
         member, keeps_key = self.members[name], "key-file" in " ".join(self.members[name].flags)
         member.flags = [flag for flag in member.flags if not flag.startswith("--archive")]
@@ -371,7 +379,9 @@ class Restores(Site):
             self.world.after(end, self.crash, machine)
 
     def _clone(self, *flags: str) -> None:
-        """Copies of production's disks run with its flags in another network."""
+        """Runs copies of the production disks, with the production flags, in an isolated
+        network.
+        """
         images = self.world.draw.choice([*self._images, {n: self.save(n) for n in self.production}])
         letter, network = self._copy_name(), self._isolated_network()
         machines = {letter + name[1:]: name for name in self.production[: 1 if flags else None]}
@@ -385,7 +395,7 @@ class Restores(Site):
         self._clone("--force-new-cluster")
 
     def _drill(self) -> None:
-        """The archive is restored, and the copy is started with production's URL."""
+        """Restores the archive, and starts the restored member with the production archive URL."""
         machine, draw = f"{self._copy_name()}1", self.world.draw
         flags = self._archive_flags(is_complete=True)
         if draw.random() < 0.3:
@@ -398,7 +408,9 @@ class Restores(Site):
             self._run_for_a_while([machine])
 
     def _stop_all(self) -> None:
-        """SIGTERM to all members. Whatever they do not archive, they must report."""
+        """Stops all members as SIGTERM does, and requires that they report any unarchived
+        changes.
+        """
         members = [each for name in self.production if (each := self.members[name]).serving]
         if len(members) < len(self.production) or self._status(members[0]) is None:
             return
@@ -429,7 +441,7 @@ class Restores(Site):
                 require(restored.state == applied.state, "SIGTERM has silently lost changes")
         self._crash_all()
 
-    # The judge.
+    # Invariant checks.
 
     def _member_on(self, machine: Machine) -> Member | None:
         return self.members[machine.name].member if machine.alive else None
@@ -451,7 +463,9 @@ class Restores(Site):
                 require(not is_known, machine.name, "adds plaintext to an encrypted archive")
 
     def _judge_delete(self, machine: Machine, names: Sequence[str]) -> None:
-        """Retention stays within its timeline, and keeps a base backup from before the window."""
+        """Checks that retention stays within its timeline and keeps a base backup older than the
+        window.
+        """
         member = self._member_on(machine)
         assert member is not None
         own, keep = member.archiver.timeline, member.archiver.settings.keep
@@ -475,13 +489,15 @@ class Restores(Site):
         return done.exit_code, done.output
 
     def _restore(self, *flags: str) -> Restored | None:
-        """Restores, and requires the state of the printed position. None if the command fails."""
+        """Runs a restore and checks the state at the printed position. Returns None if the command
+        fails.
+        """
         output = self._folder / "restored" / "backup.db"
         shutil.rmtree(output.parent, ignore_errors=True)
         code, text = self._command("restore", f"--output={output}", *flags)
-        self.counts["refusals" if code else "restores"] += 1
+        self.counts["failed restores" if code else "restores"] += 1
         if code:
-            require(not output.exists() and "Error" in text, "a restore fails badly:", text)
+            require(not output.exists() and "Error" in text, "unclean restore failure:", text)
             return None
         printed = _RESTORED.search(text)
         assert printed is not None, text
@@ -511,16 +527,17 @@ class Restores(Site):
         elif kind == "revision":
             revision = max(1, entry.revision - draw.randrange(3))
             restored = self._restore(*flags, f"--at={revision}")
-            require(restored is None or restored.revision == revision, "another revision")
+            require(restored is None or restored.revision == revision, "wrong revision restored")
         elif kind == "index":
             restored = self._restore(*flags, f"--at-index={index}")
-            require(restored is None or restored.index == index, "another log index")
+            require(restored is None or restored.index == index, "wrong log index restored")
         else:
             self._judge_time(flags, int(max(0.0, self.world.now - draw.expovariate(1 / 8))))
 
     def _judge_newest(self, restored: Restored, chosen: str) -> None:
-        """Nothing that the store has of this timeline, or of any other unless one was chosen, may
-        be silently left out.
+        """Checks that a restore of the latest state has not silently ignored any segment.
+
+        This covers the restored timeline, and all others unless one was chosen explicitly.
         """
         newest: dict[str, Header] = {}
         for name, stored in sorted(self.store.objects.items()):
@@ -586,8 +603,8 @@ class Restores(Site):
             require(is_covered, simulated, "reports a recovery point that is not restorable")
 
     def _heal(self) -> None:
-        """Without faults, the archive must be complete again within five minutes."""
-        self.trace("all heals")
+        """Ends all faults, and requires that the archive is complete again within five minutes."""
+        self.trace("all faults heal")
         self.store.lost = self.store.down_until = 0.0
         self.store.denied.clear()
         self.network.partitions.clear()

@@ -1,4 +1,4 @@
-"""Runs a simulation from the command line, and many seeds of it on several processes."""
+"""The command line of all simulations. It runs one seed, or many seeds in a process pool."""
 
 import argparse
 import gc
@@ -26,34 +26,34 @@ _AT_ONCE = 8
 
 
 class Mutation(NamedTuple):
-    """A fault to put into rusd: in a function, one text in place of another that it has once."""
+    """A bug to plant in rusd: replaces `before`, which occurs once in `function`, with `after`."""
 
     function: Callable[..., Any]
     before: str
     after: str
     scenario: str | None = None
-    """The scenario that exposes it; None if random schedules do."""
+    """The scenario that exposes the bug; None if random schedules do."""
 
 
 class Simulation(NamedTuple):
-    """What is simulated: members, or cores."""
+    """Describes one simulation: its entry point, mutations and scenarios."""
 
     module: str
-    """That is its command."""
+    """The module that `python -m` runs for this simulation."""
     cluster: Callable[..., Any]
-    """Makes a run from a seed, a function for the lines of its trace, and parts of a schedule."""
+    """Creates a run from a seed, a trace callback and schedule overrides."""
     mutations: Mapping[str, Mutation]
-    """Faults that it must notice: a test of the test."""
+    """The planted bugs that the simulation must detect, by name."""
     scenarios: Mapping[str, Mapping[str, Any]]
-    """By name, parts of a schedule that are fixed rather than drawn from the seed."""
+    """Schedule overrides by scenario name. The other fields are drawn from the seed."""
 
     def schedule(self, scenario: str | None) -> Mapping[str, Any]:
-        """Returns the fixed parts of a scenario's schedule; none without a scenario."""
+        """Returns a scenario's schedule overrides, which are empty if `scenario` is None."""
         return {} if scenario is None else self.scenarios[scenario]
 
     @contextmanager
     def mutated(self, name: str | None) -> Iterator[None]:
-        """Rusd with one fault; as it is when there is no name."""
+        """Applies the named mutation within the block. With None, rusd runs unmodified."""
         if name is None:
             yield
             return
@@ -61,7 +61,7 @@ class Simulation(NamedTuple):
             raise TypeError("a compiled function is read-only")
         function, before, after, _ = self.mutations[name]
         source = textwrap.dedent(inspect.getsource(function))
-        assert source.count(before) == 1, f"{function.__qualname__} has not once: {before}"
+        assert source.count(before) == 1, f"{function.__qualname__} must contain once: {before}"
         changed: dict[str, Any] = dict(_plain(function).__globals__)
         exec("from __future__ import annotations\n" + source.replace(before, after), changed)
         original: Any = _plain(function)
@@ -73,7 +73,7 @@ class Simulation(NamedTuple):
 
 
 def _plain(function: Any) -> Any:
-    """The function itself, also of a class method."""
+    """Returns the function that underlies a bound or class method, or else the function itself."""
     return getattr(function, "__func__", function)
 
 
@@ -105,7 +105,7 @@ def _ignore_killed_coroutines() -> Iterator[None]:
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """The result of a run: its length, counts of events, a digest of everything."""
+    """The result of one run: its number of steps, its event counts and the digest of its trace."""
 
     seed: int
     steps: int
@@ -115,19 +115,19 @@ class Result:
 
 @dataclass
 class Report:
-    """The outcome of some seeds. `failures` has the violation by seed."""
+    """The combined outcome of several seeds. `failures` maps each failed seed to its error."""
 
     seeds: int = 0
     steps: int = 0
     seconds: float = 0.0
     processor: float = 0.0
-    """Seconds of processor time."""
+    """The CPU time of all runs."""
     slowest: tuple[float, int] = (0.0, 0)
-    """Processor seconds, and the seed that took them."""
+    """The CPU seconds and the seed of the slowest run."""
     counts: Counter[str] = field(default_factory=Counter)
     failures: dict[int, str] = field(default_factory=dict)
     command: str = ""
-    """Replays a seed, given `--seed`."""
+    """The command that replays a seed when `--seed` is appended."""
 
     def add(self, part: "Report") -> None:
         self.seeds += part.seeds
@@ -140,7 +140,7 @@ class Report:
     def __str__(self) -> str:
         lines = [
             f"{self.seeds} seeds, {self.steps / 1e6:.2f} million steps, {self.seconds:.0f} s, "
-            f"{self.processor:.0f} s of processor time; the slowest took {self.slowest[0]:.1f} s: "
+            f"{self.processor:.0f} s of CPU time; the slowest took {self.slowest[0]:.1f} s: "
             f"{self.slowest[1]}",
             _shown(self.counts),
         ]
@@ -164,7 +164,9 @@ def run_seeds(
     most_failures: int = 1,
     scenario: str | None = None,
 ) -> Report:
-    """Runs `count` seeds from `first`, or for so many seconds, or until so many have failed."""
+    """Runs seeds from `first` until `count` are done, `seconds` have passed or `max_failures`
+    failed.
+    """
     started = time.monotonic()
     report = Report(command=f"python -m {simulation.module}")
     if scenario is not None:
@@ -223,31 +225,31 @@ def _run_piece(
 
 
 def _say_unraisable(error: "sys.UnraisableHookArgs") -> None:
-    if not isinstance(error.exc_value, RuntimeError):  # an end that waits for a loop that is gone
+    if not isinstance(error.exc_value, RuntimeError):  # cleanup that needs a dead event loop
         sys.__unraisablehook__(error)
 
 
 def main(simulation: Simulation) -> int:
-    """Returns 1 when a seed failed."""
+    """Runs a simulation's command line. Returns the exit code: 1 if a seed failed."""
     parser = argparse.ArgumentParser(
-        prog=f"python -m {simulation.module}", description="Simulates seed after seed."
+        prog=f"python -m {simulation.module}", description="Runs simulation seeds."
     )
-    parser.add_argument("--seed", type=int, help="run this one alone")
-    parser.add_argument("--seeds", help="run these: N..M, M not included")
-    parser.add_argument("--minutes", type=float, help="run fresh seeds for so long")
+    parser.add_argument("--seed", type=int, help="run only this seed")
+    parser.add_argument("--seeds", help="run the seeds N..M, excluding M")
+    parser.add_argument("--minutes", type=float, help="run fresh seeds for this many minutes")
     parser.add_argument("--processes", type=int, default=2)
-    parser.add_argument("--mutation", choices=sorted(simulation.mutations), help="break rusd so")
+    parser.add_argument("--mutation", choices=sorted(simulation.mutations), help="plant this bug")
     parser.add_argument(
         "--scenario",
         choices=sorted(simulation.scenarios),
         help="use this fault schedule (default: that of the mutation, or a random one)",
     )
-    parser.add_argument("--failures", type=int, default=1, help="stop after so many")
-    parser.add_argument("--trace", action="store_true", help="with --seed: print all that happens")
+    parser.add_argument("--failures", type=int, default=1, help="stop after this many failed seeds")
+    parser.add_argument("--trace", action="store_true", help="with --seed: print every event")
     parser.add_argument(
         "--compiled",
         action="store_true",
-        help="take the compiled form: the same runs in half the time",
+        help="use the compiled build: the same runs in half the time",
     )
     options = parser.parse_args()
     if options.compiled and not is_compiled():
@@ -262,7 +264,7 @@ def main(simulation: Simulation) -> int:
         low, high = map(int, options.seeds.split(".."))
         first, count = low, high - low
     elif options.minutes is None:
-        parser.error("one of --seed, --seeds, --minutes is needed")
+        parser.error("one of --seed, --seeds, --minutes is required")
     seconds = None if options.minutes is None else options.minutes * 60
     print(f"seeds from {first}", flush=True)
     report = run_seeds(
@@ -273,10 +275,10 @@ def main(simulation: Simulation) -> int:
 
 
 def _become_compiled(simulation: Simulation) -> None:
-    """Starts this command again, with the compiled form of rusd."""
+    """Builds the compiled form of rusd, and re-executes this command with it."""
     checkout, folder = Path.cwd(), Path(sys.prefix, "simulated")
     subprocess.run([sys.executable, "-m", "tests.native", str(folder)], check=True)
-    os.chdir(folder)  # the first place where Python looks for modules
+    os.chdir(folder)  # the first entry of sys.path
     environment = {**os.environ, "PYTHONPATH": str(checkout)}
     command = [sys.executable, "-m", simulation.module, *sys.argv[1:]]
     os.execve(sys.executable, command, environment)

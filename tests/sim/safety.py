@@ -1,8 +1,8 @@
-"""Judges the four safety invariants (docs/guarantees.md), which also hold when disks lie.
+"""Checks the four safety invariants (docs/guarantees.md), which hold even with faulty disks.
 
-The judge does not use rusd's epochs. Each write has a key of its own, so the states that ever
-existed form a tree: a key's parent is the key of the previous revision. A *tip*, the last key of a
-state, identifies that state. A member that splices two histories gives some key a second parent.
+The checker does not use rusd's epochs. Each write has its own key, so the states that ever existed
+form a tree: a key's parent is the key of the previous revision. A *tip*, the last key of a state,
+identifies that state. A member that splices two histories gives some key a second parent.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def conflict(one: Tip, other: Tip) -> bool:
 
 @dataclass
 class Copy:
-    """What the judge knows about the data on one machine."""
+    """The checker's record of the data on one machine."""
 
     committed: Tip = ()
     """The state up to the durable commit index. No automatic action may lose it."""
@@ -51,28 +51,29 @@ class Copy:
     """Whether that corruption was there when the member opened its data."""
     applied: Tip = ()
     undurable: deque[tuple[int, Tip]] = field(default_factory=deque)
-    """Log index and state of the applied entries beyond the durable commit index."""
+    """The log index and state of each applied entry beyond the durable commit index."""
     quarantined: list[str] = field(default_factory=list)
-    """The names of its quarantine directories."""
+    """The names of the machine's quarantine directories."""
 
 
 class Judge:
-    """Watches all members of a simulation. Raises ViolationError."""
+    """The invariant checker that observes all members of a simulation. It raises ViolationError."""
 
     def __init__(self, world: World) -> None:
         self._world = world
         self.copies: dict[str, Copy] = {}
-        """By machine name."""
+        """The record of each machine's data, by machine name."""
         self.chosen: set[str] = set()
-        """Machines whose data an operator has rejected."""
+        """The machines whose data an operator has agreed to quarantine."""
         self.reproposed: Counter[bytes] = Counter()
-        """How often a member has proposed an unanswered write again. Each proposal is a log entry
-        of its own, and a fork may commit one in each history."""
+        """By key, how often a member has proposed a pending write again. Each proposal is its own
+        log entry, and a fork may commit one in each history.
+        """
         self._parents: dict[bytes, set[bytes]] = {}
         self._destroyed: list[tuple[float, Tip]] = []
 
     def replace_disk(self, name: str, copy: Copy) -> None:
-        """A fault or an operator has put other data on a machine."""
+        """Records that a fault or an operator has replaced a machine's data."""
         if name in self.copies:
             self._destroyed.append((self._world.now, self.copies[name].applied))
         self.copies[name] = copy
@@ -93,7 +94,9 @@ class Judge:
         self._observe(simulated, member)
 
     def _observe(self, simulated: SimulatedMember, member: Member) -> None:
-        """Invariant 1: no member applies a write on top of another history than the original."""
+        """Checks invariant 1: a write is applied only on top of the history in which it
+        was made.
+        """
         copy = self.copies[simulated.name]
         if not simulated.up or simulated.member is not member:
             return
@@ -121,7 +124,9 @@ class Judge:
             copy.committed = max(copy.committed, copy.undurable.popleft()[1], key=len)
 
     def _installed(self, simulated: SimulatedMember, member: Member) -> None:
-        """Invariants 2 and 3: a snapshot is intact, and extends what it replaces."""
+        """Checks invariants 2 and 3: an installed snapshot is intact, and extends the state it
+        replaces.
+        """
         copy = self.copies[simulated.name]
         require(_is_readable(member), simulated, "has installed a corrupt snapshot")
         before = max(copy.applied, copy.committed, key=len)
@@ -133,7 +138,9 @@ class Judge:
         )  # fmt: skip
 
     def quarantines(self, name: str, directory: Path) -> None:
-        """Invariant 2: data is quarantined only if an intact copy covers it, or on request."""
+        """Checks invariant 2: data is quarantined only on request, or if an intact copy
+        covers it.
+        """
         copy = self.copies[name]
         others = [each for other, each in self.copies.items() if other != name]
         covering = [each.applied for each in others if not each.is_unreadable]
@@ -162,7 +169,7 @@ class Judge:
 
 
 def _check_conflict(one: SimulatedMember, a: Member, other: SimulatedMember, b: Member) -> None:
-    """Invariants 1 and 4, for two members with conflicting data."""
+    """Checks invariants 1 and 4 for two members with conflicting data."""
     urls = {url for each in a.membership.members.values() for url in each.peerURLs}
     if not any(flag.removeprefix("--listen-peer-urls=") in urls for flag in other.flags):
         return  # it cannot know of the other one
@@ -177,7 +184,9 @@ def _check_conflict(one: SimulatedMember, a: Member, other: SimulatedMember, b: 
 
 
 def serves(simulated: SimulatedMember) -> bool:
-    """Whether a member would answer a linearizable read or, as a learner, could."""
+    """Returns whether a member would serve a linearizable read, or could if it were not a
+    learner.
+    """
     member = simulated.member
     return (
         simulated.serving

@@ -1,4 +1,4 @@
-"""Records every state that any member has had, as the truth for `restores.py`."""
+"""Records every state that any member has had, as the test oracle for `restores.py`."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from tests.sim.machines import World
 
 @dataclass(frozen=True)
 class State:
-    """What a restore must reproduce."""
+    """The keys, leases and auth state that a restore must reproduce."""
 
     keys: dict[bytes, KeyValue]
     leases: dict[int, int]
@@ -34,7 +34,7 @@ class State:
 
 @dataclass(frozen=True)
 class Applied:
-    """A log entry, when a member first applied it."""
+    """The time at which a log entry was first applied, and the revision and state after it."""
 
     time: float
     revision: int
@@ -75,13 +75,15 @@ def state_in(path: Path) -> State:
 
 
 class Truth:
-    """All states by log position. A position is an index and the ID of its epoch."""
+    """The states of all members by log position. A position is a log index and the ID of
+    its epoch.
+    """
 
     def __init__(self, world: World) -> None:
         self._world = world
         self._appliers: dict[int, Applier] = {}
         self._within: dict[int, dict[int, State]] = {}
-        """By applier: the revisions of the entry that it is applying."""
+        """By applier, the state after each revision of the entry that it is applying."""
         self.entries: dict[tuple[int, bytes], Applied] = {}
         self.revisions: dict[tuple[int, bytes], dict[int, State]] = {}
         """The state right after each revision that an entry has written."""

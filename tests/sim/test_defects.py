@@ -1,8 +1,9 @@
-"""A defect at any line of applying a request: that request fails alone, on all members alike.
+"""Injects an exception at every line of applying a request, which must fail alone on all members.
 
-Two state machines apply one log. Of each request, both raise an exception at its first line, then
-at its second, and so on, until it runs through. A third never sees the requests that failed: all
-three must be the same after each entry, in memory and in their tables, and after a restart.
+Two state machines apply the same log. For each request, both raise an exception at its first line,
+then at its second, and so on, until it completes. A third state machine never sees the failed
+requests. All three must be identical after each entry, in memory and in their tables, and after a
+restart.
 """
 
 import gc
@@ -58,17 +59,19 @@ from rusd.storage.engine import Engine
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 TRACED: Final = tuple(
-    f"{Path(rusd.__file__).parent}/{room}" for room in ("mvcc", "lease", "auth", "node")
+    f"{Path(rusd.__file__).parent}/{path}" for path in ("mvcc", "lease", "auth", "node")
 )
-"""The code that applies requests: defects are put there. A library's exception acts the same."""
+"""The path prefixes of the code in which exceptions are injected. A library's exception acts the
+same.
+"""
 
 
 class DefectiveError(Exception):
-    """The exception of a defect."""
+    """The injected exception."""
 
 
 class StateMachine:
-    """One member's, on its own database."""
+    """One member's state machine, with its own database."""
 
     def __init__(self, directory: Path) -> None:
         self.directory = directory
@@ -94,13 +97,15 @@ class StateMachine:
         self.engine.close()
         vars(self.applier.keyspace).clear()
         vars(self.engine).clear()
-        gc.collect()  # calls that raised hold the tables, and these the database's lock
+        gc.collect()  # tracebacks refer to the tables, which hold the database's lock
         self.open()
 
     def apply(
         self, position: int, requests: list[tuple[int, bytes]], defect: "Defect | None" = None
     ) -> list[Exception]:
-        """Applies an entry whose last request but one has the defect. Returns the errors."""
+        """Applies an entry, injecting the fault into its second-to-last request. Returns the
+        errors.
+        """
         batch = [EntryRequest(kind, message) for kind, message in requests]
         work = self.applier.work(1, position, encode(batch, 1, position))
         if defect is not None:
@@ -111,11 +116,11 @@ class StateMachine:
             )
         for _ in self.applier.apply(work):
             pass
-        self.applier._guard()  # puts the handler back
+        self.applier._guard()  # restores the original handler
         return [error for _, _, error in work.failures]
 
     def memory(self) -> dict[str, Any]:
-        """Its state in memory, without its tables."""
+        """Returns the in-memory state, without the tables."""
         applier = self.applier
         keyspace, store = applier.keyspace, applier.authority.store
         return {
@@ -135,7 +140,7 @@ class StateMachine:
         }
 
     def tables(self) -> dict[str, Any]:
-        """All rows but how much of the log they hold."""
+        """Returns all rows except the applied index."""
         tables = self.applier.keyspace.tables
         state = dict(rows(tables.state, b"", None))
         del state[b"applied"]
@@ -147,7 +152,7 @@ class StateMachine:
         }
 
     def past(self, table: Any) -> dict[bytes, bytes]:
-        """Rows but those that a large delete has written ahead."""
+        """Returns a history table's rows, except those that a large delete has written ahead."""
         last = self.applier.keyspace.revision
         of_event = table is self.applier.keyspace.tables.events
         return {
@@ -158,7 +163,7 @@ class StateMachine:
 
 
 class Defect:
-    """Raises an exception at the nth line that a request runs through."""
+    """Raises an exception at the nth line that a request executes."""
 
     def __init__(self, line: int) -> None:
         self.left, self.met = line, False
@@ -201,7 +206,7 @@ def op(**request: Any) -> RequestOp:
 
 
 def script(lessor: Lessor) -> Iterator[tuple[int, bytes]]:
-    """Requests of every kind, each of which finds the data that it needs."""
+    """Yields requests of every kind, in an order in which each finds the data that it needs."""
 
     def put(key: bytes, **more: Any) -> PutRequest:
         return PutRequest(key=key, value=b"v" * len(key), **more)
@@ -262,8 +267,8 @@ def directory() -> Iterator[Path]:
         yield path
 
 
-@pytest.mark.timeout(600)  # some 4,000 defects; for each, three members are compared
-@pytest.mark.parametrize(("large", "stride"), [(10**6, 1), (1, 5)], ids=["at once", "in steps"])
+@pytest.mark.timeout(600)  # about 4,000 injections, each with a comparison
+@pytest.mark.parametrize(("large", "stride"), [(10**6, 1), (1, 5)], ids=["one step", "incremental"])
 def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -281,13 +286,13 @@ def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member
         while met:
             line += stride
             position += 1
-            # Most of the time alone, so that there is little to compare.
+            # Most entries have no other requests, so that there is little to compare.
             neighbours = [before] if line % 150 == 1 else []
             entry = [identity, *neighbours, request, after if neighbours else identity]
             defects = Defect(line), Defect(line)
             for member, defect in zip((first, second), defects, strict=True):
                 refusals = member.apply(position, entry, defect)
-                # Its neighbours are refused once there is an alarm.
+                # The other requests are rejected once an alarm is active.
                 own = [type(each) for each in refusals if type(each) is not NoSpaceError]
                 assert own == [DefectError] * defect.met
             met = defects[0].met

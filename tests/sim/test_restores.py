@@ -1,4 +1,4 @@
-"""A few seeds of the archive's simulation, and proof that its judge notices bugs."""
+"""Runs a few seeds of the archive simulation, and shows that its checker detects planted bugs."""
 
 import pytest
 
@@ -6,7 +6,7 @@ from rusd import is_compiled
 from tests.sim.restores import SIMULATION
 from tests.sim.runner import find_violation
 
-pytestmark = pytest.mark.skipif(is_compiled(), reason="the judge patches the state machine")
+pytestmark = pytest.mark.skipif(is_compiled(), reason="the oracle patches the state machine")
 
 
 @pytest.mark.parametrize("scenario", SIMULATION.scenarios)

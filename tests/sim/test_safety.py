@@ -7,7 +7,7 @@ from tests.sim import disasters, matrix
 from tests.sim.matrix import CASES, EXHAUSTIVE, Case, Disk
 from tests.sim.runner import find_violation
 
-pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
+pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _SAMPLE = (
     "m1 intact, m2 intact, m3 foreign",

@@ -7,7 +7,7 @@ from tests.sim.mutations import MUTATIONS, SIMULATION
 from tests.sim.runner import find_violation
 from tests.sim.scenarios import SCENARIOS, SEEDS
 
-pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
+pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 
 @pytest.mark.parametrize(

@@ -1,4 +1,6 @@
-"""Clusters of real members hold their promises under faults. A seed is the same run each time."""
+"""Simulated clusters of real members hold their invariants under faults, and runs are
+deterministic.
+"""
 
 import os
 import subprocess
@@ -12,18 +14,18 @@ from tests.sim.machines import Machine, World
 from tests.sim.mutations import SIMULATION
 from tests.sim.runner import run_seeds
 
-pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
+pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _SEEDS = 24
-"""Enough that every fault happens, in less than a minute; `make soak` takes fresh ones."""
+"""Enough seeds for every fault to occur, in under a minute. `make soak` runs fresh seeds."""
 
 _FAULTS = (
     "added",
     "compact",
-    "cut off",
+    "isolate",
     "cut one way",
-    "deafen",
-    "disk stands still",
+    "drop inbound",
+    "stall disk",
     "emptied",
     "has old data",
     "kill",

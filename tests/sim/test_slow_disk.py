@@ -1,4 +1,4 @@
-"""One slow disk of three costs nobody anything: no error, no lease, and hardly any time."""
+"""One slow disk out of three causes no errors, no lost leases and almost no extra latency."""
 
 import pytest
 
@@ -6,51 +6,51 @@ from rusd import is_compiled
 from tests.sim.cluster import Cluster
 from tests.sim.members import SimulatedMember
 
-pytestmark = pytest.mark.skipif(is_compiled(), reason="its runs are the same in both forms")
+pytestmark = pytest.mark.skipif(is_compiled(), reason="runs are identical in the compiled build")
 
 _QUIET = 0.006
-"""Seconds that one call of a hundred takes at least while no disk stands still."""
+"""The p99 latency without disk stalls."""
 
 
 class OneSlowDisk(Cluster):
-    """The disk of one member stands still again and again, for up to ten seconds."""
+    """A cluster in which one member's disk stalls repeatedly, for up to ten seconds."""
 
-    def _disk_stands_still(self, _member: SimulatedMember, seconds: float) -> None:
+    def _stall_disk(self, _member: SimulatedMember, seconds: float) -> None:
         members = list(self.members.values())
         slow = members[self.seed % len(members)]
-        super()._disk_stands_still(slow, min(seconds, 10.0))
+        super()._stall_disk(slow, min(seconds, 10.0))
 
 
 @pytest.mark.parametrize("seed", range(3))
 def test_a_disk_that_stands_still_is_not_noticed(seed: int) -> None:
     cluster = OneSlowDisk(
         seed,
-        faults=("disk stands still",),
+        faults=("stall disk",),
         members=3,
         seconds=16.0,
         writers=6,
-        pause=0.05,
-        holders=6,
+        client_pause_s=0.05,
+        lease_clients=6,
         watchers=2,
-        gap=2.0,
-        delay=0.0005,
-        late=0.0,
-        lost=0.0,
-        repeated=0.0,
-        sync=0.001,
-        turn=0.0,
-        drift=0.0,
-        is_old=False,
-        is_small=False,
+        fault_interval_s=2.0,
+        latency_s=0.0005,
+        long_delay_rate=0.0,
+        loss_rate=0.0,
+        duplicate_rate=0.0,
+        fsync_s=0.001,
+        loop_interval_s=0.0,
+        clock_drift=0.0,
+        starts_on_previous_version=False,
+        has_small_limits=False,
         snapshot_count=10_000,
-        quota=0,
-        guests=0,
+        quota_bytes=0,
+        auth_clients=0,
     )
     counts = cluster.run().counts
     waits = sorted(cluster.waits)
     slow = waits[-len(waits) // 100]
     print(f"{len(waits)} calls, p99 {slow:.4f} s, longest {waits[-1]:.3f} s")
-    assert counts["disk stands still"] > 3
+    assert counts["stall disk"] > 3
     assert not counts["errors"]
     assert slow < 2 * _QUIET
     assert waits[-1] < 0.2

@@ -1,6 +1,7 @@
-"""Simulated machines whose disks can be swapped, copied, emptied, restored and corrupted.
+"""A testbed of simulated machines whose disks can be swapped, copied, wiped, restored and
+corrupted.
 
-`matrix.py` and `disasters.py` run real members on them, and `safety.py` judges the result.
+`matrix.py`, `disasters.py` and `restores.py` run real members on it. `safety.py` checks the result.
 """
 
 from __future__ import annotations
@@ -51,7 +52,9 @@ _LIMITS: Final = (
     (Engine, "size", lambda _: 0),
     (Forks, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
 )
-"""Short logs, so that a member that was away needs a snapshot, and no size that varies."""
+"""Patches that keep logs short, so that a lagging member needs a snapshot, and sizes
+deterministic.
+"""
 _BUGS: Final = ("call of remote peer failed", "unhandled exception")
 _CLIENT_PORT, _PEER_PORT = 3000, 2000
 
@@ -61,14 +64,14 @@ class Image:
     """The content of a data directory."""
 
     files: dict[str, bytes]
-    """By relative path."""
+    """The file contents, by relative path."""
     committed: Tip = ()
     is_flipped: bool = False
 
 
 @dataclass(frozen=True)
 class Snapshot:
-    """A backup file."""
+    """The content of a snapshot backup file, and the state that it holds."""
 
     content: bytes
     tip: Tip
@@ -88,10 +91,10 @@ def join_flag(*names: str) -> str:
 
 
 class Site:
-    """The machines of one run. Subclasses implement `play`."""
+    """The machines, network and safety checker of one run. Subclasses implement `run_scenario`."""
 
     def __init__(self, seed: int, show: Callable[[str], None] | None = None) -> None:
-        """`show` gets each line of the trace."""
+        """`on_trace` receives each trace line."""
         self.seed, self._show = seed, show
         self.world = World(seed)
         self.network = Network(self.world)
@@ -102,7 +105,7 @@ class Site:
         self.key_prefix = "k"
         self._writes = 0
         self._pending: dict[bytes, str] = {}
-        """The machine at which each write without a response was started."""
+        """For each in-flight write, by key, the machine that received it."""
         self._digest = hashlib.sha256()
         self._folder = Path()
 
@@ -121,7 +124,7 @@ class Site:
         raise NotImplementedError
 
     def run(self) -> Result:
-        """Runs to the end. Raises ViolationError."""
+        """Runs the simulation to completion. Raises ViolationError if an invariant is violated."""
         with self.running():
             self.play()
         digest = int.from_bytes(self._digest.digest()[:8], "big")
@@ -181,9 +184,7 @@ class Site:
         return member
 
     def form(self, size: int, is_grown: bool, *flags: str) -> None:
-        """Adds machines m1, m2 and so on, with the flags of a cluster that is either bootstrapped
-        with all of them, or grown from the first one.
-        """
+        """Adds the machines m1, m2 and so on. They bootstrap together, or join m1 if `is_grown`."""
         names = [f"m{number}" for number in range(1, size + 1)]
         for name in names:
             if not is_grown:
@@ -256,7 +257,7 @@ class Site:
             return Snapshot(Path(scratch, "backup").read_bytes(), self.judge.copies[name].applied)
 
     def restored(self, name: str, snapshot: Snapshot) -> Image:
-        """Returns the disk that `rusd snapshot restore` makes for one of all these machines."""
+        """Returns the disk that `rusd snapshot restore` creates for one member of this cluster."""
         flags = [f"--name={name}", initial_cluster(list(self.members))]
         with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
             path, root = Path(scratch, "backup"), Path(scratch, "data")
@@ -292,7 +293,9 @@ class Site:
         return self.world.run_until(partial(self.acknowledged.__contains__, key), seconds)
 
     def run_with_writes(self, seconds: float, until: Callable[[], bool] = bool) -> bool:
-        """Lets time pass while clients write to every member that serves. Returns `until()`."""
+        """Writes to every serving member once a second, for `seconds` or until `until()`, which it
+        returns.
+        """
         end = self.world.now + seconds
         while self.world.now < end and not until():
             for name, member in self.members.items():
@@ -302,7 +305,7 @@ class Site:
         return until()
 
     def resolve(self, name: str) -> str:
-        """Runs `rusd conflict resolve --yes` on a machine. Returns its error; empty on success."""
+        """Runs `rusd conflict resolve --yes` on a machine. Returns the error, or "" on success."""
         plan = self._exchange(name, None)
         while plan is not None and plan.is_verifying:
             plan = self._exchange(name, None)

@@ -1,11 +1,13 @@
-"""What a simulation finds."""
+"""The exception and the assertion helper that all invariant checkers use."""
 
 
 class ViolationError(AssertionError):
-    """Something that must never be."""
+    """An invariant of the simulation was violated."""
 
     first: "ViolationError | None" = None
-    """The first one since this was None: whoever raises it may have been called by a member."""
+    """The first violation since this was last reset to None. A checker may run inside a member,
+    which catches exceptions, so the simulator polls this attribute.
+    """
 
     def __init__(self, text: str) -> None:
         super().__init__(text)

@@ -1,1 +1,3 @@
-"""Upgrades from each release of rusd, the way back, and the data that releases have left."""
+"""Tests of upgrades from each release of rusd, of rollbacks, and of the data that
+releases wrote.
+"""

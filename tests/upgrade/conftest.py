@@ -1,4 +1,4 @@
-"""The releases and the clients that the tests of upgrades need."""
+"""Fixtures for the upgrade tests: installed releases and etcdctl."""
 
 from pathlib import Path
 
@@ -9,7 +9,7 @@ from tests.upgrade.releases import RELEASES, MissingReleaseError, Release
 
 @pytest.fixture(scope="session", params=RELEASES, ids=lambda release: release.version)
 def release(request: pytest.FixtureRequest) -> Release:
-    """Each release; it is installed."""
+    """Each published release in turn, installed in its own virtual environment."""
     wanted: Release = request.param
     try:
         wanted.installed()
@@ -20,5 +20,5 @@ def release(request: pytest.FixtureRequest) -> Release:
 
 @pytest.fixture(scope="session")
 def etcdctl(etcd_programs: Path) -> Path:
-    """The real one."""
+    """The path of etcd's own etcdctl."""
     return etcd_programs / "etcdctl"

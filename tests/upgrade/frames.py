@@ -1,6 +1,7 @@
-"""A message between members of each kind, with every field in use: bytes by name, as JSON.
+"""Prints a sample of each kind of peer frame, with every field set, as a JSON object of hex
+strings.
 
-Each release has made its own with this file, which therefore uses what all of them have.
+Each release runs this file to record its frames, so the file uses only what that release provides.
 """
 
 import json
@@ -30,7 +31,9 @@ from rusd.raft.message import ConfState, Entry, EntryKind, Message, MessageKind,
 
 
 def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
-    """Name, content and bytes of each. A `level` takes the place of the release's own."""
+    """Yields the name, value and encoding of each sample. `level` overrides the release's feature
+    level.
+    """
     yield "PING", None, PING
     yield "PONG", None, PONG
     for purpose in Purpose:
@@ -55,7 +58,7 @@ def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
 
 
 def _at(level: int | None, greeting: Any) -> Any:
-    """0.1.0 tells no level."""
+    """Returns a copy of a handshake message with another feature level. 0.1.0 sends none."""
     known = {each.name: getattr(greeting, each.name) for each in fields(greeting)}
     if level is not None:
         known["level"] = level

@@ -1,12 +1,15 @@
-"""Keeps what a release writes, for the tests of all later versions: `python -m tests.upgrade.keep`.
+"""Records a release's data as test fixtures: `python -m tests.upgrade.record_fixtures`.
 
-Do so once for each new release, when its line is in `tests/upgrade/releases.py` and its vocabulary
-is kept (`tests.upgrade.vocabulary`). The files in `releases/VERSION` are: `data.tar.xz`, a data
-directory whose log has every kind of entry; `backup.db.xz`; `content.json.xz`, all that clients
-could read of them; and `frames`, the messages between members.
+Run it once for each new release, after adding the release to `tests/upgrade/releases.py` and
+recording its vocabulary (`tests.upgrade.vocabulary`). It writes these files to `releases/VERSION`:
 
-`archives/VERSION.tar.xz` has the member's archive, with the same content. The present version makes
-that file alone with `python -m tests.upgrade.keep archive`.
+- `data.tar.xz`: a data directory whose log has every kind of entry;
+- `backup.db.xz`: a snapshot backup;
+- `content.json.xz`: everything that clients can read from those two;
+- `frames`: samples of the peer protocol.
+
+`archives/VERSION.tar.xz` holds the member's archive, with the same content. To record only that
+file, with the current version, run `python -m tests.upgrade.record_fixtures archive`.
 """
 
 import io
@@ -46,7 +49,7 @@ ARCHIVES: Final = Path(__file__).with_name("archives")
 
 
 def main() -> None:
-    """Keeps what the newest release writes."""
+    """Records the fixtures of the newest release."""
     release = RELEASES[-1]
     release.kept.mkdir(parents=True, exist_ok=True)
     with _changed(release.version, release.command()) as (member, content):
@@ -57,7 +60,9 @@ def main() -> None:
 
 @contextmanager
 def _changed(version: str, command: Sequence[str]) -> Iterator[tuple[Member, bytes]]:
-    """A member that has had changes of all kinds, and its content. Keeps its archive."""
+    """Yields a member that has applied every kind of change, and its content. Records its
+    archive.
+    """
     with tempfile.TemporaryDirectory() as name:
         folder = Path(name)
         member = Member(command, folder / "m1", ("--bcrypt-cost=4",), name="m1")
@@ -121,7 +126,7 @@ def _keep(release: Release, member: Member, content: bytes) -> None:
 
 
 def _change_members(member: Member, folder: Path) -> None:
-    """A voter comes and goes; a learner comes, is promoted, moves, and goes."""
+    """Adds and removes a voter; then adds, promotes, updates and removes a learner."""
     for name, is_learner in (("m2", False), ("m3", True)):
         other = Member(member.command, folder / name, name=name)
         other.initial_cluster_state = "existing"
@@ -136,7 +141,7 @@ def _change_members(member: Member, folder: Path) -> None:
                 update = rpc.MemberUpdateRequest(ID=added, peerURLs=[other.peer_url, "http://a:1"])
                 call(member, "MemberUpdate", update)
             remove = rpc.MemberRemoveRequest(ID=added)
-            wait_for(partial(_is_done, member, "MemberRemove", remove), _SECONDS, "its end")
+            wait_for(partial(_is_done, member, "MemberRemove", remove), _SECONDS, "the removal")
         finally:
             other.close()
 
@@ -150,7 +155,7 @@ def _is_done(member: Member, method: str, request: Any) -> bool:
 
 
 def _delete_many(member: Member) -> None:
-    """So many keys that one request deletes them in steps."""
+    """Deletes enough keys in one request that the delete is applied incrementally."""
     count, size = LARGE + 100, 100
     for start in range(0, count, size):
         puts = [rpc.PutRequest(key=b"many/%d" % each) for each in range(start, start + size)]
@@ -160,7 +165,9 @@ def _delete_many(member: Member) -> None:
 
 
 def _change_users(member: Member) -> None:
-    """All changes of users and roles, with auth on and off, and none of them stays."""
+    """Makes every kind of user and role change, with auth enabled and disabled, and undoes them
+    all.
+    """
     permission = auth.Permission(permType=auth.Permission.READ, key=b"k")
     user, role = "passing", "through"
     requests: list[tuple[str, Any]] = [
@@ -191,15 +198,17 @@ def _change_users(member: Member) -> None:
 
 
 def _use_up(member: Member) -> None:
-    """A lease that expires."""
+    """Grants a lease, and waits until it has expired."""
     call(member, "LeaseGrant", rpc.LeaseGrantRequest(ID=99, TTL=2))
     call(member, "Put", rpc.PutRequest(key=b"short", lease=99))
     short = rpc.RangeRequest(key=b"short")
-    wait_for(lambda: not call(member, "Range", short).count, _SECONDS, "the end of a lease")
+    wait_for(lambda: not call(member, "Range", short).count, _SECONDS, "the lease's expiry")
 
 
 def kinds(data: Path) -> Iterator[str]:
-    """The kinds of entries, requests and changes in a log, as the vocabulary has them."""
+    """Yields the kinds of entries, requests and membership changes in a WAL, as the vocabulary
+    names them.
+    """
     log = Wal(wal_directory(data, ""))
     try:
         for entry in log.entries(0):

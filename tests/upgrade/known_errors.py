@@ -1,7 +1,7 @@
-"""Forgives the known errors of an old release, but only from members that run it.
+"""Tolerates the known errors of an old release, but only from members that run that release.
 
-Neither grpcio nor etcdctl says which member sent an error. For an error that both versions can
-return, the members' metrics are consulted.
+Neither grpcio nor etcdctl reports which member sent an error. For an error that both versions can
+return, the members' metrics identify the sender.
 """
 
 import re
@@ -26,7 +26,9 @@ class KnownErrors:
     def __init__(self, cluster: Cluster, release: Release) -> None:
         self._cluster, self._errors, self._command = cluster, release.known, release.command()
         self._forgiven = Counter[tuple[int, str]]()
-        """By process ID and method. An error that a member counted excuses one failure only."""
+        """The number of tolerated errors, by process ID and method. Each error that a member
+        counted excuses only one failure.
+        """
         self._lock = threading.Lock()
 
     def old_members(self) -> set[Member]:

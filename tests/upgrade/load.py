@@ -1,7 +1,7 @@
-"""Clients as users have them, for clusters whose members are restarted one by one.
+"""A realistic client workload that checks that a rolling restart causes no errors or long waits.
 
-`etcdctl` knows all endpoints: it puts in a loop, watches, and keeps a lease alive. grpcio clients
-add volume: some balance over all members, some stay with one until it goes.
+`etcdctl`, with all endpoints, puts in a loop, watches, and keeps a lease alive. grpcio clients add
+volume: one balances over all members, and one stays with a member until it stops.
 """
 
 import base64
@@ -33,22 +33,22 @@ from tests.upgrade.releases import Release
 PREFIX: Final = "/load/"
 _LEASED: Final = "/leased"
 TTL: Final = 5
-"""Seconds of the lease that `etcdctl` keeps alive."""
+"""The TTL of the lease that `etcdctl` keeps alive."""
 _LANES: Final = 8
-"""Calls that a grpcio client has under way."""
+"""The number of concurrent requests of each grpcio client."""
 _CALM_CALLS: Final = 200
-"""Calls before the first restart, and after the last one."""
+"""The number of requests before the first restart, and after the last one."""
 _NOTICED: Final = time_limit(0.5)
-"""Seconds for which a call may wait."""
+"""The longest acceptable extra latency of a request."""
 _LOOK: Final = 0.05
 _PAUSE: Final = 0.02
-"""Seconds between the calls of a lane."""
+"""The pause between two rounds of requests of one grpcio worker."""
 _SECONDS: Final = 30.0
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call that a client made."""
+    """The timing and outcome of one client request."""
 
     client: str
     begun: float
@@ -60,7 +60,7 @@ class Call:
 
 @dataclass
 class Load:
-    """The clients' calls, and what came of them."""
+    """The clients of the workload, and the record of their requests and failures."""
 
     cluster: Cluster
     etcdctl: Path
@@ -71,12 +71,12 @@ class Load:
     ended: threading.Event = field(default_factory=threading.Event)
 
     def ctl(self, *arguments: str) -> list[str]:
-        """The command line of etcdctl with all endpoints."""
+        """Returns an etcdctl command line with all endpoints."""
         return [str(self.etcdctl), "--endpoints", self.cluster.endpoints, *arguments]
 
     @property
     def environment(self) -> dict[str, str]:
-        """For etcdctl: its certificates."""
+        """The environment variables that give etcdctl its certificates."""
         certificates = self.cluster.certificates
         return certificates.etcdctl if certificates is not None else {}
 
@@ -88,7 +88,7 @@ class Load:
     # The clients.
 
     def put_with_etcdctl(self) -> None:
-        """Puts one key after the other, each with a new process."""
+        """Puts keys in a loop, each with a new etcdctl process."""
         for number in itertools.count():
             if self.ended.is_set():
                 return
@@ -109,7 +109,9 @@ class Load:
                 self.record.acknowledge(json.loads(done.stdout)["header"]["revision"], changes)
 
     def call_with_grpcio(self, name: str, policy: str) -> None:
-        """Calls on one channel to all members, `_LANES` at a time."""
+        """Sends `_CONCURRENCY` requests at a time on one channel with the given load balancing
+        policy.
+        """
         certificates = self.cluster.certificates
         options: list[tuple[str, object]] = [
             ("grpc.use_local_subchannel_pool", 1),
@@ -128,7 +130,7 @@ class Load:
                 done.result()
 
     def _call(self, channel: grpc.Channel, name: str, lane: int) -> None:
-        """Puts keys of its own, and reads each after that."""
+        """Puts this worker's keys in a loop, and reads each one back."""
         put = channel.unary_unary(
             "/etcdserverpb.KV/Put",
             request_serializer=rpc.PutRequest.SerializeToString,
@@ -164,8 +166,9 @@ class Load:
 
 
 class Watch:
-    """An `etcdctl watch` process that lives as long as the load. It is started again, from the next
-    revision, after an error that `load.known` forgives.
+    """An `etcdctl watch` process that runs throughout the workload.
+
+    After a known error of the old release, it is restarted from the next revision.
     """
 
     def __init__(self, load: Load) -> None:
@@ -189,12 +192,12 @@ class Watch:
     def _follow(self) -> None:
         known = self._load.known
         while (said := self._read()) and known.forgive("Watch", said[0]):
-            print(f"etcdctl watch is started again after: {said[0]}")
+            print(f"etcdctl watch is restarted after: {said[0]}")
             self._process = self._started()
-        self.faults += [f"etcdctl watch says: {line}" for line in said]
+        self.faults += [f"etcdctl watch printed: {line}" for line in said]
 
     def _read(self) -> list[str]:
-        """Notes events until the process ends. Returns the other lines that it has printed."""
+        """Records events until the process exits. Returns the other lines that it printed."""
         said = []
         with self._process as process:
             for line in process.stdout or ():
@@ -218,7 +221,9 @@ class Watch:
             self.seen[revision] = frozenset(changed)
 
     def await_revision(self, revision: int) -> None:
-        """Raises AssertionError, with all that etcdctl has said, if the revision does not come."""
+        """Waits for an event at `revision`. Raises AssertionError, with etcdctl's output, if none
+        arrives.
+        """
         with suppress(TimeoutError):
             wait_for(lambda: revision in self.seen or not self._thread.is_alive(), _SECONDS, "")
         assert revision in self.seen, (
@@ -227,14 +232,14 @@ class Watch:
         )
 
     def close(self) -> None:
-        """Ends the process."""
+        """Terminates the process."""
         while self._thread.is_alive():  # it may just be starting another process
             self._process.terminate()
             self._thread.join(_LOOK)
 
 
 class KeepAlive:
-    """An `etcdctl lease keep-alive` process, and a key that its lease has."""
+    """An `etcdctl lease keep-alive` process, and a key that is attached to its lease."""
 
     def __init__(self, load: Load) -> None:
         self.lease = load.do("lease", "grant", str(TTL)).split()[1]
@@ -249,9 +254,9 @@ class KeepAlive:
         )
 
     def close(self) -> None:
-        """Ends the process, and notes all that it has said but that it has renewed the lease."""
+        """Terminates the process, and records any output other than renewals as a failure."""
         if self._process.poll() is not None:
-            self.faults.append("etcdctl lease keep-alive has ended")
+            self.faults.append("etcdctl lease keep-alive has exited")
         self._process.terminate()
         said, _ = self._process.communicate()
         renewed = f"lease {self.lease} keepalived with TTL({TTL})"
@@ -259,7 +264,7 @@ class KeepAlive:
 
 
 class Starved:
-    """How long the members, and this process, were ready to run and did not get a processor."""
+    """Measures how long the members and this process were runnable but waiting for a CPU."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -276,7 +281,7 @@ class Starved:
             late = max(0.0, passed - _LOOK)
             for member in self._cluster.members:
                 with suppress(OSError, RuntimeError):  # it is being restarted
-                    # Of the main thread, which has the event loop; nanoseconds.
+                    # The run queue time of the main thread, which runs the event loop, in ns.
                     pid = member.pid
                     waited = int(Path(f"/proc/{pid}/schedstat").read_text().split()[1])
                     late += (waited - self._seen.get(pid, 0)) / 1e9
@@ -285,13 +290,13 @@ class Starved:
             self._sums.append(self._sums[-1] + min(late, passed))
 
     def between(self, begun: float, seconds: float) -> float:
-        """Seconds during a call."""
+        """Returns the seconds of CPU starvation during a request."""
         first = max(0, bisect(self._times, begun) - 1)
         last = min(len(self._times) - 1, bisect(self._times, begun + seconds))
         return self._sums[last] - self._sums[first]
 
     def close(self) -> None:
-        """Ends the looks."""
+        """Stops sampling."""
         self._ended.set()
         self._thread.join()
 
@@ -299,16 +304,17 @@ class Starved:
 def run(
     cluster: Cluster, release: Release, etcdctl: Path, work: Callable[[], None], outage: float = 0.0
 ) -> None:
-    """Does `work` while clients use the cluster. Raises AssertionError where they have noticed it:
-    a call failed or took long, an event or the lease was lost, or the members do not all have what
-    was acknowledged. Members that run `release` may return its known errors, and calls may wait
-    for an `outage` of so many seconds.
+    """Runs `work` under the client workload, and raises AssertionError if clients were affected.
+
+    That is the case if a request failed or was slow, an event or the lease was lost, or a member
+    lacks an acknowledged write. Members that run `release` may return its known errors, and
+    requests may wait for another `outage` seconds.
     """
     load = Load(cluster, etcdctl, KnownErrors(cluster, release))
     clients = [
         threading.Thread(target=load.put_with_etcdctl),
         threading.Thread(target=load.call_with_grpcio, args=("balanced", "round_robin")),
-        threading.Thread(target=load.call_with_grpcio, args=("faithful", "pick_first")),
+        threading.Thread(target=load.call_with_grpcio, args=("sticky", "pick_first")),
     ]
     with ExitStack() as ending:
         starved = Starved(cluster)
@@ -340,7 +346,9 @@ def run(
 
 
 def _judge(calls: list[Call], begun: float, outage: float, starved: Starved) -> None:
-    """Raises AssertionError where a call failed, or waited for something else than a processor."""
+    """Raises AssertionError if a request failed, or was slow for a reason other than CPU
+    starvation.
+    """
     usual = {
         client: median(each.seconds for each in calls if each.client == client)
         for client in {call.client for call in calls}
@@ -359,8 +367,8 @@ def _judge(calls: list[Call], begun: float, outage: float, starved: Starved) -> 
 
 
 def _compare(cluster: Cluster, load: Load, watch: Watch, newest: int) -> None:
-    """Compares the events that etcdctl was told of, and those that each member tells now, with the
-    acknowledged writes.
+    """Checks the events that etcdctl received, and each member's history, against the acknowledged
+    writes.
     """
     check(load.record, watch.seen, 1)
     for member in cluster.running:
@@ -374,7 +382,7 @@ def _compare(cluster: Cluster, load: Load, watch: Watch, newest: int) -> None:
 
 
 def _report(calls: list[Call], begun: float) -> str:
-    """The calls that failed, and the slowest ones, for a report."""
+    """Formats the failed and the slowest requests."""
     failed = [call for call in calls if call.error]
     slowest = sorted(calls, key=lambda call: -call.seconds)
     slowest = [call for call in slowest if "ctl" not in call.client][:12] + slowest[:4]

@@ -1,6 +1,6 @@
-"""The releases of rusd, installed from this repository's history, each into its own environment.
+"""Installs each release of rusd from this repository's history into its own virtual environment.
 
-The environments are kept for all clones, in ~/.cache/rusd-tests/releases.
+All clones share these environments, in ~/.cache/rusd-tests/releases.
 """
 
 import fcntl
@@ -23,24 +23,28 @@ class MissingReleaseError(RuntimeError):
 
 @dataclass(frozen=True, slots=True)
 class Release:
-    """A version of rusd that people have, and the commit that it was made of."""
+    """A published version of rusd, and the commit that it was built from."""
 
     version: str
     commit: str
     known: tuple[str, ...] = ()
-    """Errors that its members return during a leader transfer. Forgiven only from those."""
+    """The errors that its members return during a leader transfer. Only they may return them."""
 
     @property
     def kept(self) -> Path:
-        """The folder of what this release has written."""
+        """The directory with this release's recorded fixtures."""
         return _HERE / "releases" / self.version
 
     def command(self) -> tuple[str, ...]:
-        """How to start this release of `rusd`. Installs it first, which takes seconds, once."""
+        """Returns the command that runs this release. The first call installs it, which takes
+        seconds.
+        """
         return (str(self.installed() / "bin" / "rusd"),)
 
     def installed(self) -> Path:
-        """The virtual environment of this release. Raises MissingReleaseError."""
+        """Returns this release's virtual environment, creating it if needed. Raises
+        MissingReleaseError.
+        """
         # An environment belongs to the Python that it was made with.
         python = hashlib.sha256(f"{sys.version} {sys.base_prefix}".encode()).hexdigest()[:8]
         folder = _CACHE / "releases" / f"{self.version}-{self.commit[:12]}-{python}"
@@ -69,9 +73,9 @@ class Release:
         )
         if packed.returncode:
             raise MissingReleaseError(
-                f"The tests of upgrades install rusd {self.version} from the history of this"
+                f"The upgrade tests install rusd {self.version} from the history of this"
                 f" repository, and this clone does not have its commit {self.commit}. Fetch it:"
-                " `git fetch --unshallow`, or clone the repository anew with its whole history."
+                " `git fetch --unshallow`, or clone the repository again with its full history."
                 f" (git: {packed.stderr.decode(errors='replace').strip()})"
             )
         subprocess.run(["tar", "-x", "-C", str(sources)], input=packed.stdout, check=True)
@@ -84,8 +88,9 @@ class Release:
 
 
 def _pip(folder: Path, *arguments: str) -> None:
-    """Installs packages into an environment: with uv, which links files that it has already, or
-    with pip, which also finds an index that only pip.conf names.
+    """Installs packages into a virtual environment with uv, or with pip if that fails.
+
+    uv is faster because it links cached files. pip also finds an index that only pip.conf names.
     """
     python = str(folder / "bin" / "python")
     try:
@@ -106,9 +111,9 @@ RELEASES: Final = (
         "0.1.0",
         "d8a01bdb4cdcfc61bcf3b83780c09489f63a29b0",
         known=(
-            "UNAVAILABLE etcdserver: leader changed",  # for a read; etcd's clients repeat it
-            "watch was canceled (etcdserver: no leader)",  # it came to the member in that moment
+            "UNAVAILABLE etcdserver: leader changed",  # for a read; etcd's clients retry it
+            "watch was canceled (etcdserver: no leader)",  # if opened during the transfer
         ),
     ),
 )
-"""All releases, the oldest first."""
+"""All releases, oldest first."""

@@ -21,7 +21,7 @@ def test_an_archive_is_restored(path: Path, tmp_path: Path) -> None:
     done = Archive(tmp_path).run("restore", f"--data-dir={member.data_dir}", "--bump-revision=0")
     assert not done.exit_code, done.output
     try:
-        # A new cluster begins without an alarm that was raised after the base.
+        # A restored cluster does not have an alarm that was raised after the base backup.
         check(start(member), {**content, "alarms": []})
     finally:
         member.close()

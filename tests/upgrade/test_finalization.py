@@ -1,4 +1,6 @@
-"""The release before can be started again until the upgrade is finalized, and not after that."""
+"""Rollback to the previous version is possible until the upgrade is finalized, and not
+afterwards.
+"""
 
 import socket
 import subprocess
@@ -19,26 +21,26 @@ SECONDS: Final = 30.0
 
 
 def upgrade(member: Member, *words: str) -> str:
-    """What `rusd upgrade` prints, with its errors."""
+    """Runs `rusd upgrade` against a member, and returns its stdout and stderr."""
     command = [*rusd_command(), "upgrade", *words, "--endpoints", member.endpoint]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     return done.stdout + done.stderr
 
 
 def format_of(member: Member) -> str:
-    """The first line of the data directory's FORMAT."""
+    """Returns the first line of the data directory's FORMAT file."""
     return (member.data_dir / "FORMAT").read_text().splitlines()[0]
 
 
 def restart(member: Member, command: Sequence[str]) -> None:
-    """With another version."""
+    """Restarts a member with another version's command."""
     member.stop()
     member.command = command
     member.start()
 
 
 def has_base(cluster: Cluster) -> bool:
-    """Whether a member has begun the archive."""
+    """Returns whether any member has logged a new base backup."""
     return any("the archive has a new base" in member.log for member in cluster.members)
 
 
@@ -59,13 +61,13 @@ def test_a_start_that_fails_leaves_the_way_back_open(release: Release, tmp_path:
 def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
     release: Release, tmp_path: Path
 ) -> None:
-    """Only then the archive begins: the release before cannot name it."""
+    """The archive starts only then, because the previous version cannot record its settings."""
     archive = tmp_path / "archive"
     with running_cluster(release.command(), tmp_path) as cluster:
         first, second, third = cluster.members
         before = format_of(first)
         for member in cluster.members:
-            member.flags = (f"--archive-url=file://{archive}",)  # from its next start on
+            member.flags = (f"--archive-url=file://{archive}",)  # takes effect at the next start
         restart(first, rusd_command())
         restart(second, rusd_command())
         lead(cluster, first)
@@ -89,7 +91,7 @@ def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
 
 
 def test_an_upgrade_is_finalized_by_itself(release: Release, tmp_path: Path) -> None:
-    """Some time after the last member was upgraded."""
+    """Finalization follows the last member's upgrade after the delay of --upgrade-finalize."""
     with running(release.command(), tmp_path) as member:
         before = format_of(member)
         member.flags = ("--upgrade-finalize=1s",)

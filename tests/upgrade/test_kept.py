@@ -1,4 +1,7 @@
-"""What each release has written, kept by `tests.upgrade.keep`, has the meaning that it had then."""
+"""The current version reads each release's recorded fixtures as that release did.
+
+`tests.upgrade.record_fixtures` records them.
+"""
 
 import asyncio
 import io
@@ -34,19 +37,19 @@ pytestmark = pytest.mark.parametrize("release", RELEASES, ids=lambda release: re
 
 
 def unpacked(release: Release, name: str) -> bytes:
-    """A kept file."""
+    """Returns the decompressed content of a fixture file."""
     return lzma.decompress((release.kept / f"{name}.xz").read_bytes())
 
 
 def data_of(release: Release, folder: Path) -> Path:
-    """The kept data directory, in a folder."""
+    """Extracts a release's recorded data directory into `directory`, and returns its path."""
     with tarfile.open(fileobj=io.BytesIO(unpacked(release, "data.tar"))) as archive:
         archive.extractall(folder, filter="data")
     return folder / "data"
 
 
 def level_of(release: Release) -> int:
-    """The feature level of the clusters that a release makes."""
+    """Returns the feature level of the clusters that a release creates."""
     return {version: level for level, version in LEVELS.items()}[release.version]
 
 
@@ -72,12 +75,14 @@ def test_a_backup_is_restored(release: Release, tmp_path: Path) -> None:
 
 
 _POSITION: Final = b"applied"
-"""The row with the last entry's term and index: a member that starts adds entries to its log."""
+"""The row with the last applied term and index. It differs because a starting member appends
+entries.
+"""
 _SWEPT: Final = b"swept"
 
 
 def content(tables: Tables) -> set[tuple[str, bytes, bytes]]:
-    """All rows: table, name and value."""
+    """Returns all rows except the applied index, as (table, name, value)."""
     names = ("state", "latest", "events", "history")
     found = {(name, *row) for name in names for row in rows(getattr(tables, name), b"", None)}
     return {row for row in found if row[:2] != ("state", _POSITION)}
@@ -111,7 +116,7 @@ def test_the_log_gives_the_same_rows_again(
     async def replay() -> None:
         async with running(again, *flags, environment=replace(REAL, level=level)) as member:
             tables = member.keyspace.tables
-            await until(lambda: tables.state.get(_SWEPT) == swept, "what is compacted is gone")
+            await until(lambda: tables.state.get(_SWEPT) == swept, "the physical compaction")
             found = content(tables)
             assert not wanted ^ found, f"only {release.version} has {wanted - found}"
 
@@ -129,13 +134,13 @@ DECODERS: Final[dict[int, Callable[[memoryview], Any]]] = {
 
 
 def test_messages_between_members_are_the_same(release: Release) -> None:
-    """Each is made with the same bytes, and read with the same meaning."""
+    """Each frame is encoded to the same bytes, and decoded to the same value."""
     kept = {
         name: bytes.fromhex(frame)
         for name, frame in json.loads((release.kept / "frames").read_text()).items()
     }
     level = level_of(release)
-    told = 0 if level == 1 else level  # 0.1.0 says nothing of it
+    told = 0 if level == 1 else level  # 0.1.0 sends no feature level
     today = {name: frame for name, _, frame in frames(told)}
     assert kept == {name: today[name] for name in kept}
     for name, meant, _ in frames(level):

@@ -1,4 +1,4 @@
-"""The upgrade tests forgive a known error only from a member that runs the old release."""
+"""The upgrade tests tolerate a known error only from a member that runs the old release."""
 
 from contextlib import suppress
 from pathlib import Path

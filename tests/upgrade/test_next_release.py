@@ -1,10 +1,8 @@
-"""What a developer of the next release may do: each kind of change, with and without its line in
-`rusd/runtime/feature_levels.py`.
+"""Simulates protocol changes in a future release, with and without their feature level entries.
 
-The next release is made of today's sources by replacing some of their text. Without the line, a
-test names what is missing. For a new entry kind the line is enough: members of both releases work
-together, and the entry is rejected until the upgrade is finalized. A new field or message needs its
-own check.
+The future release is built by editing today's source text. With its entry in
+`rusd/runtime/feature_levels.py`, both versions work together, and the change takes effect when the
+upgrade is finalized. Without the entry, a test names what is missing.
 """
 
 import shutil
@@ -24,11 +22,13 @@ from tests.members import Cluster, Member, running_cluster, rusd_command
 ROOT: Final = Path(__file__).parents[2]
 _PUT: Final = "/etcdserverpb.KV/Put"
 _TAGGED: Final = rpc.PutRequest(key=b"a", value=b"value").SerializeToString() + b"\xa2\x01\x03tag"
-"""A put with a field that today's members do not know."""
+"""A put with a field that the current version does not know."""
 
 
 class Change(NamedTuple):
-    """Texts of files, and what takes their places; and the line for the table `SINCE`."""
+    """A protocol change: source edits as (file, old, new), and its key in the feature
+    level table.
+    """
 
     edits: tuple[tuple[str, str, str], ...]
     line: str
@@ -95,7 +95,9 @@ CHANGES: Final = {
 
 
 def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
-    """The command of the next release, with its sources in a folder."""
+    """Builds a future release with `change` in `directory`, and returns the command that
+    runs it.
+    """
     for part in ("rusd", "protos", "tests/upgrade", "tests/unit/runtime/test_feature_levels.py"):
         source, target = ROOT / part, folder / part
         target.parent.mkdir(parents=True, exist_ok=True)
@@ -124,7 +126,7 @@ def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
     )
     for name, before, after in edits:
         text = (folder / name).read_text()
-        assert text.count(before) == 1, f"{name} has not once: {before}"
+        assert text.count(before) == 1, f"{name} must contain once: {before}"
         (folder / name).write_text(text.replace(before, after))
     if any(name.startswith("protos/") for name, _, _ in change.edits):
         subprocess.run([sys.executable, folder / "protos" / "generate.py"], check=True)
@@ -133,7 +135,7 @@ def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
 
 
 def put_everywhere(cluster: Cluster) -> None:
-    """Through each member, the put with the new field."""
+    """Sends the put with the new field through each member."""
     for member in cluster.members:
         with member.channel() as channel:
             call = channel.unary_unary(_PUT, response_deserializer=rpc.PutResponse.FromString)
@@ -141,7 +143,7 @@ def put_everywhere(cluster: Cluster) -> None:
 
 
 def lead(cluster: Cluster, member: Member) -> None:
-    """Makes a member the leader: then the others follow what it knows."""
+    """Transfers leadership to a member, so that its version drives the cluster."""
     leader = cluster.leader()
     if leader is not member:
         target = status(member).header.member_id

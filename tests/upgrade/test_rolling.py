@@ -1,4 +1,4 @@
-"""The members of a cluster are restarted one by one with another version, and no client notices."""
+"""Rolling upgrades and rollbacks do not affect clients."""
 
 import shutil
 import subprocess
@@ -19,15 +19,19 @@ from tests.upgrade.load import run
 from tests.upgrade.releases import Release
 
 MIN_READY_SECONDS: Final = 1.5
-"""Clients that balance over all members connect to a lost one again within 1.2 s."""
+"""The pause before a restart. Load-balancing clients reconnect to a restarted member
+within 1.2 s.
+"""
 
 _PUTS: Final = 100
-"""With 50 MB: members keep 32 in their logs for others."""
+"""The number of puts that write 50 MB. Members retain 32 MB of log for lagging peers."""
 
 
 def restart(members: Iterable[Member], command: Sequence[str]) -> None:
-    """Restarts members with a version one by one, as a StatefulSet with minReadySeconds does. The
-    present version does not need them: it stays until clients have found the others.
+    """Restarts members one by one with another version, as a StatefulSet with minReadySeconds does.
+
+    The current version needs no pause: it delays its exit until clients have found the other
+    members.
     """
     for member in members:
         if member.command != rusd_command():
@@ -38,7 +42,7 @@ def restart(members: Iterable[Member], command: Sequence[str]) -> None:
 
 
 def leader_first(cluster: Cluster) -> list[Member]:
-    """Then another one leads, which may be the next."""
+    """Returns the members with the leader first. Its successor may be the next one to restart."""
     leader = cluster.leader()
     return [leader, *(member for member in cluster.members if member is not leader)]
 
@@ -50,7 +54,7 @@ def test_no_client_notices_an_upgrade(tmp_path: Path, release: Release, etcdctl:
 
 
 def test_no_client_notices_the_way_back(tmp_path: Path, release: Release, etcdctl: Path) -> None:
-    """Two members have been upgraded, and one of them leads; then all is undone."""
+    """Two members have been upgraded, one of them is the leader, and then both are rolled back."""
     with running_cluster(release.command(), tmp_path) as cluster:
         restart(leader_first(cluster)[::-1][:2], rusd_command())
         run(cluster, release, etcdctl, lambda: restart(cluster.members, release.command()))
@@ -62,7 +66,7 @@ def test_no_client_notices_the_way_back(tmp_path: Path, release: Release, etcdct
 def test_no_client_notices_an_upgrade_in_any_order(
     tmp_path: Path, release: Release, etcdctl: Path, order: Sequence[int]
 ) -> None:
-    """With TLS; half-way up, back, and up again."""
+    """Uses TLS. Two members are upgraded and rolled back, and then all are upgraded."""
     certificates = Certificates.made(tmp_path / "certificates")
     with running_cluster(release.command(), tmp_path, certificates=certificates) as cluster:
         by_role = leader_first(cluster)
@@ -105,7 +109,7 @@ def test_no_client_notices_an_upgrade_during_which_a_member_joins(
 def test_an_upgrade_while_a_member_is_down_only_makes_clients_wait(
     tmp_path: Path, release: Release, etcdctl: Path
 ) -> None:
-    """Without a quorum, no write can be answered until the restarted member is back."""
+    """Without a quorum, writes wait until the restarted member is back."""
     with running_cluster(release.command(), tmp_path) as cluster:
         down, *others = cluster.members
         down.kill()
@@ -119,7 +123,9 @@ def test_an_upgrade_while_a_member_is_down_only_makes_clients_wait(
 
 
 def test_a_lost_disk_comes_back_beside_the_release_before(tmp_path: Path, release: Release) -> None:
-    """That release applies the change of members, starts again with it, and can be gone back to."""
+    """The previous version applies the membership change, restarts with it, and supports a
+    rollback.
+    """
     with running_cluster(release.command(), tmp_path) as cluster:
         lost, other, old = cluster.members
         restart([lost, other], rusd_command())
@@ -132,12 +138,12 @@ def test_a_lost_disk_comes_back_beside_the_release_before(tmp_path: Path, releas
         old.kill()
         old.start()
         restart([lost, other], release.command())
-        wait_for(lambda: not whole(cluster), 60, "three voters of the release before")
+        wait_for(lambda: not whole(cluster), 60, "three voters of the previous version")
         await_agreement(cluster)
 
 
 def test_a_member_of_the_release_before_takes_a_snapshot(tmp_path: Path, release: Release) -> None:
-    """It was away for so long that the others have removed what it lacks from their logs."""
+    """The member was down for so long that its peers have truncated the entries that it lacks."""
     with running_cluster(release.command(), tmp_path) as cluster:
         away, *others = cluster.members
         restart(others, rusd_command())

@@ -1,5 +1,6 @@
-"""The tables of this version and those of a release before: they merge files differently, and copy
-values up to another size.
+"""The current and the previous version read each other's RocksDB tables and WAL.
+
+They compact SST files differently, and copy values up to different sizes.
 """
 
 from pathlib import Path
@@ -10,7 +11,9 @@ from tests.members import Member, rusd_command
 from tests.upgrade.releases import Release
 
 _LARGE = bytes(500_000)
-"""So few puts fill a memtable, and ten files are merged soon."""
+"""A value large enough that a few puts fill a memtable, so that ten files soon trigger a
+compaction.
+"""
 _PUTS = 90
 
 
@@ -61,7 +64,7 @@ def test_values_of_all_sizes_go_back_and_forth(release: Release, tmp_path: Path)
 
 
 def test_a_log_with_zeros_ahead_goes_back(release: Release, tmp_path: Path) -> None:
-    """Short frames have zeros written behind them from the first 64 KiB on."""
+    """After the first 64 KiB, the WAL is pre-filled with zeros beyond short frames."""
     member = Member(release.command(), tmp_path)
     try:
         member.start()

@@ -1,7 +1,7 @@
-"""All that members of a release may write for each other, a line for each part, with its number.
+"""Lists a release's vocabulary: each entry kind, message, row and field that members store or send.
 
-To keep that of the present release:
-`python -m tests.upgrade.vocabulary > tests/upgrade/releases/VERSION/vocabulary`.
+Each item is one line, with its number. To record the current release's list, run `python -m
+tests.upgrade.vocabulary > tests/upgrade/releases/VERSION/vocabulary`.
 """
 
 from collections.abc import Iterator
@@ -56,7 +56,7 @@ STORED: Final = (
     auth_pb2.User,
     auth_pb2.Role,
 )
-"""Messages that are in the log or in the tables."""
+"""The protobuf messages that are stored in the log or in the tables."""
 
 
 ROWS: Final = (
@@ -75,10 +75,11 @@ ROWS: Final = (
     ),
     *(ROW_PREFIX, ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),
 )
-"""The state table's rows, or the beginnings of their names."""
+"""The names or name prefixes of the state table's rows."""
 
 
 def vocabulary() -> Iterator[str]:
+    """Yields one line for each item that the current version may store or send."""
     for sort, numbers in NUMBERED.items():
         yield from (f"{sort} {each.name} = {each.value}" for each in numbers)
     yield from (f"table {name}" for name in (LATEST, EVENTS, HISTORY))

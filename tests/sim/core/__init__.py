@@ -1,6 +1,6 @@
-"""Deterministic simulation of a whole Raft cluster: network, disks and clocks in one process, from
-one seed, with the core as it is. `python -m tests.sim.core --seed N` replays one.
+"""Deterministic simulation of a cluster of bare Raft cores, without the rest of the member.
 
-It stays beside the simulation of members, which rarely notices some faults of the core, such as a
-leader that commits entries of earlier terms.
+The network, disks and clocks are simulated in one process and driven by one seed. `python -m
+tests.sim.core --seed N` replays a run. It complements the member simulation, which rarely detects
+some bugs of the core, such as a leader that commits entries of earlier terms.
 """

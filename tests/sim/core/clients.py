@@ -1,8 +1,8 @@
-"""Clients of the simulated cluster, and the store that they use.
+"""The clients of the Raft core simulation, and the key-value store that they use.
 
-Every call takes place at an index of the log, and all members have the same log: `Invariants` sees
-to that. So the answers are linearizable if no call takes place before an entry that was committed
-when the client asked.
+Every operation takes effect at a log index, and `InvariantChecker` verifies that all members have
+the same log. So the responses are linearizable if no operation takes effect before an entry that
+was already committed when the client sent its request.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 KEYS: Final = ("a", "b", "c")
 FILLER: Final = b"filler"
-"""An entry that does nothing, proposed together with one that does."""
+"""A no-op entry that is sometimes proposed in one batch with a write."""
 
 _TIMEOUT: Final = 25 * TICK
 _MOST_OPERATIONS: Final = 400
@@ -32,13 +32,15 @@ _ABSENT: Final[Version] = (None, 0)
 
 
 class Read(NamedTuple):
-    """Asks for a key."""
+    """A linearizable read of one key."""
 
     key: str
 
 
 class Write(NamedTuple):
-    """Writes a key, or deletes it. With a condition, only if a key has this value or index."""
+    """A put, or a delete if `value` is None. `condition` requires a key to have a value or an
+    index.
+    """
 
     key: str
     value: bytes | None
@@ -53,32 +55,34 @@ class _Asked:
     member: int
     incarnation: int
     commit: int
-    """The commit index when the client asked."""
+    """The commit index at the time when the client sent the request."""
 
 
 class Clients:
-    """All clients; each waits for its answer before it asks again."""
+    """All clients of a run. Each has at most one request in flight."""
 
     def __init__(self, world: Cluster) -> None:
         self._world = world
         self._asked: dict[int, _Asked] = {}
         self._last = 0
         self.answered: list[tuple[int, int]] = []
-        """Of each answer in turn: the client, and the index at which its call took place."""
+        """For each response in order, the client and the log index at which its operation took
+        effect.
+        """
         self._states: list[dict[str, Version]] = [{}] * (FIRST_INDEX + 1)
-        """By index: the store's keys once that is applied."""
+        """The store's content after each log index is applied."""
         self._numbers: dict[int, int] = {}
-        """By index: the number of the write that was executed."""
+        """The number of the write at each log index."""
         self._writes: dict[int, Write] = {}
         self._preferred: dict[int, Member] = {}
-        """By client: the member that it asked last, and mostly asks again."""
+        """By client, the member that it used last and will usually use again."""
         self._seen: dict[str, Version] = {}
-        """By key: the answer to its last read."""
+        """The result of the last read of each key."""
 
-    # Asking.
+    # Requests.
 
     def begin(self, client: int) -> None:
-        """A client asks for the next thing."""
+        """Sends a client's next random request."""
         world = self._world
         if world.healed or self._last >= _MOST_OPERATIONS:
             return
@@ -91,7 +95,7 @@ class Clients:
             self._rest(client)
 
     def ask(self, client: int, member: Member, request: Read | Write) -> bool:
-        """Asks a member; returns False when it cannot take the request."""
+        """Sends a request to a member. Returns False if the member rejects it."""
         world = self._world
         self._last = number = self._last + 1
         asked = _Asked(
@@ -103,7 +107,7 @@ class Clients:
             world.invariants.commit,
         )
         self._asked[number] = asked
-        world.log("asks {} for {}: {}", f"client {client}", member, number, request)
+        world.log("sends to {} request {}: {}", f"client {client}", member, number, request)
         if isinstance(request, Read):
             taken = member.read(number.to_bytes(8, "big"))
         else:
@@ -143,7 +147,9 @@ class Clients:
     # Executing: the state machine that all members have.
 
     def execute(self, entry: Entry) -> None:
-        """An entry is applied for the first time anywhere."""
+        """Updates the store with an entry that is being applied for the first time on any
+        member.
+        """
         versions = self._states[-1]
         assert entry.index == len(self._states)
         if entry.kind == EntryKind.NORMAL and entry.data not in (b"", FILLER):
@@ -155,27 +161,31 @@ class Clients:
             self._numbers[entry.index] = number
         self._states.append(versions)
 
-    # Answering.
+    # Responses.
 
     def applied(self, member: Member, entry: Entry) -> None:
-        """A member has applied an entry; if it was asked for that, it answers."""
+        """Responds to the client if `member` received the write in the entry that it has just
+        applied.
+        """
         asked = self._asked_of(member, self._numbers.get(entry.index, 0))
         if asked is not None:
-            require(entry.index > asked.commit, asked, "is written before it was asked for")
+            require(entry.index > asked.commit, asked, "took effect before it was sent")
             self._answer(asked, entry.index)
 
     def read_index(self, member: Member, state: ReadState) -> None:
-        """A member was told from where on it may answer a read."""
+        """Checks that a read index covers all entries that were committed when the read
+        was sent.
+        """
         asked = self._asked_of(member, int.from_bytes(state.context, "big"))
         if asked is not None:
             require(
                 state.index >= asked.commit,
-                member, "may read at", state.index, "though before,", asked.commit,
-                "was committed",
+                member, "may read at", state.index, "although", asked.commit,
+                "was already committed",
             )  # fmt: skip
 
     def readable(self, member: Member, context: bytes) -> None:
-        """A member has applied enough to answer a read."""
+        """Responds to a read after the member has applied its read index."""
         asked = self._asked_of(member, int.from_bytes(context, "big"))
         if asked is not None:
             key = asked.request.key
@@ -183,8 +193,8 @@ class Clients:
             self._answer(asked, member.applied)
 
     def _asked_of(self, member: Member, number: int) -> _Asked | None:
-        """The request of that number, if this member was asked, did not end since, and is waited
-        for.
+        """Returns the pending request with this number, if this incarnation of the member received
+        it.
         """
         asked = self._asked.get(number)
         if asked is None or member.id != asked.member or not member.is_up(asked.incarnation):
@@ -193,8 +203,8 @@ class Clients:
 
     def _answer(self, asked: _Asked, index: int) -> None:
         world = self._world
-        world.log("is answered at {}", f"client {asked.client}", index)
-        world.count("answers")
+        world.log("gets a response at index {}", f"client {asked.client}", index)
+        world.count("responses")
         del self._asked[asked.number]
         self.answered.append((asked.client, index))
         self._rest(asked.client)
@@ -204,7 +214,7 @@ class Clients:
             self._give_up(number)
 
     def lost(self, member: Member) -> None:
-        """A member has crashed, and its clients know."""
+        """Abandons the pending requests of a crashed member. Their outcomes are unknown."""
         for asked in [each for each in self._asked.values() if each.member == member.id]:
             self._give_up(asked.number)
 
@@ -213,5 +223,5 @@ class Clients:
         self._rest(self._asked.pop(number).client)
 
     def is_answered(self, client: int) -> bool:
-        """Whether a client has got an answer."""
+        """Returns whether a client has received any response."""
         return any(each == client for each, _ in self.answered)

@@ -1,9 +1,13 @@
-"""A simulated cluster: one heap of events, one source of randomness, and the schedule's faults.
+"""A simulated cluster of Raft cores: one event queue, one random number generator and a nemesis.
 
-A run has four parts. Faults happen as the seed's `Schedule` says; then all heals and restarts,
-and every member must make progress within a bound; then a member that was cut off comes back, and
-must not disturb the leader; and one comes back without what it had on disk, and must take no part.
-All answers must be linearizable.
+A run has four phases:
+
+1. The nemesis injects faults according to the seed's `CoreSchedule`.
+2. All faults heal, and every member must make progress within a time limit.
+3. The leader fails and must be replaced, or an isolated member returns and must not disrupt it.
+4. A member restarts with lost data, and must not participate.
+
+All responses must be linearizable.
 """
 
 from __future__ import annotations
@@ -29,7 +33,7 @@ from tests.sim.runner import Result
 from tests.sim.violation import ViolationError, require
 
 _MOST_MEMBERS: Final = 9
-"""That a run ever has."""
+"""The maximum number of members that a run creates."""
 
 _HEARTBEATS: Final = {MessageKind.HEARTBEAT, MessageKind.HEARTBEAT_REPLY}
 
@@ -37,10 +41,10 @@ _DIGEST: Final = (1 << 61) - 1
 
 
 class Cluster:
-    """One run."""
+    """One run of the Raft core simulation."""
 
     def __init__(self, seed: int, trace: Callable[[str], None] | None = None, **given: Any) -> None:
-        """`given`: parts of the schedule that are not drawn."""
+        """`overrides` replaces fields of the schedule that is drawn from the seed."""
         self.seed = seed
         self.draw = Random(seed)
         self.schedule = schedule = replace(draw_schedule(self.draw), **given)
@@ -61,7 +65,7 @@ class Cluster:
         self.network = Network(self)
         self.clients = Clients(self)
         self.removed: dict[int, int] = {}
-        """By member that is one no more: the index of the change."""
+        """For each removed member, the log index of its removal."""
         self._retired: set[int] = set()
         self._configured_to = FIRST_INDEX
         self.members = {number: Member(self, number, first) for number in first.conf_state.voters}
@@ -69,7 +73,7 @@ class Cluster:
     # Events.
 
     def at(self, delay: int, action: Callable[..., Any], *args: Any) -> None:
-        """Something happens later."""
+        """Schedules an action after `delay` thousandths of a tick."""
         self._sequence += 1
         heapq.heappush(self._events, (self.now + delay, self._sequence, action, args))
 
@@ -90,18 +94,18 @@ class Cluster:
         return done()
 
     def log(self, text: str, who: object, *what: object) -> None:
-        """A line of the trace."""
+        """Writes a trace line if tracing is enabled."""
         if self._trace is not None:
             self._trace(f"{self.now / TICK:9.3f} {who} {text.format(*what)}")
 
     def count(self, what: str) -> None:
-        """Something happened."""
+        """Increments an event counter for the run's report."""
         self.counts[what] += 1
 
     # The run.
 
     def run(self) -> Result:
-        """Runs to the end. Raises the error of the first check that fails."""
+        """Runs the simulation to completion. Raises the error of the first check that fails."""
         schedule = self.schedule
         self.log("{}", "schedule", schedule)
         for member in self.members.values():
@@ -118,7 +122,7 @@ class Cluster:
         digest = self._digest ^ crc32(repr(self.clients.answered).encode())
         return Result(self.seed, self.steps, self.counts, digest)
 
-    # Faults.
+    # The nemesis.
 
     def _until_fault(self) -> int:
         return 1 + int(self.draw.expovariate(1 / self.schedule.fault_gap))
@@ -177,7 +181,7 @@ class Cluster:
         self.at(ticks, self.network.cut.difference_update, self.network.cut - before)
 
     def stop_for_a_while(self, member: Member) -> None:
-        """A member crashes; later it starts again."""
+        """Crashes a member, and restarts it after a random delay."""
         member.crash()
         self.at(int(self.draw.expovariate(1 / (10 * TICK))), self._restart, member)
 
@@ -186,11 +190,13 @@ class Cluster:
             member.start()
 
     def is_slow(self, member: Member) -> bool:
-        """Whether its disk is slow for a while."""
+        """Returns whether a "slow disk" fault currently affects the member."""
         return self._slow_until.get(member.id, 0) > self.now
 
     def some_member(self) -> Member | None:
-        """One that is up, most often one of the configuration."""
+        """Returns a random running member, usually one in the current configuration; None if all
+        are down.
+        """
         draw = self.draw
         known = confchange.members(self.invariants.conf_states[-1])
         members = [each for each in self.members.values() if each.up]
@@ -200,7 +206,9 @@ class Cluster:
         return draw.choice(members) if members else None
 
     def _some_leader(self) -> Member | None:
-        """The leader of the highest term, if there is one: faults there matter most."""
+        """Returns the running member that led the highest term, if any. Faults there
+        matter most.
+        """
         leaders = [each for each in self.members.values() if each.up and each.led_term]
         return max(leaders, key=lambda each: each.led_term, default=None)
 
@@ -262,14 +270,14 @@ class Cluster:
         return Change(kind, self._new_member())
 
     def _new_member(self) -> int:
-        """One that never was a member; it has nothing, and starts at once."""
+        """Creates and starts a member with a new ID and an empty disk. Returns its ID."""
         number = len(self.members) + 1
         self.members[number] = Member(self, number, Snapshot())
         self.members[number].start()
         return number
 
     def configured(self, member: Member) -> None:
-        """A member has applied a configuration."""
+        """Updates the set of removed members after `member` has applied a configuration change."""
         states = self.invariants.conf_states
         while self._configured_to < len(states) - 1:
             self._configured_to = index = self._configured_to + 1
@@ -288,7 +296,7 @@ class Cluster:
             self.at(2 * TICK + int(self.draw.random() * 20 * TICK), self._retire, member)
 
     def _retire(self, member: Member) -> None:
-        """A member that knows itself removed ends."""
+        """Stops a member that has applied its own removal."""
         if not self.healed and member.id in self.removed and member.id not in self._retired:
             self._retired.add(member.id)
             if member.up:
@@ -298,7 +306,7 @@ class Cluster:
 
     def _heal(self) -> None:
         self.healed = True
-        self.log("", "all heals")
+        self.log("", "all faults heal")
         self.network.heal()
         self.sync_delay, self.sync_failure_rate = min(self.sync_delay, TICK // 5), 0.0
         self.apply_delay, self.settle_delay = min(self.apply_delay, TICK // 5), 0
@@ -317,10 +325,12 @@ class Cluster:
                 self._restart(member)
 
     def _require_progress(self) -> None:
-        """Each member of the configuration writes, reads, and applies all that is committed."""
+        """Requires that each configured member serves a write and a read, and applies all committed
+        entries.
+        """
         election = self.schedule.election_ticks
         if not self.schedule.is_calming:
-            # A removed member that does not know of its removal goes on to disturb the others.
+            # A removed member that does not know of its removal keeps disrupting the others.
             election *= 5
         started = self.now
         require(
@@ -337,12 +347,14 @@ class Cluster:
         )  # fmt: skip
 
     def _ask(self, member: Member, request: Read | Write, ticks: int) -> None:
-        """A healthy cluster answers within so many ticks; a request may be lost with a leader."""
+        """Retries a request until it completes, which must be within `ticks`. A failover may lose a
+        request.
+        """
         client = -(len(self.clients.answered) + 1)
         deadline = self.now + ticks * TICK
         retry = self.now
         while not self.clients.is_answered(client) and member in self._configured_members():
-            require(self.now < deadline, member, "does not answer", request, self._looks())
+            require(self.now < deadline, member, "does not respond to", request, self._looks())
             if self.now >= retry and self.clients.ask(client, member, request):
                 retry = self.now + 5 * TICK
             self._run(self.now + TICK // 4)
@@ -366,7 +378,9 @@ class Cluster:
         )
 
     def _is_idle(self) -> bool:
-        """Whether the leader knows that all have its log, and only heartbeats are on their way."""
+        """Returns whether the leader knows that all members have its log, and only heartbeats are
+        in flight.
+        """
         leader = self._leader()
         if leader is None or not self._is_settled():
             return False
@@ -375,7 +389,7 @@ class Cluster:
         return sent <= _HEARTBEATS and matches == {leader.raw.last_index}
 
     def _leader(self) -> Member | None:
-        """The member that all voters follow."""
+        """Returns the member that all voters follow, or None."""
         conf = self.invariants.conf_states[-1]
         leaders = {self.members[each].raw.leader for each in conf.voters}
         if len(leaders) == 1 and (leader := leaders.pop()) in conf.voters:
@@ -394,21 +408,23 @@ class Cluster:
             + f"; {self.invariants.conf_states[-1]}"
         )
 
-    # A member that goes, and comes back.
+    # Failover and disruption checks.
 
     def _disturb(self) -> None:
-        """In a calm cluster a lost leader is replaced soon, and a returning member deposes none."""
+        """Checks that a crashed leader is replaced quickly, or that a returning member causes no
+        election.
+        """
         schedule = self.schedule
         if not schedule.is_calming:
             return
-        # Messages that were delayed before have arrived then, also requests to change leaders.
+        # Let delayed messages arrive, including leader transfer requests.
         self._run(self.now + LONG_DELAY)
         voters = self.invariants.conf_states[-1].voters
         if len(voters) < 3:
             return
         leader = self._leader()
         if leader is None:
-            raise ViolationError(f"no leader in a calm cluster: {self._looks()}")
+            raise ViolationError(f"no leader in a healthy cluster: {self._looks()}")
         others = [each for each in self._configured_members() if each is not leader]
         other = self.draw.choice(others)
         if schedule.disturbance == "leader":
@@ -417,12 +433,14 @@ class Cluster:
             self._return(other, leader)
 
     def _lose_leader(self, leader: Member, other: Member) -> None:
-        self.count("succession")
+        self.count("failover")
         leader.crash()
         self._ask(other, Write("probe", b"successor"), 8 * self.schedule.election_ticks)
 
     def _return(self, member: Member, leader: Member) -> None:
-        """A member that heard nothing for long comes back."""
+        """Isolates or crashes a follower for several election timeouts, and checks that its return
+        is harmless.
+        """
         schedule, term = self.schedule, leader.raw.term
         self.count(f"return after {schedule.disturbance}")
         self.log("is cut off: {}", member, schedule.disturbance)
@@ -433,7 +451,7 @@ class Cluster:
             self.network.isolate(member.id, peers, True, schedule.disturbance == "both")
         self._ask(leader, Write("probe", b"meanwhile"), 10)
         self._run(self.now + 5 * schedule.election_ticks * TICK)
-        self.log("comes back", member)
+        self.log("returns", member)
         self.network.cut.clear()
         self._restart(member)
         self._run(self.now + 4 * schedule.election_ticks * TICK)
@@ -444,11 +462,11 @@ class Cluster:
         require(self._run_until(self._is_settled, 10), "not settled after it:", self._looks())
 
     def _replace_disk(self) -> None:
-        """A follower comes back with an old copy of its disk, or an empty one. It takes no part;
-        the others go on.
+        """Restarts a follower with an outdated or empty disk. It must stop participating; the rest
+        continue.
 
-        Removed members have ended before, because the others told them: with one of them and the
-        old configuration, the follower could make a majority of its own.
+        Removed members are stopped first, as they are in production when their peers notify them.
+        Otherwise the follower could form a quorum of the old configuration with one of them.
         """
         members, election = self._configured_members(), self.schedule.election_ticks
         leader, first = self._leader(), self.invariants.conf_states[FIRST_INDEX]
@@ -462,7 +480,7 @@ class Cluster:
         copy = member.disk.copy()
         self._ask(leader, Write("probe", b"after the copy"), 10 * election)
         require(self._run_until(self._is_settled, 10), "not settled before a loss:", self._looks())
-        # An append or a snapshot that is still on its way would give the lost entry back.
+        # An append or snapshot that is still in flight would restore the lost entry.
         require(self._run_until(self._is_idle, 10), "not idle before a loss:", self._looks())
         for each in self.members.values():
             if each.up and each not in members:
@@ -479,8 +497,8 @@ class Cluster:
         member.start()
         require(
             self._run_until(lambda: member.raw.divergence is not None, 3 * election),
-            member, "does not know of its loss:", self._looks(),
+            member, "does not detect its data loss:", self._looks(),
         )  # fmt: skip
-        require(not member.read(b"any"), member, "takes a read after its loss")
+        require(not member.read(b"any"), member, "accepts a read after its data loss")
         self._ask(leader, Write("probe", b"without it"), 10 * election)
         self._ask(leader, Read("probe"), 10 * election)

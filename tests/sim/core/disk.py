@@ -1,8 +1,8 @@
-"""The disk of a simulated member: synced writes, writes under way, and the loss in a crash.
+"""The disk of a simulated Raft core: synced writes, in-flight writes, and data loss in a crash.
 
-A write is that of one `Ready`, and is on disk as a whole or not at all, like one frame in the log
-store. Writes that wait when a sync begins share it. A crash loses unsynced writes, but may leave
-the first of those that were being synced.
+A write holds one `Ready` and is atomic, like one WAL frame. Writes that are waiting when an fsync
+starts share it. A crash loses unsynced writes, but may keep a prefix of those that were being
+synced.
 """
 
 from collections import deque
@@ -16,8 +16,10 @@ FIRST_INDEX: Final = 1
 
 
 class Disk:
-    """`log` follows `base`, the index before its first entry. `state` is where the state machine
-    is flushed.
+    """The durable state of one Raft core.
+
+    `base` is the index before the first entry of `log`. `state` is the flushed position of the
+    state machine.
     """
 
     def __init__(self, state: Snapshot) -> None:
@@ -29,7 +31,7 @@ class Disk:
         self.syncing: list[Ready] = []
 
     def copy(self) -> "Disk":
-        """Another disk with what is on this one. Writes under way are on neither."""
+        """Returns a copy of the synced content, without in-flight writes."""
         copy = Disk(self.state)
         copy.hard_state = self.hard_state
         copy.base, copy.base_term, copy.log = self.base, self.base_term, self.log.copy()
@@ -37,11 +39,13 @@ class Disk:
 
     @property
     def last_index(self) -> int:
-        """Of the synced log."""
+        """The last index of the synced log."""
         return self.base + len(self.log)
 
     def term(self, index: int) -> int:
-        """Of the synced entry; 0 if there is none. Entries below the log are committed: -1."""
+        """Returns the term of a synced entry: 0 if there is none, and -1 if it is committed and
+        compacted.
+        """
         if index <= self.base:
             return self.base_term if index == self.base else -1
         position = index - self.base - 1
@@ -53,14 +57,16 @@ class Disk:
         self.waiting.clear()
 
     def end_sync(self) -> list[Ready]:
-        """Puts the writes that were being synced on disk, and returns them."""
+        """Makes the writes that were being synced durable, and returns them."""
         done, self.syncing = self.syncing, []
         for ready in done:
             self._keep(ready)
         return done
 
     def crash(self, draw: Random) -> None:
-        """Power is lost: of the writes being synced, some of the first may be on disk."""
+        """Simulates a power loss: only a prefix of the writes that were being synced may
+        survive.
+        """
         if self.syncing and draw.random() < 0.5:
             for ready in self.syncing[: draw.randint(0, len(self.syncing))]:
                 if ready.snapshot is not None and draw.random() < 0.5:
@@ -72,11 +78,11 @@ class Disk:
         self.waiting.clear()
 
     def flush(self, state: Snapshot) -> None:
-        """The state machine is flushed at this point."""
+        """Records that the state machine is flushed up to `state`."""
         self.state = state
 
     def drop_before(self, index: int) -> None:
-        """Entries below `index`, and in the flushed state, are gone."""
+        """Discards the entries below `index` that the flushed state covers."""
         base = min(index - 1, self.state.index)
         if base > self.base:
             self.base_term = self.term(base)

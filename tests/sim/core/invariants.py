@@ -1,9 +1,9 @@
-"""Invariants of every step of a run (paper, figure 3, and more), checked as things change, so that
-a step costs little.
+"""Checks Raft's safety properties (paper, figure 3) and further invariants after every step.
 
-Log matching is checked where entries go to a disk: that an index and a term always come with the
-same entry, after an entry of the same term. By induction, logs that share an entry share all before
-it; so elsewhere comparing one term is enough.
+The checks are incremental, so that a step is cheap. Log Matching is checked when entries are handed
+to a disk: an index and a term must always identify the same entry, after an entry of the same term.
+By induction, logs that share an entry share all earlier ones, so other checks compare only one
+term.
 """
 
 from __future__ import annotations
@@ -32,24 +32,24 @@ if TYPE_CHECKING:
 
 
 class Invariants:
-    """Observations of the whole cluster so far, and the checks of new ones."""
+    """Records what all members have done so far, and checks each new observation against it."""
 
     def __init__(self, first: Snapshot) -> None:
         self._first = first
         self.leaders: dict[int, int] = {}
-        """By term."""
+        """The leader's ID by term."""
         self._durable_votes: defaultdict[int, dict[int, int]] = defaultdict(dict)
-        """By term, by voter: the candidate of its synced vote."""
+        """The candidate of each synced vote, by term and voter."""
         self._entries: dict[tuple[int, int], tuple[Entry, int]] = {}
-        """By index and term: the entry, and the term of the one before it."""
+        """Each entry and the term of its predecessor, by index and term."""
         self.committed_terms = [0] * FIRST_INDEX + [first.term]
-        """By index, of the committed entries."""
+        """The term of each committed entry, by index."""
         self._commits: list[tuple[int, int]] = [(first.term, first.index)]
-        """Term of a leader, and up to where it has committed, ascending in both."""
+        """Pairs of a leader's term and an index that it committed, ascending in both."""
         self.applied: list[Entry] = [Entry(first.term, index, b"") for index in range(2)]
-        """By index, as first applied anywhere."""
+        """The entry that was first applied at each index, on any member."""
         self.conf_states: list[ConfState] = [ConfState(), first.conf_state]
-        """By index: the configuration once that is applied."""
+        """The configuration after each index is applied."""
 
     @property
     def commit(self) -> int:
@@ -59,7 +59,7 @@ class Invariants:
     # Logs and hard states.
 
     def handed_out(self, member: Member, ready: Ready) -> None:
-        """A Ready asks for something to be written."""
+        """Checks the entries and the hard state that a `Ready` asks to persist."""
         if ready.entries:
             before = ready.entries[0].index - 1
             term = (
@@ -70,7 +70,7 @@ class Invariants:
             known = self._entries
             for entry in ready.entries:
                 require(entry.index == before + 1, member, "hands out", entry, "after", before)
-                require(term <= entry.term, member, "term falls at", entry)
+                require(term <= entry.term, member, "term decreases at", entry)
                 seen = known.setdefault((entry.index, entry.term), (entry, term))
                 require(
                     seen[1] == term and (seen[0] is entry or seen[0] == entry),
@@ -87,22 +87,22 @@ class Invariants:
             member.handed_hard_state = ready.hard_state
 
     def _hard_state(self, member: Member, before: HardState, after: HardState) -> None:
-        require(after.term >= before.term, member, "term falls:", before, after)
+        require(after.term >= before.term, member, "term decreases:", before, after)
         require(
             after.term > before.term or before.vote in (NOBODY, after.vote),
             member, "votes twice:", before, after,
         )  # fmt: skip
-        require(after.commit >= before.commit, member, "commit falls:", before, after)
+        require(after.commit >= before.commit, member, "commit index decreases:", before, after)
 
     def synced(self, member: Member, hard_state: HardState | None) -> None:
-        """Something is on disk, with this hard state."""
+        """Records a synced hard state, and checks that the member votes only once per term."""
         if hard_state is not None and hard_state.vote != NOBODY:
             term, vote, _ = hard_state
             durable = self._durable_votes[term].setdefault(member.id, vote)
             require(durable == vote, member, "votes for", vote, "and", durable, "in term", term)
 
     def started(self, member: Member) -> None:
-        """A member reads its disk."""
+        """Checks that a restarted member has recovered everything on its disk."""
         raw, disk = member.raw, member.disk
         require(raw.term >= disk.hard_state.term, member, "forgot its term")
         require(raw.last_index == disk.last_index, member, "forgot some of its log")
@@ -110,7 +110,7 @@ class Invariants:
         require(raw.role is Role.FOLLOWER, member, "starts as", raw.role)
 
     def _changes_between(self, member: Member, after: int, last: int) -> list[int]:
-        """The changes of the configuration in a member's log."""
+        """Returns the indexes of the configuration changes in (after, last] of a member's log."""
         known, term = self._entries, member.raw.log_term
         return [
             index
@@ -119,55 +119,55 @@ class Invariants:
         ]
 
     def written(self, member: Member) -> None:
-        """The core was told that its writes are on disk."""
+        """Checks that the index which the core considers persisted really is on disk."""
         persisted = member.raw.persisted_index
         require(
             persisted == 0 or member.disk.term(persisted) in (-1, member.raw.log_term(persisted)),
-            member, "takes", persisted, "for written",
+            member, "wrongly considers", persisted, "persisted",
         )  # fmt: skip
 
-    # Promises.
+    # Messages that may be sent only after fsync.
 
     def sent(self, member: Member, message: Message) -> None:
-        """A message leaves. Its promises must be on disk."""
+        """Checks that the vote, term or entries that an outgoing message asserts are durable."""
         if message.reject:
             return
         term, disk = message.term, member.disk
         if message.kind == MessageKind.VOTE_REPLY:
-            # A vote of a term that is past on the disk cannot be given again.
+            # Once a later term is durable, the member cannot vote in this one again.
             durable = self._durable_votes[term]
             if disk.hard_state.term > term:
                 durable.setdefault(member.id, message.to)
             require(
                 durable.get(member.id) == message.to,
-                member, "promised a vote that it may forget:", message,
+                member, "granted a vote that is not durable:", message,
             )  # fmt: skip
         elif message.kind == MessageKind.VOTE:
-            # Or it might ask again in this term after a crash, with less in its log.
+            # Otherwise it might campaign again in this term after a crash, with a shorter log.
             require(
                 disk.hard_state.term >= term,
-                member, "asks for votes in a term that it may forget:", message,
+                member, "requests votes in a term that is not durable:", message,
             )  # fmt: skip
         elif message.kind == MessageKind.APPEND_REPLY and message.index:
             # In a later term, the entries that it acknowledged may have been replaced.
             durable_term = disk.hard_state.term
             require(
                 durable_term > term or (durable_term == term and disk.last_index >= message.index),
-                member, "acknowledged what it may forget:", message,
+                member, "acknowledged entries that are not durable:", message,
             )  # fmt: skip
 
     # Roles, commitment, configurations: after every step.
 
     def stepped(self, member: Member) -> None:
-        """A member's core has done something."""
+        """Checks a core's term, role, commit index and configuration after a step."""
         raw = member.raw
         term, commit, conf = raw.term, raw.commit, raw.conf_state
         require(
             raw.divergence is None or member.loses_disk,
-            member, "takes itself for diverged:", raw.divergence,
+            member, "wrongly reports divergence:", raw.divergence,
         )  # fmt: skip
         if term != member.seen_term:
-            require(term > member.seen_term, member, "term falls to", term)
+            require(term > member.seen_term, member, "term decreases to", term)
             member.seen_term = term
             member.seen_leader = NOBODY
         if raw.role is Role.LEADER and member.led_term != term:
@@ -184,10 +184,10 @@ class Invariants:
             # It may be two configurations behind, with majorities that share no member.
             require(
                 not self._changes_between(member, member.applied, commit),
-                member, "stands for election by a configuration that is past",
+                member, "campaigns with an outdated configuration",
             )  # fmt: skip
         if commit != member.seen_commit:
-            require(commit > member.seen_commit, member, "commit falls to", commit)
+            require(commit > member.seen_commit, member, "commit index decreases to", commit)
             self._committed(member, commit)
             member.seen_commit = commit
         if conf is not member.seen_conf:
@@ -243,7 +243,9 @@ class Invariants:
     # Applying.
 
     def applying(self, member: Member, entry: Entry) -> bool:
-        """An entry is about to be applied. Returns whether it is for the first time anywhere."""
+        """Checks an entry that is about to be applied. Returns whether no member has applied it
+        before.
+        """
         index = entry.index
         require(index == member.applied + 1, member, "applies", entry, "after", member.applied)
         require(index <= self.commit, member, "applies", entry, "which is not committed")
@@ -262,7 +264,7 @@ class Invariants:
         return True
 
     def configured(self, member: Member, index: int, conf: ConfState) -> None:
-        """The configuration is this once `index` is applied."""
+        """Checks and records a member's configuration after it has applied `index`."""
         if index < len(self.conf_states):
             require(
                 conf == self.conf_states[index],
@@ -270,7 +272,7 @@ class Invariants:
             )  # fmt: skip
             return
         before = self.conf_states[-1]
-        require(_is_safe(before, conf), "no common majority:", before, conf)
+        require(_is_safe(before, conf), "quorums do not overlap:", before, conf)
         self.conf_states.append(conf)
 
 
@@ -279,7 +281,7 @@ def _halves(conf: ConfState) -> list[tuple[int, ...]]:
 
 
 def _is_safe(before: ConfState, after: ConfState) -> bool:
-    """Whether all majorities before share a member with all after (thesis, 4.1 and 4.3)."""
+    """Returns whether every old quorum overlaps every new quorum (thesis, 4.1 and 4.3)."""
     if before.outgoing:
         return after.voters == before.voters
     if after.outgoing:

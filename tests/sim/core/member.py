@@ -1,7 +1,7 @@
-"""A simulated member: drives the core as the node does, with its own disk, clock and state machine.
+"""A simulated member that drives a Raft core as the node does, with its own disk and clock.
 
-The state machine is only the index up to which it has applied. The state at an index is the same
-everywhere, which `Invariants` checks, so the cluster keeps the states by index, once.
+Its state machine is only an applied index. `InvariantChecker` verifies that the state at an index
+is the same on all members, so the cluster stores each state once.
 """
 
 from __future__ import annotations
@@ -31,20 +31,20 @@ if TYPE_CHECKING:
     from tests.sim.core.cluster import Cluster
 
 _MOST_STEPS: Final = 200_000
-"""Of a run; most have some thousand."""
+"""The step limit of a run. Most runs take a few thousand steps."""
 
 REFUSED: Final = b"refused"
-"""The context of a change that the node refuses when it is applied."""
+"""The context that marks a configuration change which the node rejects when applying it."""
 
 
 class Member:
-    """One member, which may be up or down. Its incarnations share the disk."""
+    """A Raft core with its driver, which may be up or down. Its incarnations share one disk."""
 
     def __init__(self, world: Cluster, number: int, state: Snapshot) -> None:
         self.world, self.id, self.disk = world, number, Disk(state)
         self.up = False
         self.loses_disk = False
-        """Whether its disk was replaced: then it may take no part any more."""
+        """Whether the member's disk was replaced, after which it must not participate."""
         self.incarnation = 0
         self.paused_until = 0
         self.raw: RawNode
@@ -66,11 +66,11 @@ class Member:
     __repr__ = __str__
 
     def is_up(self, incarnation: int) -> bool:
-        """Whether it still is the process that it was."""
+        """Returns whether the given incarnation of the member is still running."""
         return self.up and self.incarnation == incarnation
 
     def state(self) -> Snapshot:
-        """The position of its state machine, as a snapshot's."""
+        """Returns the position of the state machine, as snapshot metadata."""
         invariants = self.world.invariants
         return Snapshot(
             self.applied,
@@ -78,10 +78,10 @@ class Member:
             invariants.conf_states[self.applied],
         )
 
-    # Life.
+    # Lifecycle.
 
     def start(self) -> None:
-        """Starts from its disk."""
+        """Starts a new incarnation from the state on the disk."""
         world, schedule, draw = self.world, self.world.schedule, self.world.draw
         self.incarnation += 1
         config = Config(
@@ -114,17 +114,17 @@ class Member:
         self._stepped()
 
     def forget_leader(self) -> None:
-        """Hears that the leader's process has ended, which may be wrong."""
+        """Tells the core, perhaps wrongly, that the leader's process has exited."""
         self.raw.forget_leader()
         self.raw.hasten_election()
         self._stepped()
 
     def set_drift(self, drift: float) -> None:
-        """Its clock is wrong by up to this."""
+        """Draws a tick length that is off by at most the fraction `drift`."""
         self._tick = int(TICK * (1 + drift * (2 * self.world.draw.random() - 1)))
 
     def crash(self) -> None:
-        """Ends, and loses its unsynced writes."""
+        """Crashes the member, which loses its unsynced writes."""
         self.world.log("crashes", self)
         self.up = False
         self.disk.crash(self.world.draw)
@@ -136,7 +136,7 @@ class Member:
         self.paused_until = 0
         self.world.clients.lost(self)
 
-    # In.
+    # Inputs.
 
     def _ticked(self, incarnation: int) -> None:
         if not self.is_up(incarnation):
@@ -150,7 +150,7 @@ class Member:
         self.world.at(self._tick, self._ticked, incarnation)
 
     def receive(self, message: Message) -> None:
-        """A message arrives."""
+        """Delivers a message to the core. Delivery is delayed while the member is paused."""
         world = self.world
         if not self.up or (world.schedule.rejects_removed and self._is_removed(message.sender)):
             return
@@ -166,7 +166,9 @@ class Member:
         return self.world.removed.get(member, self.applied + 1) <= self.applied
 
     def receive_snapshot(self, message: Message) -> bool:
-        """Takes a snapshot's content and message. Returns False if it is down or paused."""
+        """Delivers a snapshot's content and message. Returns False if the member is down or
+        paused.
+        """
         if not self.up or self.paused_until > self.world.now:
             return False
         assert message.snapshot is not None
@@ -175,20 +177,20 @@ class Member:
         return True
 
     def unreachable(self, incarnation: int, member: int) -> None:
-        """Messages to a member were lost."""
+        """Reports to the core that messages to a peer were lost."""
         if self.is_up(incarnation):
             self.raw.report_unreachable(member)
             self._stepped()
 
     def snapshot_sent(self, incarnation: int, member: int, arrived: bool) -> None:
-        """The content of a snapshot was sent, or could not be."""
+        """Reports to the core whether a snapshot reached a peer."""
         if self.is_up(incarnation):
             self.world.log("reports snapshot to {}: {}", self, member, arrived)
             self.raw.report_snapshot(member, arrived)
             self._stepped()
 
     def propose(self, data: list[bytes]) -> bool:
-        """Returns whether it was taken."""
+        """Proposes entries. Returns False if the core drops the proposal."""
         try:
             self.raw.propose(data)
         except ProposalDroppedError:
@@ -197,14 +199,14 @@ class Member:
         return True
 
     def read(self, context: bytes) -> bool:
-        """Asks for a read index; False when there is no leader to ask."""
+        """Requests a read index. Returns False if there is no leader."""
         if not self.raw.read_index(context):
             return False
         self._stepped()
         return True
 
     def change(self, change: ConfChange) -> bool:
-        """Proposes a change of the configuration."""
+        """Proposes a configuration change. Returns False if the core rejects it."""
         try:
             self.raw.propose_conf_change(change)
         except (ProposalDroppedError, ConfChangeError):
@@ -213,20 +215,20 @@ class Member:
         return True
 
     def transfer_leader(self, to: int) -> None:
-        """Asks for another leader."""
+        """Requests a leader transfer to the member `to`."""
         self.raw.transfer_leader(to)
         self._stepped()
 
     def campaign(self) -> None:
-        """Stands for election, with no reason."""
+        """Starts an election, even if the leader is healthy."""
         self.raw.campaign()
         self._stepped()
 
-    # Through.
+    # Processing `Ready`.
 
     def _stepped(self) -> None:
         self.world.steps += 1
-        require(self.world.steps < _MOST_STEPS, "the run does not come to an end")
+        require(self.world.steps < _MOST_STEPS, "the run exceeds its step limit")
         self.world.invariants.stepped(self)
         delay = self.world.settle_delay
         if not delay:
@@ -237,14 +239,14 @@ class Member:
             self.world.at(wait, self._settle, self.incarnation)
 
     def _settle(self, incarnation: int) -> None:
-        """Does the core's work, in the order in which the node does it."""
+        """Processes all pending `Ready` values, in the same order as the node."""
         if not self.is_up(incarnation):
             return
         self._settling = False
         raw = self.raw
         while not self._installing and raw.has_ready():
             ready = raw.ready()
-            require(ready.number < _MOST_STEPS, self, "does not come to rest")
+            require(ready.number < _MOST_STEPS, self, "produces Ready values endlessly")
             if self.world.tracing:
                 self.world.log("hands out {}", self, ready)
             self.world.invariants.handed_out(self, ready)
@@ -270,7 +272,7 @@ class Member:
             self.world.invariants.sent(self, message)
             self.world.network.send(self, message)
 
-    # To disk.
+    # Persistence.
 
     def _write(self, ready: Ready) -> None:
         self.disk.waiting.append(ready)
@@ -309,7 +311,7 @@ class Member:
         self._send(ready.promises)
 
     def _begin_install(self, ready: Ready) -> None:
-        """Nothing else goes on until the snapshot is in place."""
+        """Starts installing a snapshot. No further `Ready` is processed until it is installed."""
         assert ready.snapshot in self._contents, "the core takes a snapshot that did not arrive"
         assert not self._committed, "the core takes a snapshot while entries are to be applied"
         self._installing = True
@@ -323,7 +325,7 @@ class Member:
         self.applied = snapshot.index
         self.world.configured(self)
 
-    # To the state machine.
+    # Applying.
 
     def _schedule_applying(self) -> None:
         delay = self.world.apply_delay

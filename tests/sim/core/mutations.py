@@ -1,4 +1,6 @@
-"""Faults, each put into the Raft core alone, which the simulation of cores must notice."""
+"""Bugs that are planted in the Raft core one at a time, and that the core simulation must
+detect.
+"""
 
 from typing import Final
 

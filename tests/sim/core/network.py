@@ -1,7 +1,7 @@
-"""The network between simulated members: delays, reorders, drops, duplicates, cuts one way or both.
+"""The network of the core simulation. It delays, reorders, drops and duplicates messages.
 
-It never duplicates PROPOSE: as between real members, where a message is sent once on one
-connection, at most one of a proposal arrives; the core need not know a second one.
+Links can be cut in one or both directions. PROPOSE is never duplicated: real members send each
+message once on one connection, so the core does not have to detect a duplicate proposal.
 """
 
 from __future__ import annotations
@@ -17,11 +17,13 @@ if TYPE_CHECKING:
     from tests.sim.core.member import Member
 
 LONG_DELAY: Final = 20 * TICK
-"""No message takes longer."""
+"""The maximum latency of a message."""
 
 
 class Network:
-    """`cut` has the (sender, receiver) pairs between which nothing arrives."""
+    """Delivers messages between Raft cores, except for the (sender, receiver) pairs in
+    `cut_links`.
+    """
 
     def __init__(self, world: Cluster) -> None:
         schedule = world.schedule
@@ -33,7 +35,7 @@ class Network:
         self.snapshot_loss_rate = schedule.snapshot_loss_rate
 
     def heal(self) -> None:
-        """Nothing goes wrong any more."""
+        """Ends all network faults."""
         self.cut.clear()
         self.delay = min(self.delay, TICK // 5)
         self.long_delay_rate = self.drop_rate = self.duplicate_rate = 0.0
@@ -48,7 +50,7 @@ class Network:
                 self.cut.add((member, other))
 
     def send(self, sender: Member, message: Message) -> None:
-        """A message leaves; it arrives once, later, or never, or twice."""
+        """Sends a message, which may be delayed, dropped or duplicated."""
         world, draw = self._world, self._draw
         if message.kind == MessageKind.SNAPSHOT:
             self._send_snapshot(sender, message)
@@ -82,7 +84,9 @@ class Network:
         self._world.at(delay // 4, self._read_snapshot, sender, sender.incarnation, message)
 
     def _read_snapshot(self, sender: Member, incarnation: int, message: Message) -> None:
-        """The sender reads its state machine, which may have gone on since the core asked."""
+        """Reads the sender's state machine, which may have advanced since the core requested a
+        snapshot.
+        """
         if not sender.is_up(incarnation):
             return
         content = replace(message, snapshot=sender.state())

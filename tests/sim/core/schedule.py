@@ -13,11 +13,13 @@ TICK: Final = 1000
 
 @dataclass(frozen=True, slots=True)
 class Schedule:
-    """One run's. Fields that end in `_rate` are probabilities an opportunity."""
+    """The faults, Raft settings and workload of one run. Each `_rate` is a probability per
+    opportunity.
+    """
 
     members: int
     ticks: int
-    """How long there are faults."""
+    """The length of the fault phase, in ticks."""
     heartbeat_ticks: int
     election_ticks: int
     pre_vote: bool
@@ -28,18 +30,18 @@ class Schedule:
     max_uncommitted_bytes: int
     max_committed_bytes: int
     drift: float
-    """A member's ticks are off by up to this."""
+    """The maximum error of a member's tick length, as a fraction."""
     delay: int
-    """Most of a message's way."""
+    """The maximum latency of a message that has no long delay."""
     long_delay_rate: float
     drop_rate: float
     duplicate_rate: float
     sync_delay: int
     sync_failure_rate: float
     apply_delay: int
-    """0: committed entries are applied at once."""
+    """The maximum delay before committed entries are applied. 0 applies them immediately."""
     settle_delay: int
-    """0: the node looks for a Ready after every input; otherwise several may come before."""
+    """The maximum delay before a `Ready` is processed. 0 processes one after every input."""
     flush_rate: float
     compact_rate: float
     kept_entries: int
@@ -49,22 +51,24 @@ class Schedule:
     fault_gap: int
     """Mean time between two faults."""
     faults: tuple[str, ...]
-    """Kinds of faults, each as often as it is named."""
+    """The fault kinds to draw from. A kind's weight is the number of times it is listed."""
     rejects_removed: bool
-    """Whether members refuse to hear those that they know to be removed."""
+    """Whether members drop messages from peers that they know to be removed."""
     stops_removed: bool
-    """Whether a member ends some time after it applied its own removal."""
+    """Whether a member stops some time after it has applied its own removal."""
     clients: int
     client_pause: int
     value_bytes: int
     disturbance: str
-    """At the end: "leader" crashes; or a member is cut off, "both" ways or only "in", or in a
-    "crash", and comes back.
+    """The final fault. "leader" crashes the leader. The others affect a follower, which then
+    returns: "both" isolates it, "in" drops its inbound messages, and "crash" crashes it.
     """
 
     @property
     def is_calming(self) -> bool:
-        """Whether members do not disturb a leader that works (thesis, 4.2.3 and 9.6)."""
+        """Whether PreVote and CheckQuorum protect a healthy leader from disruption (thesis, 4.2.3
+        and 9.6).
+        """
         return self.pre_vote and self.check_quorum
 
 

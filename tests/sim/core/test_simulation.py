@@ -1,4 +1,4 @@
-"""Fresh seeds every time, and those that once failed. `--seed` runs other ones."""
+"""Runs fresh seeds and regression seeds of the Raft core simulation. `--seed` adds others."""
 
 import os
 import subprocess
@@ -12,10 +12,10 @@ from tests.sim.core.mutations import SIMULATION
 from tests.sim.runner import run_seeds
 
 _SEEDS = 150
-"""Enough that every fault happens, in some seconds; `make soak` runs as many as it has time for."""
+"""Enough seeds for every fault to occur, in a few seconds. `make soak` runs many more."""
 
 _FAULTS = (
-    "answers",
+    "responses",
     "compactions",
     "configurations",
     "crash",
@@ -36,30 +36,30 @@ _FAULTS = (
     "slow disk",
     "snapshots lost",
     "split",
-    "succession",
+    "failover",
     "transfer",
     "unknown outcomes",
 )
 
-_REMOVED_LEADER = "who was left needed the vote of a leader that had removed itself"
-_UNKNOWN_REMOVAL = "who was left needed a vote of one that another knew to be removed"
+_REMOVED_LEADER = "the remaining member needed the vote of a leader that had removed itself"
+_UNKNOWN_REMOVAL = "a remaining member needed a vote from one that a peer knew to be removed"
 _KEPT = {
-    15: "a check of promises took a vote of a term that was past for one that may be forgotten",
+    15: "the checker mistook a vote of a past term for one that was not durable",
     775: "a member that was paused did not wake up",
     1599: _REMOVED_LEADER,
     1704: _REMOVED_LEADER,
     2501: _REMOVED_LEADER,
     1797638355006196: _UNKNOWN_REMOVAL,
     1797831045196713: _UNKNOWN_REMOVAL,
-    1795273952000520: "a member was removed and came back, and some went on to refuse it",
-    1795274533001589: "a leader was asked to go by a message from before all was calm",
+    1795273952000520: "a removed member was added again, and some peers kept rejecting it",
+    1795274533001589: "a leader transfer request from before the healing arrived late",
     1795276049783049: "without pre-votes, a removed member disturbed for longer than was allowed",
-    7443: "a change of the configuration came late, and took away a majority",
+    7443: "a delayed configuration change caused a loss of quorum",
     8245: "a candidate's request left when another had been elected, and had replaced its log",
-    1798232916629870: "a snapshot that was on its way gave a replaced disk its lost entry back",
-    1798296099610533: "a follower kept a hastened election timeout after its leader returned",
+    1798232916629870: "an in-flight snapshot restored the entry that a replaced disk had lost",
+    1798296099610533: "a follower kept a shortened election timeout after its leader returned",
 }
-"""Seeds that failed, of the core or of the simulation, and why."""
+"""Seeds that once failed because of a bug in the core or the simulator, with the cause."""
 
 
 @pytest.mark.timeout(300)

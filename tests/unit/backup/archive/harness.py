@@ -64,19 +64,22 @@ def new_key(path: Path) -> str:
 
 
 class Archive:
-    """The clocks start 1,000 days in the past, because `--at` rejects the future."""
+    """An archive in a directory, with helpers that run members and `rusd archive` against it.
+
+    The clocks start 1,000 days in the past, because `--at` rejects future times.
+    """
 
     def __init__(self, root: Path) -> None:
         self.root, self.directory = root, root / "archive"
         self.url = f"file://{self.directory}"
         self.elapsed_s = 0.0
-        """Added to all clocks, also the monotonic one."""
+        """An offset that is added to all clocks, including the monotonic one."""
         self.member_error_s = self.store_error_s = 0.0
-        """Added to one wall clock."""
+        """The errors of the member's wall clock and of the store's."""
         self.failing: set[str] = set()
-        """The store's methods that fail."""
+        """The names of the store's methods that fail."""
         self.surveys = 0
-        """Listings of the whole store. Each retention pass starts with one."""
+        """The number of listings of the whole store. Each retention pass starts with one."""
         self._numbers = count()
 
     def time(self) -> float:
@@ -87,7 +90,7 @@ class Archive:
         return time.monotonic() + self.elapsed_s
 
     def at(self, seconds_ago: float = 0.0) -> str:
-        """Returns the flag that restores a time."""
+        """Returns the `--at` flag for a point in time."""
         return f"--at={datetime.fromtimestamp(self.time() - seconds_ago, UTC).isoformat()}"
 
     def member(
@@ -136,7 +139,9 @@ class Archive:
 
     @contextmanager
     def offline(self, *methods: str) -> Iterator[None]:
-        """Makes some of the store's methods fail; without any, all that write or list."""
+        """Makes the named store methods fail within the block; by default, all that write
+        or list.
+        """
         self.failing = set(methods or ("create", "writer", "scan"))
         try:
             yield
@@ -144,7 +149,7 @@ class Archive:
             self.failing = set()
 
     def run(self, command: str, *flags: object) -> Result:
-        """Runs `rusd archive` on this archive, at its time."""
+        """Runs `rusd archive` on this archive, with the test's clock."""
         with pytest.MonkeyPatch.context() as patch:
             patch.setattr("rusd.cli.archive.time", self)
             words = [command, self.url, *map(str, flags)]
@@ -178,7 +183,7 @@ class Archive:
 
 
 class _Store(DirectoryStore):
-    """A directory with the archive's clock and failures."""
+    """A directory store that uses the harness's clock and injects its failures."""
 
     def __init__(self, archive: Archive, create: bool) -> None:
         super().__init__(archive.directory, create)

@@ -23,7 +23,9 @@ from tests.unit.backup.archive.test_leader import flip_bit
 
 
 class Sample(Archive):
-    """An encrypted archive: a base backup, "a", "b", a base backup, "c", "d"."""
+    """An encrypted archive that holds a base backup, the writes "a" and "b", another base backup,
+    "c" and "d".
+    """
 
     def __init__(self, root: Path, timeline: str, revisions: dict[bytes, int]) -> None:
         super().__init__(root)
@@ -83,7 +85,7 @@ def sample(original: Sample, tmp_path: Path) -> Sample:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "reason"),
+    ("tamper", "reason"),
     [
         (lambda path, _: path.unlink(), "is missing"),
         (lambda path, _: path.write_bytes(path.read_bytes()[:-9]), "it is truncated"),
@@ -95,9 +97,9 @@ def sample(original: Sample, tmp_path: Path) -> Sample:
     ids=["missing", "truncated", "empty", "overwritten", "bit-flip", "swapped"],
 )
 def test_gap_needs_a_flag_that_accepts_the_loss(
-    sample: Sample, spoil: Callable[[Path, Path], object], reason: str
+    sample: Sample, tamper: Callable[[Path, Path], object], reason: str
 ) -> None:
-    spoil(sample.segment_of(b"d"), sample.segment_of(b"a"))
+    tamper(sample.segment_of(b"d"), sample.segment_of(b"a"))
     refusal = sample.refusal(sample.key)
     assert reason in refusal
     assert f"revision {sample.revisions[b'c']} " in refusal
@@ -132,7 +134,7 @@ def test_forged_segment_is_rejected(sample: Sample, forger: str) -> None:
 
 
 def test_segment_of_another_key_in_the_key_file_is_rejected(sample: Sample) -> None:
-    """That key may have been retired because it has leaked."""
+    """The other key may have been retired because it leaked."""
     new_key(sample.root / "leaked")
     with (sample.root / "key").open("a") as file:
         file.write((sample.root / "leaked").read_text())
@@ -141,7 +143,9 @@ def test_segment_of_another_key_in_the_key_file_is_rejected(sample: Sample) -> N
 
 
 def test_authentic_segment_of_another_writer_is_not_spliced(sample: Sample) -> None:
-    """In a store without conditional puts, it has replaced the next segment's predecessor."""
+    """In a store without conditional puts, another writer has overwritten the second-to-last
+    segment.
+    """
     key = sample.keyring.keys[0]
     for _ in range(2):
         sample.append(key)
@@ -184,7 +188,7 @@ def test_encrypted_archive_needs_its_key(sample: Sample) -> None:
 
 
 def test_decompression_bomb_costs_no_memory(sample: Sample) -> None:
-    """Even if it is authentic, as anything is in an archive without a key."""
+    """This holds even for an authentic object, which any object is in an archive without a key."""
     compressor, key = zstandard.ZstdCompressor().compressobj(), sample.keyring.keys[0]
     bomb = b"".join(compressor.compress(bytes(1 << 20)) for _ in range(200)) + compressor.flush()
     for raw_size, reason in (

@@ -1,4 +1,4 @@
-"""Compression and encryption are standard, and decoding is bounded."""
+"""The archive codec uses standard zstd and age formats, and bounds the size of what it decodes."""
 
 import shutil
 import subprocess

@@ -1,4 +1,6 @@
-"""The status comes from the store, and a gap is closed by a new base backup."""
+"""The archiving leader derives its status from the store, and closes gaps with a new base
+backup.
+"""
 
 import asyncio
 import json
@@ -37,7 +39,7 @@ async def fill_spool(member: Running) -> None:
 
 
 @pytest.mark.parametrize(
-    ("spoil", "pattern", "place"),
+    ("tamper", "pattern", "position"),
     [
         pytest.param(Path.unlink, "*.segments", -2, id="lost-segment"),
         pytest.param(Path.unlink, "*.segments", -1, id="lost-tail"),
@@ -48,13 +50,13 @@ async def fill_spool(member: Running) -> None:
     ],
 )
 async def test_lost_or_corrupt_object_is_reported_and_closed_by_a_base_backup(
-    archive: Archive, spoil: Callable[[Path], None], pattern: str, place: int
+    archive: Archive, tamper: Callable[[Path], None], pattern: str, position: int
 ) -> None:
     async with archive.member("data") as member:
         for value in (b"first", b"second", b"third"):
             await archive.put(member, value)
         with archive.offline("writer"):
-            spoil(archive.objects(pattern)[place])
+            tamper(archive.objects(pattern)[position])
             await until(lambda: report_of(member).failure, "a failure")
             assert report_of(member).revision < member.keyspace.revision
         await archive.put(member, b"last")
@@ -104,7 +106,9 @@ async def test_status_of_a_url_fails_once_the_cluster_has_stopped_writing(archiv
 
 
 async def test_missing_directory_is_not_recreated(archive: Archive) -> None:
-    """It may be a mount that has gone. Once the operator provides it, the archive starts over."""
+    """The directory may be a missing mount. Once the operator restores it, the archive
+    starts over.
+    """
     async with archive.member("data") as member:
         await archive.put(member, b"v")
         await member.archiver.cancel()
@@ -166,7 +170,7 @@ async def test_gap_is_followed_by_a_base_backup_and_is_never_restored(
 async def test_stop_archives_the_last_writes(
     archive: Archive, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """No periodic cut comes in time, and the first base backup may not be complete yet."""
+    """No periodic segment cut happens in time, and the first base backup may be incomplete."""
     monkeypatch.setattr(leader, "_CUT_INTERVAL_S", 1000.0)
     async with archive.member("data") as member:
         await until(lambda: member.keyspace.recorder, "it has started")

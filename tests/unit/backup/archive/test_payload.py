@@ -1,4 +1,4 @@
-"""A payload that a writer has spoiled before it made the checksum is rejected."""
+"""Payload decoding rejects malformed data, which a buggy writer may have given a valid checksum."""
 
 from contextlib import suppress
 

@@ -1,4 +1,4 @@
-"""The process that reads the past."""
+"""Tests of the client for the worker process that serves historical queries from the archive."""
 
 import tarfile
 from pathlib import Path
@@ -16,10 +16,10 @@ from tests.upgrade.keep import ARCHIVES
 async def test_a_process_that_is_ended_leaves_no_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Not even while it reads: the archive may be encrypted, and its copy is not."""
+    """This holds even during a read: the archive may be encrypted, and the worker's copy is not."""
     with tarfile.open(max(ARCHIVES.iterdir())) as packed:
         packed.extractall(tmp_path, filter="data")
-    places = tmp_path / "places"
+    places = tmp_path / "scratch"
     places.mkdir()
     monkeypatch.setenv("TMPDIR", str(places))
     settings = Settings(url=f"file://{tmp_path / 'archive'}")

@@ -1,4 +1,4 @@
-"""Queries about the past read the cluster's own history, also across a restore."""
+"""Historical queries read the cluster's own history, including across a restore."""
 
 from contextlib import closing
 

@@ -16,7 +16,7 @@ _ALL = rpc.RangeRequest(key=b"\0", range_end=b"\0")
 
 
 async def change(member: Running, draw: random.Random) -> None:
-    """Makes changes of all kinds."""
+    """Makes random changes to keys, leases and roles."""
     lease = (await member.ask(rpc.LeaseGrantRequest(TTL=1000))).ID
     await member.ask(rpc.AuthRoleAddRequest(name=f"role{draw.random()}"))
     for _ in range(draw.randrange(1, 40)):
@@ -55,7 +55,7 @@ async def test_restore_gives_each_revision_and_index(
         assert archive.state(key, f"--at={revision}") == state
         assert archive.state(key, f"--at-index={index}") == state
     async with running(archive.root / archive.restore(key, "--bump-revision=0")) as member:
-        await until(lambda: member.keyspace.swept == member.keyspace.compacted, "it is swept")
+        await until(lambda: member.keyspace.swept == member.keyspace.compacted, "it is compacted")
         assert (await member.ask(rpc.HashKVRequest())).hash == hashed.hash
     async with running(archive.root / archive.restore(key)) as member:
         found = await member.ask(_ALL)

@@ -1,4 +1,4 @@
-"""The conditions that keep retention and merging from spoiling a backup."""
+"""The guards that prevent retention and segment merging from destroying a backup."""
 
 import pytest
 
@@ -118,7 +118,7 @@ async def test_corrupt_base_backup_does_not_replace_an_older_one(archive: Archiv
 
 
 async def test_retention_never_deletes_another_timeline(archive: Archive) -> None:
-    """Neither that of the cluster from which this one was restored, nor an unrelated one."""
+    """This covers both the timeline from which the cluster was restored and an unrelated one."""
     for name in ("unrelated", "source"):
         async with archive.member(name) as member:
             await archive.put(member, name.encode())

@@ -1,4 +1,4 @@
-"""The archive's settings are the cluster's, and change only when its members agree."""
+"""Archive settings are cluster-wide, and change only when the members agree."""
 
 from pathlib import Path
 
@@ -35,7 +35,7 @@ A_KEY, A_NEW_KEY = (Settings(url="s3://a", keep=10, key_id=key) for key in (b"1"
         pytest.param(A, [A_SHORT], False, A, id="change-while-a-voter-is-down"),
         pytest.param(A, [OFF, OFF], True, NONE, id="agreed-off"),
         pytest.param(A, [OFF, A], True, A, id="disputed-off"),
-        pytest.param(A, [A, A_KEY], False, A_KEY, id="encryption-starts-at-once"),
+        pytest.param(A, [A, A_KEY], False, A_KEY, id="encryption-starts-immediately"),
         pytest.param(A_KEY, [A, A], True, A_KEY, id="encryption-never-stops"),
         pytest.param(A_KEY, [A_NEW_KEY, A_KEY], True, A_KEY, id="disputed-key"),
         pytest.param(A_KEY, [A_NEW_KEY], False, A_KEY, id="key-while-a-voter-is-down"),

@@ -42,7 +42,7 @@ async def test_restarted_member_continues_its_timeline_without_a_base_backup(
 
 
 async def test_rolled_back_member_starts_a_new_timeline(archive: Archive) -> None:
-    """Its log is already longer than the archived one when it first reads the store."""
+    """The member's log is already longer than the archived one when it first reads the store."""
     old = await original_and_copy(archive)
     async with archive.member("data") as member:
         await archive.put(member, b"undone")

@@ -1,4 +1,4 @@
-"""Users and roles in the archive, and who may read what it has."""
+"""Restores of users and roles, and the permissions that archive queries require."""
 
 from typing import Any
 from unittest.mock import patch
@@ -22,7 +22,7 @@ from tests.unit.running import Running, call, running
 from tests.unit.users import RIGHTS, Calling, Users
 
 BEFORE, AFTER = "then", "now"
-"""Ann's passwords."""
+"""The passwords of the user ann before and after the change."""
 LEASE = 7
 
 
@@ -31,7 +31,10 @@ async def logs_in(member: Running, password: str) -> bool:
 
 
 async def changed(users: Users, archive: Archive) -> int:
-    """Changes users after a revision, which is returned. Just after it, a lease ends."""
+    """Creates users, writes keys, then revokes a lease and changes the users.
+
+    Returns the last revision before the revocation.
+    """
     member, root = users.member, Calling(users.identity("root"))
     await users.ask("root", Kind.LEASE_GRANT, LeaseGrantRequest(ID=LEASE, TTL=1000))
     await archive.caught_up(member)
@@ -71,8 +74,9 @@ async def test_a_restored_cluster_has_the_users_of_its_moment(archive: Archive) 
 
 
 async def only_present_rights_count(users: Users) -> None:
-    """As for every old revision: neither those that a user had at that time, nor those that it had
-    when it asked.
+    """Asserts that archive queries use a user's current permissions, as reads of old revisions do.
+
+    Neither the permissions at the queried time nor those at the start of the request apply.
     """
     methods = {each.path.split("/")[-1]: each for each in users.member.services.methods}
 
