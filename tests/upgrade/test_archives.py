@@ -9,7 +9,7 @@ import pytest
 from tests.compat.backup_versions import check, start
 from tests.members import Member, rusd_command
 from tests.unit.backup.archive.harness import Archive
-from tests.upgrade.keep import ARCHIVES
+from tests.upgrade.record_fixtures import ARCHIVES
 
 
 @pytest.mark.parametrize("path", sorted(ARCHIVES.iterdir()), ids=lambda path: path.name)

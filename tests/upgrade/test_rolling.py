@@ -15,8 +15,8 @@ from tests.certificates import Certificates
 from tests.cluster.calls import ask_until, await_agreement, status
 from tests.cluster.week import whole
 from tests.members import Cluster, Member, running_cluster, rusd_command, wait_for
-from tests.upgrade.load import run
 from tests.upgrade.releases import Release
+from tests.upgrade.workload import run
 
 MIN_READY_SECONDS: Final = 1.5
 """The pause before a restart. Load-balancing clients reconnect to a restarted member

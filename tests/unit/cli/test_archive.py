@@ -8,7 +8,7 @@ from click.testing import CliRunner
 
 from rusd.cli.archive import archive as archive_command
 from tests.unit.backup.archive.harness import Archive, speed_up
-from tests.upgrade.keep import ARCHIVES
+from tests.upgrade.record_fixtures import ARCHIVES
 
 
 def error_of(*words: object) -> str:

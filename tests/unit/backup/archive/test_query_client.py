@@ -10,7 +10,7 @@ from rusd.backup.archive.query_client import KEYS_AT, QueryClient
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.archive_pb2 import Settings
 from tests.unit.running import until
-from tests.upgrade.keep import ARCHIVES
+from tests.upgrade.record_fixtures import ARCHIVES
 
 
 async def test_a_process_that_is_ended_leaves_no_data(
