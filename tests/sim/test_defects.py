@@ -59,7 +59,8 @@ from rusd.storage.engine import Engine
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 TRACED: Final = tuple(
-    f"{Path(rusd.__file__).parent}/{path}" for path in ("mvcc", "lease", "auth", "node")
+    f"{Path(rusd.__file__).parent}/{path}"
+    for path in ("mvcc", "statemachine/lessor.py", "auth", "node")
 )
 """The path prefixes of the code in which exceptions are injected. A library's exception acts the
 same.
