@@ -27,6 +27,7 @@ from rusd.pb.rpc_pb2 import (
     WatchResponse,
 )
 from rusd.wire.grpc import Status
+from rusd.wire.inprocess import LoopbackStream
 from tests.methods import UNARY
 from tests.sim.violation import require
 
@@ -165,7 +166,7 @@ class Watcher:
         self._start, self._end = start, end
         self.next = 2
         """The first revision whose events this client may not have received yet."""
-        self._stream: Any = None
+        self._stream: LoopbackStream | None = None
         self._life = 0
 
     def go_on(self) -> None:
@@ -255,7 +256,7 @@ class _Receiver:
 
     congested = False
 
-    def __init__(self, owner: Any, life: int) -> None:
+    def __init__(self, owner: Watcher | Holder, life: int) -> None:
         self._owner, self._life = owner, life
 
     def message(self, data: bytes, /) -> None:

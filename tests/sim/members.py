@@ -27,7 +27,7 @@ from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.server.member import Ends, Member
 from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
-from rusd.wire.inprocess import Origin, Receiver
+from rusd.wire.inprocess import LoopbackStream, Origin, Receiver
 from rusd.wire.service import RequestHead
 from tests.files import copy_at_one_moment
 from tests.sim.archive import START, StoreConnection
@@ -170,7 +170,8 @@ class SimulatedMember:
         self.unanswered: dict[int, Answered] = {}
         """The callbacks of in-flight requests, by request number."""
         self._last = 0
-        self._graves: list[Any] = []
+        self._graves: list[tuple[Member | None, object, Machine]] = []
+        """The member, main task and machine of each killed process, which `close` frees."""
 
     def __str__(self) -> str:
         return self.name
@@ -313,7 +314,7 @@ class SimulatedMember:
 
         world.after(self.network.way(), arrive, self.machine)
 
-    def stream(self, path: str, receiver: Receiver) -> Any:
+    def stream(self, path: str, receiver: Receiver) -> LoopbackStream:
         """Opens a gRPC stream as root. It must be called on the member's event loop."""
         head = RequestHead(path.encode(), {})
         return self.server.loopback.stream(head, receiver, Origin("root"))

@@ -26,9 +26,7 @@ _TAGGED: Final = rpc.PutRequest(key=b"a", value=b"value").SerializeToString() + 
 
 
 class Change(NamedTuple):
-    """A protocol change: source edits as (file, old, new), and its key in the feature
-    level table.
-    """
+    """A protocol change: source edits as (file, old, new), and its feature level key."""
 
     edits: tuple[tuple[str, str, str], ...]
     line: str
