@@ -191,7 +191,7 @@ suites: $(NATIVE)/ready  ## run etcd's own command-line and common tests on rusd
 	$(BIN)/python -m tests.suites $(SUITES_ARGS)
 
 # Tests with limits on elapsed or CPU time, which only `make soak` enforces (tests/timing.py).
-TIMED := tests/compat/test_tracing.py tests/fuzz/test_steps.py tests/unit/auth/test_token_fuzz.py tests/upgrade
+TIMED := tests/compat/test_tracing.py tests/fuzz/test_loop_latency.py tests/unit/auth/test_token_fuzz.py tests/upgrade
 
 matrix: $(READY)  ## simulate every combination of intact, lost, old, foreign, restored and corrupt disks, in every start order
 	$(BIN)/python -m tests.sim.matrix

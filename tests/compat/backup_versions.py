@@ -16,7 +16,7 @@ from typing import Any, Final
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from tests.compat.client import Client
-from tests.compat.stored import SECONDS, described
+from tests.compat.store_dump import SECONDS, described
 from tests.members import Member, rusd_command
 from tests.programs import run
 

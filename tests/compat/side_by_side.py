@@ -12,10 +12,10 @@ import grpc
 from tests.compat.auth_pair import AuthPair
 from tests.compat.auth_steps import AuthGenerator
 from tests.compat.client import ANSWER_SECONDS
-from tests.compat.newer import NewerGenerator, NewerPair
+from tests.compat.etcd37 import NewerGenerator, NewerPair
 from tests.compat.pair import DifferenceError, Pair, ReferenceStoppedError
 from tests.compat.steps import Generator
-from tests.fuzz.beside import Beside
+from tests.fuzz.differential import Beside
 
 T = TypeVar("T")
 SHOWN_STEPS = 20

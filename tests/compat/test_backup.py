@@ -19,7 +19,7 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import ask, hash_kv
 from tests.compat.backup_versions import restore, start
 from tests.compat.client import Client
-from tests.compat.stored import content
+from tests.compat.store_dump import content
 from tests.members import Member, rusd_command
 from tests.methods import UNARY
 from tests.programs import run

@@ -39,7 +39,7 @@ from rusd.storage.wal import Wal
 from rusd.testing.member_process import initial_cluster
 from tests.cluster.object_stores import archived_until
 from tests.compat.backup_versions import ROOT, add_users, call, fill, login
-from tests.compat.stored import described
+from tests.compat.store_dump import described
 from tests.members import Member, rusd_command, wait_for
 from tests.upgrade.releases import RELEASES, Release
 

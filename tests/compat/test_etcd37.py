@@ -9,7 +9,7 @@ from google.protobuf.message import Message
 
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
-from tests.compat.newer import NewerClient
+from tests.compat.etcd37 import NewerClient
 from tests.compat.pair import same
 from tests.compat.side_by_side import FAST, KINDS, run_seed
 from tests.conftest import StartMember

@@ -9,7 +9,7 @@ import pytest
 
 from rusd.auth.simple_tokens import Login, digest
 from tests.fuzz.calls import METHODS
-from tests.fuzz.steps import (
+from tests.fuzz.loop_latency import (
     Attacks,
     Steps,
     measured,
