@@ -1,4 +1,4 @@
-"""The certificates of `cluster.tls` as members, and tests as their clients, use them."""
+"""TLS certificates from `cluster.tls`, with the flags and credentials that tests need."""
 
 import shutil
 import ssl
@@ -15,37 +15,37 @@ from cluster.tls.authority import LOCAL, Authority, Credential
 
 @dataclass(frozen=True, slots=True)
 class Certificates:
-    """A folder of them."""
+    """A directory with a test CA and the server, peer and client certificates it issued."""
 
     folder: Path
     client: str = "client"
-    """The certificate of clients that do not say which; this one names no user."""
+    """Name of the default client certificate. "client" identifies no user."""
 
     @classmethod
     def made(
         cls, folder: Path, hosts: Sequence[str] = (), client: str = "client"
     ) -> "Certificates":
-        """Make all of them anew; `hosts` are more addresses of members."""
+        """Generates all certificates. `hosts` are additional member addresses."""
         write_all(folder, tuple(hosts))
         return cls(folder, client)
 
     def copied(self, folder: Path) -> "Certificates":
-        """The same files once more, for a machine of its own."""
+        """Copies the files to `directory`, as if to another machine."""
         shutil.copytree(self.folder, folder)
         return replace(self, folder=folder)
 
     def renew(self, hosts: Sequence[str], days: float) -> None:
-        """Put new certificates in place of a member's own."""
+        """Replaces the server and peer certificates with ones valid for `days`."""
         authority = Authority(Credential.read(self.folder, "ca"))
         for name in ("server", "peer"):
             authority.issue(f"rusd {name}", (*LOCAL, *hosts), days=days).write(self.folder, name)
 
     def __getitem__(self, name: str) -> str:
-        """The path of one file."""
+        """Returns the path of the file called `name`."""
         return str(self.folder / name)
 
     def pair(self, name: str, prefix: str = "") -> tuple[str, ...]:
-        """Flags for a certificate and its key: --cert-file and --key-file, after a prefix."""
+        """Returns `--<prefix>cert-file` and `--<prefix>key-file` for a certificate."""
         return (
             *(f"--{prefix}cert-file", self[f"{name}.crt"]),
             *(f"--{prefix}key-file", self[f"{name}.key"]),
@@ -53,12 +53,12 @@ class Certificates:
 
     @property
     def flags(self) -> tuple[str, ...]:
-        """For a member that wants a certificate from clients and from members."""
+        """Member flags that require certificates from both clients and peers."""
         return (*member_flags(self.folder), "--peer-crl-file", self["crl.der"])
 
     @property
     def etcdctl(self) -> dict[str, str]:
-        """Environment for etcdctl."""
+        """Environment variables that make etcdctl use the client certificate."""
         return {
             "ETCDCTL_CACERT": self["ca.crt"],
             "ETCDCTL_CERT": self[f"{self.client}.crt"],
@@ -66,14 +66,14 @@ class Certificates:
         }
 
     def credentials(self, name: str | None = None) -> grpc.ChannelCredentials:
-        """For a gRPC channel."""
+        """Returns gRPC channel credentials with the client certificate `name`."""
         name = name or self.client
         return grpc.ssl_channel_credentials(
             *(Path(self[file]).read_bytes() for file in ("ca.crt", f"{name}.key", f"{name}.crt"))
         )
 
     def context(self, name: str | None = None) -> ssl.SSLContext:
-        """For a client of HTTP."""
+        """Returns an SSL context for HTTPS with the client certificate `name`."""
         name = name or self.client
         context = ssl.create_default_context(cafile=self["ca.crt"])
         context.load_cert_chain(self[f"{name}.crt"], self[f"{name}.key"])

@@ -1,7 +1,7 @@
-"""Runs tests on the compiled form: `pytest -p tests.compiled`, by `make native`.
+"""Pytest plugin for testing the mypyc build: `make native` runs `pytest -p tests.compiled`.
 
-Compiled code does not see that a test replaces a part of it, and its classes have no interpreted
-subclasses. The tests that need one or the other are skipped: `make test` has them.
+Compiled code cannot be monkeypatched, and interpreted classes cannot subclass compiled ones. Tests
+that need either are skipped here; `make test` runs them on the interpreted code.
 """
 
 import importlib
@@ -20,26 +20,26 @@ _HINDRANCES = (
     "is read-only",
     "can't set attributes of built-in/extension type",
 )
-"""Parts of the errors of a test that changes a compiled class or object."""
+"""Fragments of the errors raised when a test modifies a compiled class or object."""
 _set = pytest.MonkeyPatch.setattr
 
 
 def pytest_configure() -> None:
-    """A run that would test the interpreted form fails."""
+    """Fails the run if rusd is not compiled, and wraps `MonkeyPatch.setattr`."""
     if not is_compiled():
-        raise pytest.UsageError("rusd is not compiled here")
+        raise pytest.UsageError("the imported rusd is not compiled; run `make native`")
     pytest.MonkeyPatch.setattr = _replace  # type: ignore[method-assign]
 
 
 def _replace(self: pytest.MonkeyPatch, target: Any, *arguments: Any, **options: Any) -> None:
-    """As `MonkeyPatch.setattr`, but a test that replaces a part of a compiled module is skipped."""
+    """Calls `MonkeyPatch.setattr`, or skips the test if the target is compiled."""
     owner = target
     if isinstance(target, str):
         owner = importlib.import_module(target.rpartition(".")[0])
     elif not inspect.ismodule(target):
         owner = inspect.getmodule(target) or sys.modules[type(target).__module__]
     if getattr(owner, "__file__", "").endswith(".so") and owner.__name__.startswith("rusd."):
-        pytest.skip(f"{owner.__name__} is compiled: its parts cannot be replaced")
+        pytest.skip(f"{owner.__name__} is compiled and cannot be monkeypatched")
     _set(self, target, *arguments, **options)
 
 
@@ -54,17 +54,17 @@ def _skipping() -> Generator[None, object, object]:
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_setup() -> Generator[None, object, object]:
-    """Skips a test whose fixtures change a compiled class."""
+    """Skips a test whose fixtures modify a compiled class."""
     return (yield from _skipping())
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_call() -> Generator[None, object, object]:
-    """Skips a test that changes a compiled class."""
+    """Skips a test that modifies a compiled class."""
     return (yield from _skipping())
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_runtest_teardown() -> Generator[None, object, object]:
-    """The same at a test's end."""
+    """Skips a test whose teardown modifies a compiled class."""
     return (yield from _skipping())

@@ -15,22 +15,22 @@ from tests.members import Member, running, rusd_command
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
-    """The options of the random tests; each test prints its values."""
+    """Adds the options of the randomized tests. Each test prints the values it used."""
     group = parser.getgroup("rusd")
     group.addoption(
         "--subject",
         choices=("rusd", "etcd"),
         default="rusd",
-        help="the server that is held against real etcd; etcd checks the tests themselves",
+        help="the server to compare with etcd; choose etcd to validate the tests themselves",
     )
     group.addoption(
         "--seed",
         type=int,
         action="append",
-        help="seed of a random test; more than once for more runs",
+        help="seed for randomized tests; repeat the option for more runs",
     )
-    group.addoption("--kills", type=int, default=8, help="kill -9s of a crash run")
-    group.addoption("--busy", type=float, default=10, help="seconds of a busy Go client")
+    group.addoption("--kills", type=int, default=8, help="number of SIGKILLs per crash test")
+    group.addoption("--busy", type=float, default=10, help="seconds that the Go load test runs")
 
 
 def pytest_collection_finish() -> None:
@@ -65,7 +65,7 @@ def _empty_working_directory(_isolated_session: Path) -> Iterator[None]:
 
 @pytest.fixture(scope="session")
 def etcd_programs() -> Path:
-    """The folder of etcd, etcdctl and etcdutl; in CI they must be there, elsewhere they may not."""
+    """The directory of etcd, etcdctl and etcdutl. If unavailable: fails in CI, else skips."""
     script = Path(__file__).with_name("fetch-etcd")
     found = subprocess.run([script], capture_output=True, text=True, check=False)
     if found.returncode == 0:
@@ -82,10 +82,10 @@ def etcd_command(etcd_programs: Path) -> tuple[str, ...]:
 
 
 @pytest.fixture(scope="session")
-def newer_command() -> tuple[str, ...]:
-    """How to start etcd 3.7; in CI it must be there, elsewhere only where Go is."""
+def etcd37_command() -> tuple[str, ...]:
+    """The command that starts etcd 3.7. Outside CI, skips if Go is not installed."""
     if shutil.which("go") is None and os.environ.get("CI") != "true":
-        pytest.skip("there is no Go to build etcd 3.7 with")
+        pytest.skip("Go is required to build etcd 3.7")
     script = Path(__file__).with_name("fetch-etcd")
     fetched = subprocess.run([script, "3.7"], capture_output=True, text=True, check=False)
     assert fetched.returncode == 0, fetched.stderr
@@ -105,7 +105,7 @@ StartMember = Callable[..., Member]
 
 @pytest.fixture
 def start_member(tmp_path: Path) -> Iterator[StartMember]:
-    """Starts members that end with the test: `start_member(command, *flags)`."""
+    """A function `start_member(command, *flags)`. Its members stop when the test ends."""
     with ExitStack() as members:
         count = 0
 
@@ -121,7 +121,7 @@ def start_member(tmp_path: Path) -> Iterator[StartMember]:
 def reference(
     etcd_command: Sequence[str], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Member]:
-    """One real etcd for all tests of a module."""
+    """An etcd member shared by all tests of a module."""
     with running(etcd_command, tmp_path_factory.mktemp("etcd")) as member:
         yield member
 
@@ -130,13 +130,13 @@ def reference(
 def subject(
     subject_command: Sequence[str], tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[Member]:
-    """One server under test for all tests of a module."""
+    """The member under test (see --subject), shared by all tests of a module."""
     with running(subject_command, tmp_path_factory.mktemp("subject")) as member:
         yield member
 
 
 @pytest.fixture(params=["reference", "subject"], name="server")
 def each_server(request: pytest.FixtureRequest) -> Member:
-    """Real etcd, which checks the test itself, then the server under test."""
+    """Runs a test against etcd, to validate the test, then against the member under test."""
     member: Member = request.getfixturevalue(request.param)
     return member

@@ -1,4 +1,4 @@
-"""Copies of a running member's files."""
+"""Copies the files of a running member consistently."""
 
 import shutil
 import time
@@ -7,11 +7,15 @@ from pathlib import Path
 from typing import Final
 
 _SECONDS: Final = 30
-"""For files to keep their sizes while they are copied. RocksDB's threads have a low priority."""
+"""Time allowed for an undisturbed copy. RocksDB's threads run at low priority."""
 
 
 def copy_at_one_moment(folder: Path, target: Path) -> None:
-    """Copies a folder as it is at one moment: threads may still write and remove files."""
+    """Copies a directory that background threads may still be modifying.
+
+    Retries until no file appears, disappears or changes size during the copy. Raises OSError on
+    timeout.
+    """
 
     def files() -> dict[Path, int]:
         return {path: path.stat().st_size for path in folder.rglob("*") if path.is_file()}
@@ -25,4 +29,4 @@ def copy_at_one_moment(folder: Path, target: Path) -> None:
                 return
         shutil.rmtree(target, ignore_errors=True)
         time.sleep(0.01)
-    raise OSError(f"{folder} does not come to rest")
+    raise OSError(f"cannot copy {folder}: its files kept changing for {_SECONDS} s")

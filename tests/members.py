@@ -1,7 +1,7 @@
-"""Members of real etcd and of rusd as processes of their own: start, stop, kill, always reaped.
+"""Runs etcd and rusd members as subprocesses, and always reaps them.
 
-Every test that needs a server takes one from here, so that "ready", "free port" and "gone" mean
-the same thing everywhere.
+Every test that needs a server process gets it from here, so that readiness checks, port allocation
+and cleanup work the same way everywhere.
 """
 
 import os
@@ -29,17 +29,17 @@ from tests.certificates import Certificates
 from tests.methods import UNARY
 
 ISOLATED: Final = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
-"""Before a command: it gets a network, mounts and processes of its own. Needs root."""
+"""Command prefix that creates network, mount and PID namespaces. Requires root."""
 _POLL_SECONDS = 0.02
 _direct = urllib.request.build_opener(urllib.request.ProxyHandler({}))
 
 
 def wait_for(done: Callable[[], bool], seconds: float, what: str) -> None:
-    """Poll `done` until it holds; raise TimeoutError naming `what` after `seconds`."""
+    """Polls `condition` until it is true. Raises TimeoutError after `seconds`."""
     deadline = time.monotonic() + seconds
     while not done():
         if time.monotonic() > deadline:
-            raise TimeoutError(f"{what}: not within {seconds} s")
+            raise TimeoutError(f"timed out after {seconds} s waiting for: {what}")
         time.sleep(_POLL_SECONDS)
 
 
@@ -48,7 +48,7 @@ _given: deque[int] = deque(maxlen=800)
 
 @cache
 def _own_range() -> tuple[range, socket.socket]:
-    """A thousand ports that no other run of tests takes: this process holds the first."""
+    """Reserves 1,000 ports against concurrent test runs by binding the first one."""
     for first in random.SystemRandom().sample(range(16000, 32000, 1000), 16):
         holder = socket.socket()
         with suppress(OSError):
@@ -59,11 +59,11 @@ def _own_range() -> tuple[range, socket.socket]:
 
 
 def free_ports(count: int) -> list[int]:
-    """Ports of 127.0.0.1 that nothing listens on.
+    """Returns `count` unused ports on 127.0.0.1.
 
-    They lie below the range that the kernel gives to outgoing connections (32768 on), and are not
-    given twice soon, so that nothing else takes one of them before its member listens, or while
-    that is down between kill and restart. Runs beside each other have ranges of their own.
+    The ports are below the kernel's ephemeral range (32768 and up) and were not returned recently,
+    so nothing takes one before its member listens, or between a kill and a restart. Concurrent test
+    runs use separate ranges.
     """
     ports: list[int] = []
     while len(ports) < count:
@@ -81,7 +81,7 @@ def free_ports(count: int) -> list[int]:
 
 
 def rusd_command() -> tuple[str, ...]:
-    """The `rusd` script of the environment that runs the tests."""
+    """Returns the command that starts rusd in the tests' virtual environment."""
     return (str(Path(sys.executable).with_name("rusd")),)
 
 
@@ -101,18 +101,19 @@ class Member(Launched):
     initial_cluster: str = ""
     initial_cluster_state: str = "new"
     certificates: Certificates | None = None
-    """Serves clients and members with TLS alone, and asks both for certificates."""
+    """If set, the member requires mutual TLS from clients and peers."""
 
     def __post_init__(self) -> None:
-        """Take the ports; they stay the member's own over restarts."""
+        """Allocates the ports, which the member keeps across restarts."""
         self.port, self.peer_port = free_ports(2)
         self.folder.mkdir(parents=True, exist_ok=True)
         self.data_dir, self.log_file = self.folder / "data", self.folder / "log"
         self._scheme = "https" if self.certificates else "http"
 
     def arguments(self) -> list[str]:
-        """The whole command line."""
-        # No cluster can have a member at new ports, so one that is alone need not wait for contact.
+        """Returns the full command line."""
+        # No existing cluster can include a member on fresh ports, so a single member need not wait
+        # to be contacted before it bootstraps.
         is_alone = self.command == rusd_command() and not self.initial_cluster
         return [
             *self.command,
@@ -124,8 +125,10 @@ class Member(Launched):
         ]
 
     def wait_ready(self, seconds: float = START_SECONDS, healthy: bool = True) -> Self:
-        """Waits until the log says that the launched process serves, and /health answers true; one
-        with an alarm is never `healthy`.
+        """Waits until the member logs that it is ready and /health returns true.
+
+        Pass `healthy=False` to skip the /health check, which a member with an alarm never passes.
+        Raises NotReadyError on timeout.
         """
         super().wait_ready(seconds)
         try:
@@ -136,17 +139,17 @@ class Member(Launched):
         return self
 
     def terminate(self) -> None:
-        """SIGTERM: ask the process to end; return at once."""
+        """Sends SIGTERM without waiting for the process to exit."""
         self._running().send_signal(signal.SIGTERM)
 
     def channel(self) -> grpc.Channel:
-        """A new gRPC channel to the member; the caller closes it."""
+        """Opens a gRPC channel to the member. The caller closes it."""
         options = [
             ("grpc.enable_http_proxy", 0),
             ("grpc.use_local_subchannel_pool", 1),
             ("grpc.max_receive_message_length", -1),
             ("grpc.max_send_message_length", -1),
-            ("grpc.min_reconnect_backoff_ms", 1000),  # the time that a connection has to open
+            ("grpc.min_reconnect_backoff_ms", 1000),  # also the connect timeout
             ("grpc.initial_reconnect_backoff_ms", 50),
             ("grpc.max_reconnect_backoff_ms", 200),
         ]
@@ -155,8 +158,8 @@ class Member(Launched):
         return grpc.secure_channel(self.endpoint, self.certificates.credentials(), options)
 
     def _start_process(self) -> Process | Program:
-        # A process that has loaded rusd forks the members of tests, in a quarter of the processor
-        # time. Benchmarks start the program itself.
+        # Tests fork members from a process that has preloaded rusd, which takes a quarter of the
+        # CPU time. Benchmarks execute the real program.
         is_plain = self.command == rusd_command() and not self.environment
         if is_plain and "PYTEST_VERSION" in os.environ:
             return Process(self.arguments()[1:], self.folder)
@@ -184,7 +187,7 @@ def running(
     flags: Sequence[str] = (),
     environment: Mapping[str, str] | None = None,
 ) -> Iterator[Member]:
-    """A member that is ready inside the `with` block and gone after it."""
+    """Starts a member, yields it once it is ready, and closes it on exit."""
     member = Member(command, folder, flags, environment or {})
     try:
         yield member.start()
@@ -193,7 +196,7 @@ def running(
 
 
 class Cluster:
-    """Members that form one cluster, by static bootstrap. `members` may be changed by a test."""
+    """A statically bootstrapped cluster of member processes. Tests may modify `members`."""
 
     def __init__(
         self,
@@ -203,7 +206,7 @@ class Cluster:
         flags: Sequence[str] = (),
         certificates: Certificates | None = None,
     ) -> None:
-        """Make the members, named m1 to m<size>; none is started."""
+        """Creates members m1 to m<size> without starting them."""
         self.certificates = certificates
         self.members = [
             Member(
@@ -214,23 +217,23 @@ class Cluster:
         self.name_members()
 
     def name_members(self) -> None:
-        """Give every member the list of all members, to begin a new cluster with."""
+        """Sets every member's --initial-cluster to the current list of members."""
         everyone = initial_cluster(self.members)
         for member in self.members:
             member.initial_cluster = everyone
 
     @property
     def running(self) -> list[Member]:
-        """The members that have a process."""
+        """The members whose process has been started."""
         return [member for member in self.members if member._process is not None]
 
     @property
     def endpoints(self) -> str:
-        """As `etcdctl --endpoints` takes them."""
+        """The client endpoints in the format of `etcdctl --endpoints`."""
         return ",".join(member.endpoint for member in self.members)
 
     def start(self, seconds: float = START_SECONDS) -> Self:
-        """Start all members that are not running, and wait until every one serves."""
+        """Starts the members that are not running, and waits until all are ready."""
         for member in self.members:
             if member._process is None:
                 member.launch()
@@ -239,7 +242,7 @@ class Cluster:
         return self
 
     def leader(self, seconds: float = START_SECONDS) -> Member:
-        """The running member that leads, as it says itself; waits until there is one."""
+        """Waits until a running member reports itself as the leader, and returns it."""
         found: list[tuple[int, Member]] = []
 
         def leads() -> bool:
@@ -255,7 +258,7 @@ class Cluster:
         return max(found, key=lambda each: each[0])[1]
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Terminates all member processes."""
         for member in self.members:
             member.close()
 
@@ -268,7 +271,7 @@ def running_cluster(
     flags: Sequence[str] = (),
     certificates: Certificates | None = None,
 ) -> Iterator[Cluster]:
-    """A cluster that is ready inside the `with` block and gone after it."""
+    """Starts a cluster, yields it once it is ready, and closes it on exit."""
     cluster = Cluster(command, folder, size, flags, certificates)
     try:
         yield cluster.start()

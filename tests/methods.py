@@ -1,4 +1,4 @@
-"""Every method that `protos/` describes, and how to call it."""
+"""Lists every gRPC method in `protos/`, and builds callables for them."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 class Method(NamedTuple):
-    """A method of a service."""
+    """A gRPC method: its path, message types and streaming modes."""
 
     path: str
     request: type[Message]
@@ -25,16 +25,16 @@ class Method(NamedTuple):
 
     @property
     def name(self) -> str:
-        """Without its service: `Put`."""
+        """The method name without its service, such as `Put`."""
         return self.path.rpartition("/")[2]
 
     @property
     def fields(self) -> Descriptor:
-        """What a request has."""
+        """The protobuf descriptor of the request message."""
         return cast(Descriptor, self.request.DESCRIPTOR)
 
     def on(self, channel: grpc.Channel) -> Any:
-        """The method as a generated stub has it."""
+        """Returns a callable for this method on `channel`, like that of a generated stub."""
         names = {False: "unary", True: "stream"}
         begin = getattr(channel, f"{names[self.streams_requests]}_{names[self.streams_responses]}")
         return begin(
@@ -59,13 +59,13 @@ METHODS: Final = {
         ),
     )
 }
-"""By path."""
+"""All gRPC methods, by path."""
 
 UNARY: Final = {
     method.request: method
     for method in METHODS.values()
     if not method.streams_requests and not method.streams_responses
 }
-"""By request: the unary method that takes it."""
+"""The unary gRPC methods, by request class."""
 WATCH: Final = METHODS["/etcdserverpb.Watch/Watch"]
 KEEP_ALIVE: Final = METHODS["/etcdserverpb.Lease/LeaseKeepAlive"]

@@ -1,8 +1,9 @@
-"""Makes a folder with the compiled form of rusd, as in a wheel: `python -m tests.native FOLDER`.
+"""Creates a directory with the mypyc build of rusd: `python -m tests.native DIRECTORY`.
 
-Compiling takes two minutes of processor time. So the compiled libraries are kept for all clones, in
-~/.cache/rusd-tests, named by a hash of all that the compiler reads. With a second argument, the
-site-packages directory into which this checkout was installed, its libraries are taken instead.
+Compiling takes two minutes of CPU time, so all clones share a cache of extension modules in
+~/.cache/rusd-tests, keyed by a hash of the compiler's inputs. An optional second argument names a
+site-packages directory into which this checkout was installed; its extension modules are then used
+instead of compiling.
 """
 
 import ast
@@ -22,13 +23,13 @@ from zipfile import ZIP_DEFLATED, ZipFile
 
 _CACHE: Final = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache", "rusd-tests")
 _KEPT: Final = 20
-"""So many builds are kept, those that were used last."""
+"""Number of most recently used builds that the cache keeps."""
 _TOOLS: Final = ("hatch_build.py", "requirements.lock")
 _VARIABLES: Final = ("CC", "CFLAGS", "MYPYC_OPT_LEVEL")
 
 
 def main() -> None:
-    """Replaces the folder; call it in the checkout."""
+    """Recreates the directory named on the command line. Run it from the repository root."""
     folder = Path(sys.argv[1])
     libraries = _libraries(*map(Path, sys.argv[2:]))
     shutil.rmtree(folder, ignore_errors=True)
@@ -38,7 +39,7 @@ def main() -> None:
 
 
 def _libraries(installed: Path | None = None) -> Path:
-    """The archive of the libraries for these sources; they are compiled if it is not there."""
+    """Returns the cached zip of extension modules for these sources, building it if needed."""
     kept = _CACHE / "compiled"
     kept.mkdir(parents=True, exist_ok=True)
     archive = kept / f"{_hash()}.zip"
@@ -77,7 +78,7 @@ def _hash() -> str:
 
 
 def _sources(patterns: Iterable[str]) -> set[Path]:
-    """The files of rusd that the compiler reads: the compiled modules and all that they import."""
+    """Returns the files that mypyc reads: the compiled modules and their imports from rusd."""
     left = [file for pattern in patterns for file in Path().glob(pattern)]
     read: set[Path] = set()
     while left:
@@ -89,7 +90,7 @@ def _sources(patterns: Iterable[str]) -> set[Path]:
 
 
 def _imported(module: ast.Module) -> Iterator[str]:
-    """The names of the modules that one imports, and of what it imports from them."""
+    """Yields the dotted name of everything that a module imports."""
     for node in ast.walk(module):
         if isinstance(node, ast.Import):
             yield from (alias.name for alias in node.names)
@@ -99,7 +100,7 @@ def _imported(module: ast.Module) -> Iterator[str]:
 
 
 def _files(names: Iterable[str]) -> Iterator[Path]:
-    """The files of those that are modules of rusd, with the packages that they are in."""
+    """Yields the source files of the rusd modules among `names`, and of their packages."""
     for name in names:
         path = Path(*name.split("."))
         for each in (path, *path.parents):

@@ -1,4 +1,4 @@
-"""Programs that run to their end."""
+"""Runs external programs to completion."""
 
 import subprocess
 from pathlib import Path
@@ -8,7 +8,7 @@ SECONDS = 110.0
 
 
 def run(*command: str | Path, code: int = 0, **options: Any) -> subprocess.CompletedProcess[str]:
-    """Run one; `options` are those of subprocess.run. AssertionError for another exit code."""
+    """Runs a command, and asserts that it exits with `code`. `options` go to subprocess.run."""
     words = [str(part) for part in command]
     done = subprocess.run(
         words, capture_output=True, text=True, timeout=SECONDS, check=False, **options

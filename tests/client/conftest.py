@@ -31,7 +31,7 @@ _namespaces: Final = (f"test{number}/" for number in itertools.count())
 def command(request: pytest.FixtureRequest) -> tuple[str, ...]:
     if request.param == "rusd":
         return rusd_command()
-    fixture = "newer_command" if request.param == "etcd-3.7" else "etcd_command"
+    fixture = "etcd37_command" if request.param == "etcd-3.7" else "etcd_command"
     return cast(tuple[str, ...], request.getfixturevalue(fixture))
 
 

@@ -23,7 +23,7 @@ def _assert_join_fails(url: str, directory: Path, certificates: Certificates | N
 
 
 @pytest.mark.parametrize("tls", [False, True], ids=["plaintext", "tls"])
-@pytest.mark.parametrize("program", ["etcd_command", "newer_command"])
+@pytest.mark.parametrize("program", ["etcd_command", "etcd37_command"])
 def test_join_rejects_etcd_and_adds_no_member(
     request: pytest.FixtureRequest, tmp_path: Path, program: str, tls: bool
 ) -> None:

@@ -1,7 +1,7 @@
-"""Long side-by-side runs by hand: `python -m tests.compat --runs 100 --steps 5000`.
+"""Runs long differential tests against etcd: `python -m tests.compat --runs 100 --steps 5000`.
 
-Each run has two new servers and the next seed. The first difference is shrunk and printed, and
-ends it with status 1.
+Each run uses two new servers and the next seed. The first difference is shrunk and printed, and the
+program exits with status 1.
 """
 
 import argparse
@@ -36,7 +36,7 @@ def main() -> int:
     subject = etcd if chosen.subject == "etcd" else rusd_command()
 
     def channels(stack: ExitStack) -> tuple[grpc.Channel, grpc.Channel]:
-        """Channels to two new servers, which end with `stack`."""
+        """Starts two servers that stop when `stack` closes, and returns their channels."""
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         flags = kind.flags(folder)
         return (

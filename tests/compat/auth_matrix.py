@@ -1,11 +1,11 @@
-"""Access to every method while auth is on: a row for each, with the answer to each kind of caller.
+"""The expected result of every gRPC method for each kind of caller, with auth enabled.
 
-`user` has the rights that a row's request needs: it may read and write the keys of [k, l).
-`stranger` may read and write [x, y) only. `root` has the role root. A user gets the same answers
-with a certificate as with a token. An expired token is answered like an invalid one.
+`user` has read-write permission on [k, l), which most requests need. `stranger` has it on [x, y)
+only. `root` has the root role. A user gets the same results with a certificate as with a token. An
+expired token is treated like an invalid one.
 
-The expected answers are rusd's. `etcd` has those of real etcd 3.5.30 that differ, because a newer
-etcd was fixed, or because rusd looks at a token before it looks at the request.
+The expected results are rusd's. A row's `etcd` field lists where etcd 3.5.30 differs, either
+because a later etcd fixed a bug or because rusd checks the token before it validates the request.
 """
 
 from collections.abc import Mapping
@@ -32,7 +32,7 @@ Step = tuple[str, Message]
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """A request, and the answer for each caller: OK, or a status code and its text."""
+    """A request and its expected result for each caller: OK, or a status code and message."""
 
     path: str
     what: str
@@ -42,22 +42,22 @@ class Row:
     root: str = OK
     anonymous: str = NOBODY
     bad_token: str = UNKNOWN_TOKEN
-    """Also with a token that has expired."""
+    """The result for an invalid or expired token."""
     etcd: Mapping[str, str] = field(default_factory=dict)
-    """By caller, `bad_token` for the expired one too."""
+    """etcd's results where they differ, by caller. `bad_token` covers expired tokens too."""
     before: tuple[Step, ...] = ()
-    """Root's calls before the request."""
+    """Calls that root makes before the request."""
     after: tuple[Step, ...] = ()
     in_etcd: bool = True
     """False for a method that etcd 3.5 does not have."""
 
     def expected(self, caller: str) -> str:
-        """The answer of rusd to a caller."""
+        """Returns the result that rusd must give `caller`."""
         found: str = getattr(self, _alike(caller))
         return found
 
     def expected_of_etcd(self, caller: str) -> str:
-        """The answer of etcd 3.5.30 to a caller."""
+        """Returns the result that etcd 3.5.30 gives `caller`."""
         return self.etcd.get(_alike(caller), self.expected(caller))
 
     def __str__(self) -> str:
@@ -83,14 +83,14 @@ class _Expected(TypedDict, total=False):
     in_etcd: bool
 
 
-# etcd 3.5 forgets to turn these errors into gRPC's (etcd's pull request 15759).
+# etcd 3.5 does not map these errors to gRPC status codes (etcd pull request 15759).
 _BARE = {
     "anonymous": "UNKNOWN auth: user name is empty",
     "bad_token": "UNKNOWN auth: invalid auth token",
     "stranger": "UNKNOWN auth: permission denied",
     "user": "UNKNOWN auth: permission denied",
 }
-# These services call KV and Lease for their callers, and say UNKNOWN where those say why.
+# Lock and Election call KV and Lease on the client's behalf, and report their errors as UNKNOWN.
 _THROUGH: _Expected = {
     "anonymous": "UNKNOWN etcdserver: user name is empty",
     "bad_token": "UNKNOWN etcdserver: invalid auth token",
@@ -99,7 +99,7 @@ _THROUGH: _Expected = {
 
 
 _BY_REQUEST = {method.request: path for path, method in reversed(METHODS.items())}
-"""The first method that takes a request."""
+"""Maps each request class to the path of the first method that takes it."""
 
 
 def _row(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
@@ -111,17 +111,17 @@ def _watch(what: str, create: rpc.WatchCreateRequest, **expected: Unpack[_Expect
 
 
 def _root(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
-    """A row of a call for root alone."""
+    """Returns a row for a call that only root may make."""
     return replace(_row(what, request, user=DENIED), **expected)
 
 
 def _any(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
-    """A row of a call for every user."""
+    """Returns a row for a call that any authenticated user may make."""
     return replace(_row(what, request, stranger=OK), **expected)
 
 
 def _through(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
-    """A row of a service that calls others for its caller."""
+    """Returns a row for a call to the Lock or Election service."""
     return replace(_row(what, request, **_THROUGH), **expected)
 
 
@@ -145,7 +145,7 @@ def _compare(key: bytes, end: bytes = b"") -> rpc.TxnRequest:
     return rpc.TxnRequest(compare=[rpc.Compare(key=key, range_end=end)])
 
 
-# Leases: 10 has no key, 11 has k-leased; 12, which comes and goes, has z-leased.
+# Lease 10 has no keys, and 11 has k-leased. Lease 12 has z-leased, and is granted per row.
 _OTHERS_LEASE: tuple[Step, ...] = (
     ("LeaseGrant", rpc.LeaseGrantRequest(ID=12, TTL=9000)),
     ("Put", rpc.PutRequest(key=b"z-leased", lease=12)),
@@ -170,8 +170,8 @@ ROWS: tuple[Row, ...] = (
     _row("own key", rpc.RangeRequest(key=b"k1")),
     _row("own key serializable", rpc.RangeRequest(key=b"k1", serializable=True)),
     _row("own range", rpc.RangeRequest(key=b"k", range_end=b"l")),
-    _row("beyond", rpc.RangeRequest(key=b"k", range_end=b"m"), user=DENIED),
-    _row("from key on", rpc.RangeRequest(key=b"k", range_end=b"\0"), user=DENIED),
+    _row("range exceeds permission", rpc.RangeRequest(key=b"k", range_end=b"m"), user=DENIED),
+    _row("from-key", rpc.RangeRequest(key=b"k", range_end=b"\0"), user=DENIED),
     _row("count", rpc.RangeRequest(key=b"z", count_only=True), user=DENIED),
     _row(
         "future revision", rpc.RangeRequest(key=b"k1", revision=10**6), user=_FUTURE, root=_FUTURE
@@ -189,7 +189,7 @@ ROWS: tuple[Row, ...] = (
         "own range", rpc.RangeRequest(key=b"k", range_end=b"l"), path=_RANGE_STREAM, in_etcd=False
     ),
     _row(
-        "from key on",
+        "from-key",
         rpc.RangeRequest(key=b"k", range_end=b"\0"),
         user=DENIED,
         path=_RANGE_STREAM,
@@ -214,15 +214,17 @@ ROWS: tuple[Row, ...] = (
     ),
     _row("own key", rpc.DeleteRangeRequest(key=b"k9")),
     _row("prev_kv", rpc.DeleteRangeRequest(key=b"k9", prev_kv=True)),
-    _row("beyond", rpc.DeleteRangeRequest(key=b"k9", range_end=b"m"), user=DENIED),
-    _row("from key on", rpc.DeleteRangeRequest(key=b"zz", range_end=b"\0"), user=DENIED),
-    # An empty transaction needs no right.
+    _row(
+        "range exceeds permission", rpc.DeleteRangeRequest(key=b"k9", range_end=b"m"), user=DENIED
+    ),
+    _row("from-key", rpc.DeleteRangeRequest(key=b"zz", range_end=b"\0"), user=DENIED),
+    # An empty transaction needs no permission.
     _row("empty", rpc.TxnRequest(), anonymous=OK, stranger=OK),
     _row("compare", _compare(b"k1")),
     _row("compare other key", _compare(b"z"), user=DENIED),
-    _row("compare from key on", _compare(b"k", b"\0"), user=DENIED),
+    _row("compare from-key", _compare(b"k", b"\0"), user=DENIED),
     _row("range", _txn(_range(b"k1"))),
-    _row("range from key on", _txn(_range(b"k", b"\0")), user=DENIED),
+    _row("range from-key", _txn(_range(b"k", b"\0")), user=DENIED),
     _row("put", _txn(_put(b"k1", prev_kv=True))),
     _row("delete", _txn(_delete(b"k9", prev_kv=True))),
     _row("branch not taken", _txn(_put(b"k1"), otherwise=(_put(b"z"),)), user=DENIED),
@@ -238,10 +240,12 @@ ROWS: tuple[Row, ...] = (
     _row("to 1", rpc.CompactionRequest(revision=10**6), user=DENIED, root=_FUTURE),
     _watch("own key", rpc.WatchCreateRequest(key=b"k1")),
     _watch("own range", rpc.WatchCreateRequest(key=b"k", range_end=b"l")),
-    _watch("beyond", rpc.WatchCreateRequest(key=b"k", range_end=b"m"), user=DENIED),
+    _watch(
+        "range exceeds permission", rpc.WatchCreateRequest(key=b"k", range_end=b"m"), user=DENIED
+    ),
     # GHSA-xg4h-6gfc-h4m8: fixed in etcd 3.5.33.
     _watch(
-        "from key on",
+        "from-key",
         rpc.WatchCreateRequest(key=b"k", range_end=b"\0"),
         user=DENIED,
         etcd={"user": OK},
@@ -331,7 +335,7 @@ ROWS: tuple[Row, ...] = (
             ),
         ),
     ),
-    # Any user's since etcd 3.5.32 and 3.6.13 (etcd's pull request 21666).
+    # Open to any user since etcd 3.5.32 and 3.6.13 (etcd's pull request 21666).
     _any("plain", rpc.StatusRequest(), etcd={"stranger": DENIED, "user": DENIED}),
     _root("plain", rpc.DefragmentRequest(), etcd=_BARE),
     _root("plain", rpc.HashRequest(), etcd=_BARE),
@@ -413,7 +417,7 @@ ROWS: tuple[Row, ...] = (
     ),
     _through("own", election.LeaderRequest(name=b"k-election"), before=_LEADS),
     _through("own", election.ResignRequest(leader=_LEADER_KEY)),
-    # etcd ends the stream without saying why.
+    # etcd closes the stream without an error.
     _through(
         "own",
         election.LeaderRequest(name=b"k-election"),

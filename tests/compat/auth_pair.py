@@ -1,4 +1,4 @@
-"""Two servers that get the same steps of the same users and must give the same answers."""
+"""Runs the same authenticated requests on etcd and rusd, and compares the responses."""
 
 from functools import partial
 
@@ -28,8 +28,10 @@ _NOT_ROOT = (_NOBODY, "etcdserver: permission denied")
 
 
 def as_newer(act: Act, answer: Answer) -> Answer:
-    """Make an answer of etcd 3.5 like that of 3.6: errors of maintenance calls, and the permissions
-    of the role root, which 3.6 shows as a right to everything.
+    """Converts a result from etcd 3.5 so that it can be compared with one from 3.6.
+
+    Maps the errors of maintenance calls to status codes, and drops the permissions of the root
+    role, which 3.6 reports as covering all keys.
     """
     match act.request, answer.response:
         case rpc.AuthRoleGetRequest(role="root"), rpc.AuthRoleGetResponse() as found:
@@ -41,7 +43,7 @@ def as_newer(act: Act, answer: Answer) -> Answer:
 
 
 class AuthPair:
-    """The reference and the subject, and each user's newest token on both."""
+    """Runs auth steps on etcd and the server under test, and tracks each user's tokens."""
 
     def __init__(
         self,
@@ -50,7 +52,7 @@ class AuthPair:
         seconds: float = ANSWER_SECONDS,
         web_tokens: bool = False,
     ) -> None:
-        """Take over channels to two new servers; a wait may take `seconds`."""
+        """Takes ownership of channels to two fresh servers. `seconds` limits each wait."""
         self._seconds, self._web_tokens = seconds, web_tokens
         self.revision = 1
         self.compacted = 0
@@ -65,19 +67,19 @@ class AuthPair:
             client.close()
 
     def settle(self) -> None:
-        """Nothing is outstanding between steps."""
+        """Does nothing, because no response is outstanding between steps."""
 
     def refused(self, user: str) -> bool:
-        """Whether the user's token was refused when it was last used."""
+        """Returns True if the user's token was rejected when it was last used."""
         return user in self._refused
 
     def watch_ids(self, stream: int) -> list[int]:
-        """No stream outlives its step."""
+        """Returns no IDs, because no watch stream outlives its step."""
         assert stream >= 0
         return []
 
     def run(self, step: AuthStep) -> None:
-        """Do one step on both servers; raise DifferenceError if they differ."""
+        """Runs one step on both servers. Raises DifferenceError if the results differ."""
         match step:
             case Act():
                 self._act(step)
@@ -113,7 +115,8 @@ class AuthPair:
             client.begin(act.method, act.request, metadata)
             for client, metadata in zip(self._clients, self._metadata(act.user), strict=True)
         ]
-        # Of both, so that real etcd is equal to itself; the matrix holds rusd to the newer one.
+        # Normalize both, so that etcd matches itself. The auth matrix checks that rusd behaves like
+        # the newer etcd.
         expected, seen = (as_newer(act, answer()) for answer in waiting)
         if seen in (BAD_TOKEN, OLD_REVISION):
             self._refused.add(act.user)
@@ -121,10 +124,10 @@ class AuthPair:
             expected.code == "INVALID_ARGUMENT" and expected.details not in _OF_TOKENS
         )
         if seen == BAD_TOKEN and malformed:
-            return  # rusd looks at the token first, etcd at the request
+            return  # rusd checks the token first, etcd the request
         shown = act.method == "AuthStatus" and seen.response is not None
         if shown and expected.details in _NOT_ROOT:
-            return  # etcd 3.5 tells root alone whether auth is on
+            return  # etcd 3.5 restricts AuthStatus to root
         same(expected, seen)
         if expected.response is None:
             return
@@ -138,10 +141,10 @@ class AuthPair:
             case rpc.AuthUserDeleteRequest(name=name):
                 self._gone.add(name)
                 if self._web_tokens:
-                    # etcd still takes a deleted user's web token for calls that any user may make.
+                    # etcd still accepts a deleted user's JWT for calls that any user may make.
                     self._tokens.pop(name, None)
             case rpc.AuthUserChangePasswordRequest(name=name):
-                # etcd ends the user's simple tokens even if the password is the same.
+                # etcd invalidates the user's simple tokens even if the password is unchanged.
                 if name in self._tokens and not self._web_tokens:
                     self._tokens[name] = self._tokens[FORGED]
             case rpc.AuthEnableRequest():
@@ -159,7 +162,7 @@ class AuthPair:
             stream.close()
         same(*answers)
         if not any(answers[0]):
-            raise DifferenceError(f"no answer to {watch}")
+            raise DifferenceError(f"no response to {watch}")
 
 
 def _answered(controls: list[rpc.WatchResponse], faults: list[str]) -> bool:

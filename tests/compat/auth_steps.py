@@ -1,8 +1,8 @@
-"""The steps of a side-by-side run with users, and the seeded generator of them.
+"""Steps for differential tests with authentication, and their seeded generator.
 
-Few users, roles, ranges and passwords, so that grants meet revocations, logins meet deleted users,
-and requests meet rights that cover only a part of them. Where etcd 3.5 lacks a fix that newer etcd
-has, the generator stays away; each place says so.
+There are few users, roles, ranges and passwords, so that grants collide with revocations, deleted
+users try to log in, and permissions cover requests only in part. The generator avoids the bugs that
+etcd fixed after 3.5; a comment marks each case.
 """
 
 from collections.abc import Callable, Iterator
@@ -23,8 +23,8 @@ USERS = ("ann", "bob", "eve", "stranger")
 ROLES = ("reads", "writes", "both", "root")
 PASSWORDS = ("one", "two")
 LEASES = (1, 2, 3)
-# Each key once: where two permissions of a role have one key, etcd up to 3.7 may add a second one
-# for the same range in place of changing the first (etcd's pull request 21845).
+# Each key appears once. If two permissions of a role have the same key, etcd up to 3.7 may add a
+# duplicate for a range instead of updating it (etcd pull request 21845).
 SPANS = (
     (b"\0", b"\0"),
     (b"a", b"b"),
@@ -41,7 +41,7 @@ BAD_SPANS = ((b"b", b"a"), (b"", b""), (b"", b"\0"), (b"b", b"b"))
 
 @dataclass(frozen=True, slots=True)
 class Act:
-    """A unary call by a user, with the newest token that this user got."""
+    """A unary call that a user makes with their latest token."""
 
     user: str
     request: Message
@@ -51,12 +51,12 @@ class Act:
         return UNARY[type(self.request)].name
 
     def __str__(self) -> str:
-        return f"{self.user or 'anybody'}: {self.method} {{ {one_line(self.request)} }}"
+        return f"{self.user or 'anonymous'}: {self.method} {{ {one_line(self.request)} }}"
 
 
 @dataclass(frozen=True, slots=True)
 class Login:
-    """A user's attempt to get a token; one that fails leaves the token it had."""
+    """An Authenticate call. If it fails, the user keeps their previous token."""
 
     user: str
     password: str
@@ -64,7 +64,7 @@ class Login:
 
 @dataclass(frozen=True, slots=True)
 class KeepAliveBy:
-    """One refresh of a lease by a user, on a stream of its own."""
+    """One lease keep-alive by a user, on a new stream."""
 
     user: str
     lease: int
@@ -72,31 +72,31 @@ class KeepAliveBy:
 
 @dataclass(frozen=True, slots=True)
 class WatchBy:
-    """The creation of a watcher by a user, on a stream of its own, which ends with the answer."""
+    """A user's watch creation, on a new stream that is closed after the response."""
 
     user: str
     request: rpc.WatchCreateRequest
 
     def __str__(self) -> str:
-        return f"{self.user or 'anybody'}: Watch {{ {one_line(self.request)} }}"
+        return f"{self.user or 'anonymous'}: Watch {{ {one_line(self.request)} }}"
 
 
 AuthStep = Act | Login | KeepAliveBy | WatchBy
 
 
 class AuthWorld(World, Protocol):
-    """The servers' state, as far as the generator knows it."""
+    """The server state, including auth state, that the step generator can see."""
 
     @property
     def enabled(self) -> bool:
-        """Whether authentication is on."""
+        """True if authentication is enabled."""
 
     def refused(self, user: str) -> bool:
-        """Whether the user's token was refused when it was last used."""
+        """Returns True if the user's token was rejected when it was last used."""
 
 
 def beginning() -> list[AuthStep]:
-    """Steps that make root and three users with some rights, turn auth on, and log them in."""
+    """Returns steps that create root and three users, enable auth, and log them in."""
     made: list[Message] = [
         rpc.AuthUserAddRequest(name=ROOT, password=PASSWORDS[0]),
         rpc.AuthRoleAddRequest(name="root"),
@@ -118,10 +118,10 @@ def beginning() -> list[AuthStep]:
 
 
 class AuthGenerator(Generator):
-    """Draws steps of several users, the same ones for the same seed and the same answers."""
+    """Generates steps for several users, reproducibly for a seed and equal responses."""
 
     def __init__(self, seed: int, world: AuthWorld) -> None:
-        """Begin from `seed`, looking at `world` before each step."""
+        """Seeds the generator, which consults `state` before each step."""
         super().__init__(seed, world)
         self._auth_world = world
         self._beginning = iter(beginning())
@@ -143,8 +143,9 @@ class AuthGenerator(Generator):
         return self._random.choices(list(draws), list(draws.values()))[0]()
 
     def request(self, kind: type[Any]) -> Any:
-        """Draw a request without a range that ends before it begins, and so has no key: whether
-        etcd allows one depends on the form of the tree in which it keeps the user's rights.
+        """Generates a request that has no inverted key range.
+
+        Whether etcd permits such an empty range depends on the shape of the user's permission tree.
         """
         request = super().request(kind)
         for each in _ranges(request):
@@ -153,7 +154,10 @@ class AuthGenerator(Generator):
         return request
 
     def _anybody(self, administrator: float) -> str:
-        """Draw the caller: root with that probability, else any other, mostly with a token."""
+        """Picks a caller: root with `root_probability`, otherwise any user.
+
+        Prefers users whose token has not been rejected.
+        """
         for _ in range(2):
             user = self._drawn(administrator)
             if not self._auth_world.refused(user):
@@ -166,7 +170,7 @@ class AuthGenerator(Generator):
         return self._random.choice((*USERS, *USERS, *USERS, ROOT, ANYBODY, FORGED))
 
     def _one_of(self, administrator: float, *weighted: tuple[float, Message]) -> AuthStep:
-        """Draw one of the requests, and its caller."""
+        """Picks one of the weighted requests, and a caller for it."""
         weights, requests = zip(*weighted, strict=True)
         return Act(self._anybody(administrator), self._random.choices(requests, weights)[0])
 
@@ -198,7 +202,7 @@ class AuthGenerator(Generator):
                 0.4, (14, rpc.AuthUserGetRequest(name=name)), (4, rpc.AuthUserListRequest())
             )
         options = auth.UserAddOptions(no_password=self._chance(0.03))
-        # Root keeps a password that runs can log in with.
+        # Root keeps a password that the run can log in with.
         password = PASSWORDS[0] if name == ROOT else self._password()
         return self._one_of(
             0.85,
@@ -248,7 +252,7 @@ class AuthGenerator(Generator):
     def _watching(self) -> AuthStep:
         create = self.request(rpc.WatchCreateRequest)
         if create.range_end == b"\0":
-            # GHSA-xg4h-6gfc-h4m8, which 3.5.30 has: a right to the key was one to all after it.
+            # etcd 3.5.30 has GHSA-xg4h-6gfc-h4m8: permission on a key extended to all later keys.
             create.ClearField("range_end")
         return WatchBy(self._anybody(0.05), create)
 
@@ -269,7 +273,7 @@ class AuthGenerator(Generator):
 
 
 def _ranges(message: Any) -> Iterator[Any]:
-    """All that has a key and a range end in a request."""
+    """Yields every message in a request that has a key and a range end."""
     if hasattr(message, "range_end"):
         yield message
     for field, value in message.ListFields():

@@ -1,9 +1,9 @@
-"""Small backups of several versions of etcd, each with a listing of its content by that etcd.
+"""Creates and checks small snapshots from several etcd versions, each with a content dump.
 
-    python -m tests.compat.backup_versions make FOLDER   # a backup of the etcd there, for the tests
-    python -m tests.compat.backup_versions back FOLDER   # has it restore backups of rusd, and serve
+    python -m tests.compat.backup_versions make DIR   # saves a test snapshot from that etcd
+    python -m tests.compat.backup_versions back DIR   # checks that it restores rusd's snapshots
 
-FOLDER has etcd and etcdctl, and from 3.5 on etcdutl.
+DIR contains etcd and etcdctl, and since 3.5 etcdutl.
 """
 
 import json
@@ -24,23 +24,23 @@ DATA: Final = Path(__file__).with_name("data") / "backups"
 ROOT: Final = ("root", "secret")
 ANN: Final = ("ann", "hers")
 _NEW_API: Final = {"ETCDCTL_API": "3"}
-"""For etcdctl 3.4 and older."""
+"""Selects the v3 API in etcdctl 3.4 and older."""
 
 
 def versions() -> list[str]:
-    """The versions of etcd that a backup is here for."""
+    """Returns the etcd versions for which a snapshot is checked in."""
     return sorted(path.name.removesuffix(".db.xz") for path in DATA.glob("*.db.xz"))
 
 
 def backup_of(version: str, folder: Path) -> Path:
-    """The backup of a version, as a file in a folder."""
+    """Decompresses a version's snapshot into `directory`, and returns its path."""
     path = folder / f"{version}.db"
     path.write_bytes(lzma.decompress((DATA / f"{version}.db.xz").read_bytes()))
     return path
 
 
 def said_of(version: str) -> dict[str, Any]:
-    """The content of a version's backup, as that etcd listed it, with the exact version."""
+    """Returns the content dump of a version's snapshot, as that etcd reported it."""
     document: dict[str, Any] = json.loads(
         lzma.decompress((DATA / f"{version}.json.xz").read_bytes())
     )
@@ -48,7 +48,7 @@ def said_of(version: str) -> dict[str, Any]:
 
 
 def call(member: Member, method: str, request: Any, token: str = "") -> Any:
-    """The response, which must be one."""
+    """Makes a unary call, asserts that it succeeds, and returns the response."""
     client = Client(member.channel())
     answer = client.call(method, request, (("token", token),) if token else ())
     client.close()
@@ -65,7 +65,7 @@ def login(member: Member, name: str, password: str) -> str:
 
 
 def fill(member: Member) -> None:
-    """Give a store some of everything."""
+    """Writes keys with history, deletions, leases, a transaction and a compaction."""
 
     def put(key: bytes, value: bytes = b"", lease: int = 0) -> None:
         call(member, "Put", rpc.PutRequest(key=key, value=value, lease=lease))
@@ -74,14 +74,14 @@ def fill(member: Member) -> None:
         request = rpc.DeleteRangeRequest(key=key, range_end=end)
         return int(call(member, "DeleteRange", request).header.revision)
 
-    # The greatest id of all etcd forgets when it starts.
+    # Avoid the largest lease ID, which etcd drops when it restarts.
     for lease, ttl in ((0x1234, 9_000_000), (2**63 - 2, 5_000_000), (5, 8_000_000)):
         call(member, "LeaseGrant", rpc.LeaseGrantRequest(ID=lease, TTL=ttl))
     for number in range(5):
         put(b"gone/%d" % number)
         put(b"changed", b"%d" % number)
     put(b"before the compaction", b"leased", 0x1234)
-    # A tombstone at the compacted revision itself is a case of its own.
+    # A tombstone at the compacted revision itself is a special case.
     compacted = delete(b"gone/", b"gone0")
     for number in range(6):
         put(b"range/%d" % number, b"value", (0, 0x1234, 5)[number % 3])
@@ -101,7 +101,7 @@ def fill(member: Member) -> None:
 
 
 def add_users(member: Member) -> None:
-    """Users and roles, which do not count yet, and an alarm."""
+    """Adds users, roles and an alarm, without enabling authentication."""
     requests: list[tuple[str, Any]] = [
         ("UserAdd", rpc.AuthUserAddRequest(name=ROOT[0], password=ROOT[1])),
         ("UserAdd", rpc.AuthUserAddRequest(name=ANN[0], password=ANN[1])),
@@ -132,7 +132,7 @@ def add_users(member: Member) -> None:
 
 
 def check(member: Member, wanted: dict[str, Any]) -> None:
-    """Auth is on as it was; with auth off, the member has all of the content."""
+    """Asserts that auth is enforced and, with it briefly disabled, that the content matches."""
     client = Client(member.channel())
     key = rpc.RangeRequest(key=b"changed")
     assert "user name is empty" in client.call("Range", key).details
@@ -149,13 +149,13 @@ def check(member: Member, wanted: dict[str, Any]) -> None:
 
 
 def start(member: Member) -> Member:
-    """Start one that may have an alarm, with which /health is never true."""
+    """Starts a member without checking /health, which fails while an alarm is active."""
     member.launch()
     return member.wait_ready(SECONDS, healthy=False)
 
 
 def restore(program: tuple[str | Path, ...], backup: Path, member: Member, *flags: str) -> None:
-    """Make a member's data directory."""
+    """Creates the member's data directory with `program snapshot restore`."""
     run(
         *(*program, "snapshot", "restore", backup, "--data-dir", member.data_dir),
         *("--name", member.name, "--initial-cluster", f"{member.name}={member.peer_url}"),
@@ -165,7 +165,7 @@ def restore(program: tuple[str | Path, ...], backup: Path, member: Member, *flag
 
 
 def make(etcd: Path, folder: Path) -> None:
-    """Make a backup of an etcd for the tests, and a listing of its content."""
+    """Saves a test snapshot and a content dump from the etcd in the directory `etcd`."""
     version = run(etcd / "etcd", "--version").stdout.split()[2]
     member = Member((str(etcd / "etcd"), "--bcrypt-cost", "4"), folder / "etcd")
     backup = folder / "backup"
@@ -188,7 +188,7 @@ def make(etcd: Path, folder: Path) -> None:
 
 
 def back(etcd: Path, folder: Path, version: str) -> None:
-    """Have an etcd restore and serve the backup that rusd makes of a version's."""
+    """Restores a version's snapshot in rusd, saves it again, and checks that etcd serves it."""
     tool = etcd / "etcdutl" if (etcd / "etcdutl").exists() else etcd / "etcdctl"
     ours = Member(rusd_command(), folder / f"rusd-{version}")
     theirs = Member((str(etcd / "etcd"), "--bcrypt-cost", "4"), folder / f"etcd-{version}")
@@ -208,11 +208,11 @@ def back(etcd: Path, folder: Path, version: str) -> None:
 
 
 def all_back(etcd: Path, folder: Path) -> None:
-    """All of the tests' backups, one after the other."""
+    """Runs the round trip through rusd for every checked-in snapshot."""
     print(run(etcd / "etcd", "--version").stdout.splitlines()[0])
     for version in versions():
         back(etcd, folder, version)
-        print(f"  of {version}, by rusd: served")
+        print(f"  snapshot from {version}, saved again by rusd: OK")
 
 
 if __name__ == "__main__":

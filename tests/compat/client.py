@@ -1,7 +1,7 @@
-"""A gRPC client that keeps a server's answers, made comparable with those of another server.
+"""A gRPC test client that normalizes responses, so that two servers can be compared.
 
-Ids of members and clusters, Raft terms and the passing of time differ between two servers that
-behave alike; `comparable` takes them out of an answer and leaves the rest.
+Member IDs, cluster IDs, Raft terms and elapsed time differ even between equivalent servers.
+`normalize_response` removes these differences and keeps everything else.
 """
 
 import queue
@@ -26,7 +26,7 @@ Metadata = tuple[tuple[str, str], ...]
 
 @dataclass(frozen=True, slots=True)
 class Answer:
-    """The outcome of a call: a response, or a status code and its text."""
+    """The result of a gRPC call: a response, or a status code and error message."""
 
     response: Message | None
     code: str = "OK"
@@ -43,20 +43,20 @@ def one_line(message: Message) -> str:
 
 
 def comparable(message: Message) -> Message:
-    """Take out of `message` the fields that may differ between two like servers; returns it."""
+    """Clears or clamps the fields that differ between equivalent servers, in place."""
     if isinstance(message, rpc.ResponseHeader):
-        # A header of a nested answer may be without ids, so that one was there is kept.
+        # Nested headers may lack the IDs, so keep whether each field was set.
         message.cluster_id = min(message.cluster_id, 1)
         message.member_id = min(message.member_id, 1)
         message.raft_term = min(message.raft_term, 1)
     elif isinstance(message, rpc.LeaseTimeToLiveResponse):
-        message.TTL = min(message.TTL, 1)  # -1 says that there is no such lease
+        message.TTL = min(message.TTL, 1)  # -1 means that the lease does not exist
         message.keys[:] = sorted(message.keys)
     elif isinstance(message, rpc.LeaseLeasesResponse):
         message.leases.sort(key=lambda lease: lease.ID)
     elif isinstance(message, rpc.HashKVResponse):
-        # The hash is over each server's own storage; hash_revision is younger than etcd 3.5, which
-        # at a compacted revision may give a hash that it took before that compaction.
+        # The hash depends on the storage format. etcd 3.5 has no hash_revision, and at a compacted
+        # revision may return a hash that it cached before the compaction.
         message.hash = 0
         message.compact_revision = 0
         message.hash_revision = 0
@@ -72,12 +72,12 @@ def comparable(message: Message) -> Message:
 
 
 class WatchStream:
-    """One Watch call: sends requests, and sorts the responses by their kind.
+    """A Watch stream that sends requests, and sorts the responses by kind.
 
-    `controls` are answers to creates and cancels, `progress` those to progress requests, `events`
-    has every event by watch id since the watcher with that id was created. `fragments` counts
-    answers that the next one continues. `faults` lists broken promises that need no second server
-    to see.
+    `controls` holds the responses to creates and cancels, and `progress` the progress
+    notifications. `events` holds each watch ID's events since that watcher was created. `fragments`
+    counts responses that the next one continues. `errors` lists stream failures and violations of
+    the watch guarantees that can be detected without a second server.
     """
 
     def __init__(
@@ -86,7 +86,7 @@ class WatchStream:
         seconds: float = ANSWER_SECONDS,
         metadata: Metadata = (),
     ) -> None:
-        """Open the stream; a wait on it may take `seconds`."""
+        """Opens the stream. `seconds` is the default timeout for waits."""
         self._seconds = seconds
         self.controls: list[rpc.WatchResponse] = []
         self.progress: list[rpc.WatchResponse] = []
@@ -104,12 +104,15 @@ class WatchStream:
         self._requests.put(request)
 
     def wait(self, done: Callable[[], bool], seconds: float | None = None) -> bool:
-        """Wait until `done`, which is asked after every answer, holds; False if it is too late."""
+        """Waits until `condition`, checked after each response, is true. False on timeout."""
         with self._changed:
             return self._changed.wait_for(done, self._seconds if seconds is None else seconds)
 
     def await_controls(self, known: int, at_most: int) -> list[rpc.WatchResponse]:
-        """Wait for control answers after the first `known`: `at_most`, or to one that cancels."""
+        """Waits for control responses after the first `known`, and returns them.
+
+        Stops after `at_most` responses, a cancellation or an error.
+        """
 
         def done() -> bool:
             new = self.controls[known:]
@@ -119,12 +122,12 @@ class WatchStream:
         return self.controls[known:]
 
     def await_events(self, watch_id: int, count: int) -> list[kv.Event]:
-        """Wait for `count` events of a watcher; return those that came in time."""
+        """Waits for `count` events of a watcher, and returns those that arrived."""
         self.wait(lambda: len(self.events[watch_id]) >= count or bool(self.faults))
         return list(self.events[watch_id])
 
     def close(self) -> None:
-        """Cancel the call and end its threads."""
+        """Cancels the call, and waits for the reader thread."""
         self._call.cancel()
         self._requests.put(None)
         self._reader.join(self._seconds)
@@ -152,7 +155,7 @@ class WatchStream:
             comparable(response)
             self.controls.append(response)
             if response.events:
-                self.faults.append(f"a control answer has events: {one_line(response)}")
+                self.faults.append(f"a control response has events: {one_line(response)}")
         elif not response.events:
             self.progress.append(response)
         else:
@@ -164,7 +167,7 @@ class WatchStream:
             self.faults.append(f"events for an unknown watcher: {one_line(response)}")
             return
         first = response.events[0].kv.mod_revision
-        if response.watch_id in self._fragmented:  # goes on where the last answer stopped
+        if response.watch_id in self._fragmented:  # continues the previous fragment
             self._fragmented.remove(response.watch_id)
         elif known and first <= known[-1].kv.mod_revision:
             self.faults.append(
@@ -179,17 +182,17 @@ class WatchStream:
 
 
 class Client:
-    """All calls to one server, over one channel."""
+    """Calls one server over one channel, and returns normalized results."""
 
     def __init__(self, channel: grpc.Channel) -> None:
-        """Take over the channel, which `close` closes."""
+        """Takes ownership of `channel`, which `close` closes."""
         self._channel = channel
         self._is_new = True
         self._unary = {method.name: method.on(channel) for method in UNARY.values()}
 
     def begin(self, method: str, request: Message, metadata: Metadata = ()) -> Callable[[], Answer]:
-        """Send a unary call; the function that is returned waits for its answer."""
-        # A busy machine may take longer to connect than the channel waits for one attempt.
+        """Starts a unary call. Returns a function that waits for its result."""
+        # On a busy machine, connecting may outlast the channel's timeout for one attempt.
         is_first, self._is_new = self._is_new, False
         call = self._unary[method].future(
             request, timeout=ANSWER_SECONDS, metadata=metadata, wait_for_ready=is_first
@@ -200,7 +203,7 @@ class Client:
         return self.begin(method, request, metadata)()
 
     def login(self, name: str, password: str) -> tuple[Answer, str]:
-        """Authenticate; return the answer without the token, and the token, empty for an error."""
+        """Calls Authenticate. Returns the normalized result and the token, "" on error."""
         token = ""
 
         def result() -> Message:
@@ -215,9 +218,9 @@ class Client:
         return _answer(result), token
 
     def add_user(self, name: str, password: str = "") -> None:
-        """Make a user and its role of the same name; without a password, that is the name, too.
+        """Creates a user and grants it a new role of the same name, while auth is disabled.
 
-        Before authentication is on.
+        The password defaults to the name.
         """
         for method, request in (
             ("UserAdd", rpc.AuthUserAddRequest(name=name, password=password or name)),
@@ -228,7 +231,7 @@ class Client:
             assert answer.code == "OK", (method, answer)
 
     def keep_alive(self, lease: int, metadata: Metadata = ()) -> Answer:
-        """Refresh one lease on a stream of its own."""
+        """Sends one keep-alive for `lease` on a new stream."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
         begin = KEEP_ALIVE.on(self._channel)
         call = begin(iter([request]), timeout=ANSWER_SECONDS, metadata=metadata)
@@ -249,7 +252,7 @@ def _answer(result: Callable[[], Message]) -> Answer:
 
 
 def eventually(attempt: Callable[[], T | None], seconds: float, every: float) -> T | None:
-    """Repeat `attempt` until it gives something, at most for `seconds`."""
+    """Repeats `attempt` until it returns a value. Returns None after `seconds`."""
     deadline = time.monotonic() + seconds
     while (found := attempt()) is None and time.monotonic() < deadline:
         time.sleep(every)

@@ -1,4 +1,4 @@
-"""Random calls beside etcd 3.7, with its new call: ranges that come as a stream."""
+"""Extends the differential tests to etcd 3.7, which adds the RangeStream method."""
 
 from collections.abc import Callable, Iterator
 
@@ -13,10 +13,10 @@ from tests.methods import METHODS
 
 
 class NewerClient(Client):
-    """A client that can also call RangeStream, and drops the fields that etcd 3.7 leaves out."""
+    """A test client that also calls RangeStream, and drops fields that etcd 3.7 omits."""
 
     def begin(self, method: str, request: Message, metadata: Metadata = ()) -> Callable[[], Answer]:
-        """Send a call; the returned function waits for the answer, put together if streamed."""
+        """Starts a call. Returns a function that waits for the result, merged if streamed."""
         if method == "RangeStream":
             answer = self._begin_stream(request, metadata)
         else:
@@ -37,15 +37,15 @@ class NewerClient(Client):
 
 
 def merged(parts: Iterator[rpc.RangeStreamResponse]) -> rpc.RangeResponse:
-    """Put a streamed range together. All but its last message have keys alone."""
+    """Merges the messages of a RangeStream. All but the last must contain only keys."""
     whole = rpc.RangeResponse()
     for part in parts:
         response = part.range_response
         assert not whole.HasField("header"), f"after the last message: {one_line(part)}"
-        assert response.kvs or not whole.kvs, f"no keys beside the header: {one_line(part)}"
+        assert response.kvs or not whole.kvs, f"the last message has no keys: {one_line(part)}"
         assert response.HasField("header") or not (response.more or response.count), one_line(part)
         whole.MergeFrom(response)
-    assert whole.HasField("header"), "no message was the last"
+    assert whole.HasField("header"), "the stream ended without a header"
     return whole
 
 
@@ -58,11 +58,11 @@ _CHECKED_BY_TXN = (
 
 
 def _agreed(answer: Answer, request: Message) -> Answer:
-    """Remove the differences that docs/decisions/0019-which-etcd.md names from an answer."""
+    """Removes the known differences listed in docs/decisions/0019-which-etcd.md."""
     if answer.response is None:
-        # A transaction with several faults is refused for another one of them.
+        # If a transaction has several errors, the servers may report different ones.
         faulty = isinstance(request, rpc.TxnRequest) and answer.details in _CHECKED_BY_TXN
-        return Answer(None, "refused") if faulty else answer
+        return Answer(None, "rejected") if faulty else answer
     if "keys_only" in str(request):
         _forget_leases(answer.response)
     return answer
@@ -78,13 +78,13 @@ def _forget_leases(message: Message) -> None:
 
 
 class NewerPair(Pair):
-    """Two servers of etcd 3.7's API."""
+    """Compares two servers on the API of etcd 3.7."""
 
     client = NewerClient
 
 
 class NewerGenerator(Generator):
-    """Draws the steps of any run, with most ranges as streams."""
+    """Generates the usual steps, but turns most Range calls into RangeStream calls."""
 
     def step(self) -> Step:
         step = super().step()
@@ -92,7 +92,7 @@ class NewerGenerator(Generator):
         if not isinstance(request, rpc.RangeRequest) or self._chance(0.2):
             return step
         if request.sort_target and not request.sort_order and request.range_end:
-            # etcd 3.7 sorts each message of a stream by itself, goes on after the last of its keys,
-            # and counts from there: a range of few keys without a limit has one message.
+            # etcd 3.7 sorts each message separately, then resumes and counts from its last key. A
+            # small range without a limit avoids this, because it fits in one message.
             request.key, request.range_end, request.limit = KEYS[1], KEYS[5], 0
         return Call("RangeStream", request)

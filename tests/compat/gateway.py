@@ -1,4 +1,4 @@
-"""JSON requests to a member, and answers made comparable with those of another member."""
+"""Sends JSON gateway requests, and normalizes the responses for comparison between servers."""
 
 import http.client
 import json
@@ -14,7 +14,7 @@ CURL = ("curl", "--silent", "--no-buffer", "--noproxy", "*", "--max-time", str(S
 
 _OWN = frozenset(
     (
-        # Ids and terms of a cluster, and a member's own measurements.
+        # IDs, terms, and values that each member measures or chooses itself.
         *("cluster_id", "member_id", "raft_term", "leader", "raftIndex", "raftTerm"),
         *("raftAppliedIndex", "dbSize", "dbSizeInUse", "hash", "token", "blob"),
         *("remaining_bytes", "clientURLs", "peerURLs"),
@@ -25,18 +25,17 @@ _OWN = frozenset(
 
 
 class Answer(NamedTuple):
-    """The answer to an HTTP request."""
+    """The status, content type and parsed body of a gateway response."""
 
     status: int
     kind: str
-    """Its content type."""
     body: object
 
 
 def post(
     member: Member, path: str, body: str | bytes, headers: Mapping[str, str] | None = None
 ) -> Answer:
-    """The answer to one request, as it came."""
+    """Sends a POST request, and returns the parsed response without normalizing it."""
     status, kind, _, data = ask(member, "POST", path, body, headers)
     return Answer(status, kind, _content(data))
 
@@ -49,7 +48,7 @@ def ask(
     headers: Mapping[str, str] | None = None,
     port: int | None = None,
 ) -> tuple[int, str, dict[str, str], bytes]:
-    """Status, content type, headers and body of an answer."""
+    """Sends an HTTP request, and returns the status, content type, headers and body."""
     port = port or member.port
     connection = http.client.HTTPConnection("127.0.0.1", port, timeout=SECONDS)
     try:
@@ -65,7 +64,7 @@ def ask(
 def lines(
     member: Member, path: str, body: str, count: int, headers: Mapping[str, str] | None = None
 ) -> list[object]:
-    """The first lines of a stream, as curl prints them while the stream goes on."""
+    """Returns the first `count` JSON lines that curl prints for a stream that stays open."""
     given = [f"-H{name}: {value}" for name, value in (headers or {}).items()]
     url = f"{member.client_url}{path}"
     command = [*CURL, "--data", body]
@@ -78,7 +77,7 @@ def lines(
 
 
 def _content(data: bytes) -> object:
-    """One JSON value, or those of lines."""
+    """Parses one JSON value, or JSON lines into a list."""
     text = data.decode()
     try:
         return json.loads(text)
@@ -90,7 +89,7 @@ _NO_REQUEST = "proto:|invalid character|unexpected EOF|exceeded max depth|invali
 
 
 def comparable(content: object) -> object:
-    """The content, without the parts that two members that behave alike differ in."""
+    """Returns parsed JSON without the parts that differ between equivalent servers."""
     if isinstance(content, list):
         return [comparable(each) for each in content]
     if isinstance(content, str) and content.isdecimal() and len(content) > 15:
@@ -98,14 +97,14 @@ def comparable(content: object) -> object:
     if not isinstance(content, dict):
         return content
     kept = {name: comparable(value) for name, value in content.items() if name not in _OWN}
-    if "." in str(kept.get("version")):  # a program's, not a key's
+    if "." in str(kept.get("version")):  # the server's version, not a key's
         del kept["version"]
     if "grantedTTL" in kept:
         del kept["TTL"]  # time passes between two calls
     if isinstance(leases := kept.get("leases"), list):
-        # Those with an id that the server has chosen may have ended. They have no order.
+        # Leases with server-chosen IDs may have expired. The list is unordered.
         kept["leases"] = sorted((each for each in leases if each != {"ID": "<id>"}), key=str)
     if isinstance(message := kept.get("message"), str):
-        # rusd has its own words about JSON that is no request.
+        # rusd's messages for malformed JSON differ from etcd's.
         kept["message"] = re.sub(rf"^(?:{_NO_REQUEST}).*", "invalid JSON", message, flags=re.DOTALL)
     return kept

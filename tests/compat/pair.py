@@ -1,8 +1,8 @@
-"""Two servers that get the same steps and must give the same answers.
+"""Runs the same steps on etcd (the reference) and the server under test (the subject).
 
-Unary answers are compared one by one. Watch answers arrive on their own time: compared are the
-sequence of control answers of a stream and the sequence of events of each watcher. The events are
-also compared with those of one watcher of everything, on the reference.
+Unary responses are compared one by one. Watch responses arrive asynchronously, so the comparison
+covers each stream's sequence of control responses and each watcher's sequence of events. Events are
+also checked against a watcher of all keys on the reference.
 """
 
 from collections.abc import Sequence
@@ -24,24 +24,24 @@ _FILTERED = {
 
 
 class DifferenceError(AssertionError):
-    """The two servers differ, or one breaks a promise."""
+    """The two servers responded differently, or one violated an API guarantee."""
 
 
 class ReferenceStoppedError(Exception):
-    """Real etcd has crashed."""
+    """The reference etcd crashed."""
 
 
 @dataclass(slots=True)
 class _Watcher:
-    """A live watcher: its request, and the beginning of its history."""
+    """Models an active watcher, to predict which events it must receive."""
 
     create: rpc.WatchCreateRequest
     start: int
     compacted: int
-    """The compacted revision when it was created: events so old come without prev_kv."""
+    """The compact revision at creation. Events up to it have no prev_kv."""
 
     def expects(self, event: kv.Event) -> kv.Event | None:
-        """Return the event as this watcher is to see it, or None if it is not to see it."""
+        """Returns `event` as this watcher must receive it, or None if it must not."""
         key, end = self.create.key or b"\0", self.create.range_end
         inside = event.kv.key == key if not end else event.kv.key >= key
         if not inside or (end not in (b"", b"\0") and event.kv.key >= end):
@@ -63,7 +63,7 @@ class _StreamPair:
         self.both = (reference, subject)
         self.watchers: dict[int, _Watcher] = {}
         self.compacted_ids: set[int] = set()
-        """Watchers that compaction cancelled: etcd 3.5 keeps their ids and holds back progress."""
+        """Watchers cancelled by compaction. etcd 3.5 keeps their IDs and withholds progress."""
 
     def send(self, request: rpc.WatchRequest) -> None:
         for stream in self.both:
@@ -75,15 +75,15 @@ class _StreamPair:
 
 
 class Pair:
-    """The reference and the subject, and their state as far as both answers have shown it."""
+    """Runs KV, lease and watch steps on both servers, and compares the results."""
 
     client = Client
-    """The class of both servers' clients."""
+    """The client class used for both servers."""
 
     def __init__(
         self, reference: grpc.Channel, subject: grpc.Channel, seconds: float = ANSWER_SECONDS
     ) -> None:
-        """Take over channels to two new servers; a wait may take `seconds`."""
+        """Takes ownership of channels to two fresh servers. `seconds` limits each wait."""
         self._seconds = seconds
         self.revision = 1
         self.compacted = 0
@@ -93,7 +93,7 @@ class Pair:
         everything = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", prev_kv=True)
         self._history.send(rpc.WatchRequest(create_request=everything))
         if not self._history.wait(lambda: bool(self._history.controls)):
-            raise DifferenceError("the reference does not create a watcher")
+            raise DifferenceError("the reference did not create the history watcher")
 
     def close(self) -> None:
         for pair in self._streams.values():
@@ -103,11 +103,11 @@ class Pair:
             client.close()
 
     def watch_ids(self, stream: int) -> list[int]:
-        """Ids of the live watchers of a stream."""
+        """Returns the IDs of a stream's active watchers."""
         return sorted(self._streams[stream].watchers) if stream in self._streams else []
 
     def run(self, step: Step) -> None:
-        """Do one step on both servers; raise DifferenceError if they differ."""
+        """Runs one step on both servers. Raises DifferenceError if the results differ."""
         match step:
             case Call():
                 self._call(step)
@@ -169,7 +169,7 @@ class Pair:
         if watch_id in pair.compacted_ids:
             return
         if watch_id not in pair.watchers:
-            pair.send(request)  # no answer, as the next control answer and the settling show
+            pair.send(request)  # gets no response, which later comparisons verify
             return
         self.settle()
         known = len(pair.both[0].controls)
@@ -178,9 +178,10 @@ class Pair:
         del pair.watchers[watch_id]
 
     def _leave_history(self) -> None:
-        """See to it that no watcher still reads history: compaction would cancel it, or not.
+        """Ensures that no watcher is unsynced, since compaction would race with it.
 
-        A stream that answers a progress request has none; one that may not answer is closed.
+        A response to a progress request proves that a stream is synced. Streams that may not
+        respond to one are closed.
         """
         for number, pair in list(self._streams.items()):
             if pair.watchers and not self._answers_progress(pair):
@@ -189,9 +190,9 @@ class Pair:
                 self._progress(pair)
 
     def _answers_progress(self, pair: _StreamPair) -> bool:
-        """Whether etcd 3.5 answers a progress request, unless a watcher lags.
+        """Returns True if etcd 3.5 responds to a progress request once synced.
 
-        It does not if the stream has no watcher, one that begins in the future, or one that
+        It does not if the stream has no watcher, a watcher that starts in the future, or one that
         compaction cancelled.
         """
         starts = [watcher.create.start_revision for watcher in pair.watchers.values()]
@@ -201,17 +202,17 @@ class Pair:
         if not self._answers_progress(pair):
             return
         self.settle()
-        # No client can know whether a watcher lags: so it is asked until it answers.
+        # A client cannot tell whether a watcher is unsynced, so retry until there is a response.
         for stream in pair.both:
             stream.progress.clear()
             answer = eventually(partial(_ask_progress, stream), self._seconds, every=0)
             if answer is None:
-                raise DifferenceError("no answer to a progress request")
+                raise DifferenceError("no response to a progress request")
             if (answer.watch_id, answer.header.revision) != (-1, self.revision):
                 raise DifferenceError(f"progress at {self.revision}: {one_line(answer)}")
 
     def settle(self) -> None:
-        """Wait until each watcher of both servers has its events, and no others."""
+        """Waits until every watcher on both servers has exactly its expected events."""
 
         def caught_up() -> bool:
             events = self._history.events[0]
@@ -220,10 +221,10 @@ class Pair:
             )
 
         if not self._history.wait(caught_up):
-            raise DifferenceError(f"the reference's own watcher did not reach {self.revision}")
+            raise DifferenceError(f"the reference's history watcher did not reach {self.revision}")
         history = list(self._history.events[0])
         for number, pair in self._streams.items():
-            _same_lists("control answers", pair.both[0].controls, pair.both[1].controls)
+            _same_lists("control responses", pair.both[0].controls, pair.both[1].controls)
             for watch_id, watcher in pair.watchers.items():
                 expected = [seen for event in history if (seen := watcher.expects(event))]
                 for name, stream in zip(("reference", "subject"), pair.both, strict=True):
@@ -240,19 +241,19 @@ def _ask_progress(stream: WatchStream) -> rpc.WatchResponse | None:
 
 
 def _controls(pair: _StreamPair, known: int, at_most: int) -> list[rpc.WatchResponse]:
-    """Wait for the control answers after the first `known`; both servers' must be equal.
+    """Waits for the control responses after the first `known`, and compares both servers'.
 
-    One that ends the watcher, which is then canceled, is the last.
+    A response that cancels the watcher is the last one awaited.
     """
     reference, subject = (stream.await_controls(known, at_most) for stream in pair.both)
-    _same_lists("control answers", reference, subject)
+    _same_lists("control responses", reference, subject)
     if not reference:
-        raise DifferenceError("no control answer")
+        raise DifferenceError("no control response")
     return reference
 
 
 def same(expected: object, seen: object) -> None:
-    """Raise DifferenceError unless both servers gave the same."""
+    """Raises DifferenceError unless the results of both servers are equal."""
     if expected != seen:
         raise DifferenceError(f"\n  reference: {expected}\n  subject:   {seen}")
 
@@ -266,6 +267,6 @@ def _same_lists(what: str, expected: Sequence[Message], seen: Sequence[Message])
     )
     shown = [one_line(each[index]) if index < len(each) else "nothing" for each in (expected, seen)]
     raise DifferenceError(
-        f"{what}: number {index} of {len(expected)} and {len(seen)} differs"
-        f"\n  expected: {shown[0]}\n  seen:     {shown[1]}"
+        f"{what}: item {index} of {len(expected)} and {len(seen)} differs"
+        f"\n  expected: {shown[0]}\n  actual:   {shown[1]}"
     )

@@ -1,4 +1,4 @@
-"""/metrics of a member, read with Prometheus' own parser."""
+"""Scrapes a member's /metrics, and parses it with the Prometheus client's parser."""
 
 import urllib.request
 from dataclasses import dataclass
@@ -17,12 +17,12 @@ class Scrape:
     """The metrics of one scrape."""
 
     types: dict[str, str]
-    """By the name used in queries: a counter's ends in `_total` if etcd's does."""
+    """Metric type by query name. A counter's name ends in `_total` if it does in etcd."""
     samples: dict[str, list[tuple[dict[str, str], float]]]
-    """By name: labels and value."""
+    """(labels, value) pairs by sample name."""
 
     def __call__(self, name: str, **labels: str) -> float:
-        """The sum of the samples that have these labels; there is one at least."""
+        """Returns the sum of the samples with these labels. Asserts that there is one."""
         found = [
             value for has, value in self.samples.get(name, ()) if labels.items() <= has.items()
         ]
@@ -30,7 +30,7 @@ class Scrape:
         return sum(found)
 
     def labels(self, name: str) -> set[frozenset[str]]:
-        """The names of labels that a metric's samples have."""
+        """Returns the distinct sets of label names among a metric's samples."""
         return {
             frozenset(has)
             for sample in (name, f"{name}_bucket")
@@ -39,7 +39,7 @@ class Scrape:
 
 
 def scrape(port: int) -> Scrape:
-    """Asks the member on a port."""
+    """Scrapes /metrics on a local port."""
     try:
         with _direct.open(f"http://127.0.0.1:{port}/metrics", timeout=SECONDS) as answer:
             kind, text = answer.headers["Content-Type"], answer.read().decode()
@@ -50,16 +50,16 @@ def scrape(port: int) -> Scrape:
 
 
 def of(member: Member) -> Scrape:
-    """On its client URL."""
+    """Scrapes /metrics on the member's client URL."""
     return scrape(member.port)
 
 
 def parse(text: str) -> Scrape:
-    """The text of a scrape."""
+    """Parses the Prometheus text exposition format."""
     types, samples = dict[str, str](), dict[str, list[tuple[dict[str, str], float]]]()
     declared = {line.split()[2]: line.split()[3] for line in text.splitlines() if "# TYPE" in line}
     for family in text_string_to_metric_families(text):
-        # The parser takes `_total` off counters.
+        # The parser strips `_total` from counter names.
         name = family.name if family.name in declared else f"{family.name}_total"
         types[name] = declared[name]
         for sample in family.samples:

@@ -1,4 +1,4 @@
-"""Runs of random steps against two servers: one from a seed, and the shrinking of a failed one."""
+"""Runs seeded differential tests against two servers, and shrinks failing runs."""
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
@@ -20,34 +20,34 @@ from tests.fuzz.differential import Beside
 T = TypeVar("T")
 SHOWN_STEPS = 20
 SHRINK_SECONDS = 3.0
-"""Longest wait for events while a failed run is shrunk; a wrong guess only shrinks less."""
+"""Timeout for events while shrinking. A spurious timeout only makes shrinking worse."""
 FAST = ("--unsafe-no-fsync",)
-"""Flags of the reference: its answers count, not its durability."""
+"""Flags that speed up the reference etcd, whose durability is not under test."""
 
 
 class Sides(Protocol):
-    """Both servers, to do the same steps on."""
+    """Runs each step on two servers, and compares the results."""
 
     def run(self, step: Any) -> None:
-        """Do one step on both; raise DifferenceError if they differ."""
+        """Runs one step on both servers. Raises DifferenceError if the results differ."""
 
     def settle(self) -> None:
-        """Wait until all that is outstanding has arrived, and compare it."""
+        """Waits for all outstanding responses, and compares them."""
 
     def close(self) -> None:
-        """Close streams and channels."""
+        """Closes all streams and channels."""
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """A kind of runs: the class that does its steps, their generator, and both servers' flags."""
+    """A kind of differential run: its step runner, step generator and server flags."""
 
     sides: Callable[[grpc.Channel, grpc.Channel, float], Sides]
     draws: Callable[[int, Any], Callable[[], object]]
     flags: Callable[[Path], tuple[str, ...]] = lambda _: ()
-    """Given a folder of the run, in which it may write files that they name."""
+    """Returns both servers' flags, given a directory for any files that they refer to."""
     version: str = ""
-    """The etcd to run beside, if not any will do: an argument of `tests/fetch-etcd`."""
+    """The etcd version to compare with, as passed to `tests/fetch-etcd`. "" for any."""
 
 
 def _web_tokens(folder: Path) -> tuple[str, ...]:
@@ -61,12 +61,12 @@ KV = Kind(Pair, lambda seed, pair: Generator(seed, pair).step)
 AUTH = Kind(AuthPair, lambda seed, pair: AuthGenerator(seed, pair).auth_step, lambda _: _CHEAP)
 JWT = replace(AUTH, sides=partial(AuthPair, web_tokens=True), flags=_web_tokens)
 NEWER = Kind(NewerPair, lambda seed, pair: NewerGenerator(seed, pair).step, version="3.7")
-ANY = Kind(Beside, lambda seed, beside: beside.draws(seed), lambda _: _CHEAP)
+ANY = Kind(Beside, lambda seed, pair: pair.draws(seed), lambda _: _CHEAP)
 KINDS = {"kv": KV, "auth": AUTH, "jwt": JWT, "any": ANY, "newer": NEWER}
 
 
 class RunFailedError(AssertionError):
-    """A server has a fault; `steps` are all that were run, the last ones showed it."""
+    """A randomized run failed. `steps` are all steps up to the failure."""
 
     def __init__(self, seed: int, steps: Sequence[Any], reason: str) -> None:
         shown = "\n".join(f"  {str(step)[:1000]}" for step in steps[-SHOWN_STEPS:])
@@ -77,7 +77,7 @@ class RunFailedError(AssertionError):
 def run_seed(
     reference: grpc.Channel, subject: grpc.Channel, seed: int, count: int, kind: Kind = KV
 ) -> None:
-    """Run `count` steps drawn from `seed` on two servers that are both new."""
+    """Runs `count` steps generated from `seed` on two fresh servers. Raises RunFailedError."""
     pair = kind.sides(reference, subject, ANSWER_SECONDS)
     done: list[object] = []
     try:
@@ -96,7 +96,7 @@ def run_seed(
 def differs(
     reference: grpc.Channel, subject: grpc.Channel, steps: Iterable[object], kind: Kind = KV
 ) -> str:
-    """Run given steps on two servers that are both new; return the difference, or nothing."""
+    """Runs `steps` on two fresh servers. Returns the difference, or "" if there is none."""
     pair = kind.sides(reference, subject, SHRINK_SECONDS)
     try:
         for step in steps:
@@ -112,9 +112,9 @@ def differs(
 
 
 def shrink(steps: Sequence[T], fails: Callable[[Sequence[T]], bool]) -> list[T]:
-    """Return a part of `steps` that still differs and of which no step can be left out.
+    """Returns a subsequence of `steps` that still fails, and from which no step can be removed.
 
-    `fails` runs steps on two new servers. Delta debugging: leave out ever smaller pieces.
+    `fails` runs steps on fresh servers. This is delta debugging: it removes ever smaller chunks.
     """
     kept = list(steps)
     size = max(1, len(kept) // 2)

@@ -1,8 +1,8 @@
-"""The steps of a side-by-side run, and the seeded generator of them.
+"""Steps for differential tests of KV, leases and watches, and their seeded generator.
 
-The generator draws from few keys, values, leases and revisions, so that most calls meet data of
-earlier ones. Where etcd 3.5 is known to crash, or to break a promise, the generator stays away;
-each place says so.
+The generator uses few keys, values, leases and revisions, so that most calls touch data from
+earlier ones. It avoids requests on which etcd 3.5 is known to crash or violate its guarantees; each
+case states its reason.
 """
 
 from collections.abc import Iterator
@@ -17,12 +17,12 @@ from tests.compat.client import one_line
 from tests.fuzz import calls
 from tests.methods import UNARY
 
-# At most twelve: etcd's sort is stable only for so few, and equal sort values are wanted.
+# At most twelve keys: etcd's sort is stable only up to that size, and the tests need sort ties.
 KEYS = (b"\0", b"a", b"a\0", b"aa", b"ab", b"b", b"ba", b"c", b"c\xff", b"\xff", b"\xff\xff")
 STREAMS = 3
-FOREVER = 100_000  # seconds; no lease ends within a run
-# Apart from those that the servers assign from 0 on: etcd keeps the id of a watcher that compaction
-# cancelled, so an assigned id must never meet a given one that is in such a state.
+FOREVER = 100_000  # so that no lease expires during a run
+# Disjoint from the IDs that servers assign from 0 up. etcd keeps the ID of a watcher cancelled by
+# compaction, and an assigned ID must never collide with such an ID.
 WATCH_IDS = (1000, 1001, -1, -7, 2**40)
 
 _WEIGHTS: Final[dict[type[Any], float]] = {
@@ -39,12 +39,12 @@ _WEIGHTS: Final[dict[type[Any], float]] = {
     rpc.WatchRequest: 8,
     rpc.HashKVRequest: 1,
 }
-"""How often each is a step. One step in fifty waits for all watchers."""
+"""Relative frequency of each request type. In addition, 2% of steps are `SettleStep`."""
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A unary call."""
+    """A step that makes a unary call."""
 
     method: str
     request: Message
@@ -55,14 +55,14 @@ class Call:
 
 @dataclass(frozen=True, slots=True)
 class KeepAlive:
-    """One refresh of a lease."""
+    """A step that sends one lease keep-alive."""
 
     lease: int
 
 
 @dataclass(frozen=True, slots=True)
 class Watch:
-    """A request on a Watch stream, which is opened when it is not."""
+    """A step that sends a request on a Watch stream, opening the stream if necessary."""
 
     stream: int
     request: rpc.WatchRequest
@@ -73,47 +73,47 @@ class Watch:
 
 @dataclass(frozen=True, slots=True)
 class CloseStream:
-    """The end of a Watch stream."""
+    """A step that closes a Watch stream."""
 
     stream: int
 
 
 @dataclass(frozen=True, slots=True)
 class Settle:
-    """Wait until every watcher has all its events, and compare them."""
+    """A step that waits until every watcher has all its events, and compares them."""
 
 
 Step = Call | KeepAlive | Watch | CloseStream | Settle
 
 
 class World(Protocol):
-    """The servers' state, as far as the generator knows it."""
+    """The server state that the step generator can see."""
 
     @property
     def revision(self) -> int:
-        """The newest revision."""
+        """The current revision."""
 
     @property
     def compacted(self) -> int:
         """The compacted revision, 0 before the first compaction."""
 
     def watch_ids(self, stream: int) -> list[int]:
-        """Ids of the live watchers of a stream."""
+        """Returns the IDs of a stream's active watchers."""
 
 
 class Generator:
-    """Draws steps, the same ones for the same seed and the same answers."""
+    """Generates steps, reproducibly for the same seed and the same responses."""
 
     def __init__(self, seed: int, world: World) -> None:
-        """Begin from `seed`, looking at `world` before each step."""
+        """Seeds the generator, which consults `state` before each step."""
         self._random = Random(seed)
         self._world = world
         self._known = calls.World(
             keys=KEYS,
             values=(b"", b"1", b"2", b"3", b"\0\xff", b"x" * 40),
-            ends=(b"", b"", b"\0", *KEYS),
+            range_ends=(b"", b"", b"\0", *KEYS),
             ttls=(FOREVER, FOREVER + 1, 9_000_000_000),
-            watches=(0, 0, *WATCH_IDS),
+            watch_ids=(0, 0, *WATCH_IDS),
         )
         self._requests = calls.Generator(seed, self._known)
 
@@ -129,7 +129,7 @@ class Generator:
         return Call(UNARY[kind].name, request)
 
     def request(self, kind: type[Any]) -> Any:
-        """Draw a request, again while etcd cannot take it, or two servers may differ."""
+        """Generates a request of type `kind`, retrying until it need not be skipped."""
         known, world = self._known, self._world
         known.revision, known.compacted = world.revision, world.compacted
         while True:
@@ -139,7 +139,7 @@ class Generator:
 
     def why_not(self, request: Any) -> str:
         if isinstance(request, rpc.HashKVRequest) and 0 < request.revision < self._world.compacted:
-            return "etcd answers some of these all the same, from hashes that it took before"
+            return "etcd serves some compacted revisions from cached hashes"
         return why_not(request)
 
     def _chance(self, probability: float) -> bool:
@@ -165,13 +165,13 @@ class Generator:
 
 
 def why_not(request: Message) -> str:
-    """Why no request like this is made: etcd 3.5 would crash, or the answers cannot be equal."""
+    """Returns why a request must be skipped, or "" if it can be compared with etcd 3.5."""
     match request:
         case rpc.LeaseGrantRequest():
             if not request.ID:
-                return "each server chooses another id"
+                return "each server chooses a different ID"
             if request.TTL < FOREVER:
-                return "it runs out at one server before the other"
+                return "the lease would expire on one server before the other"
         case rpc.RangeRequest():
             if not 0 <= request.sort_target <= 4:
                 return "crashes etcd"
@@ -189,12 +189,12 @@ def _why_not_txn(request: rpc.TxnRequest) -> str:
     puts = any(isinstance(part, rpc.PutRequest) for part in parts)
     deletes = [part for part in parts if isinstance(part, rpc.DeleteRangeRequest)]
     if puts and any(delete.range_end == b"\0" for delete in deletes):
-        return "etcd does not see that they overlap, and may crash"
+        return "etcd misses the overlap of put and delete, and may crash"
     return ""
 
 
 def operations(request: rpc.TxnRequest) -> Iterator[rpc.RequestOp]:
-    """All of a transaction, and of those in it."""
+    """Yields all operations of a transaction, including those of nested transactions."""
     for op in (*request.success, *request.failure):
         yield op
         if op.HasField("request_txn"):

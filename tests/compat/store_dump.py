@@ -1,4 +1,4 @@
-"""All that a client can ask of a store, to compare two that should hold the same."""
+"""Dumps all client-visible state of a store, so that two stores can be compared."""
 
 from dataclasses import dataclass
 from typing import Any
@@ -10,25 +10,25 @@ from tests.members import Member
 
 SECONDS = 60.0
 ALL = b"\0"
-"""As key and range end: every key."""
+"""Selects all keys when used as both key and range end."""
 
 
 @dataclass
 class Content:
-    """All that a client can ask of a store."""
+    """The keys, history, leases and alarms of a store, as clients see them."""
 
     revision: int
     compacted: int
     ranges: list[list[bytes]]
-    """The serialized KeyValues of each revision from the compacted one on."""
+    """The serialized KeyValues at each revision, starting at the compact revision."""
     events: list[bytes]
     leases: dict[int, tuple[int, list[bytes]]]
-    """By lease: the TTL that it was granted, and its keys."""
+    """The granted TTL and attached keys, by lease ID."""
     alarms: list[int]
 
 
 def content(member: Member) -> Content:
-    """Ask for it all."""
+    """Reads a member's keys at every revision, its events, leases and alarms."""
     client = Client(member.channel())
 
     def call(method: str, request: Any) -> Any:
@@ -58,12 +58,12 @@ def content(member: Member) -> Content:
 
 
 def compacted_revision(member: Member) -> int:
-    """As HashKV tells it; -1 when nothing was compacted."""
+    """Returns the compact revision that HashKV reports, or -1 if there is none."""
     return int(ask(member, rpc.HashKVRequest(), rpc.HashKVResponse).compact_revision)
 
 
 def events(client: Client, start: int, revision: int) -> list[bytes]:
-    """Every event from a revision on, as a watcher gets them."""
+    """Returns the serialized watch events from revision `start` up to `revision`."""
     stream: WatchStream = client.watch_stream()
     create = rpc.WatchCreateRequest(key=ALL, range_end=ALL, start_revision=max(start, 1))
     stream.send(rpc.WatchRequest(create_request=create))
@@ -79,7 +79,7 @@ def events(client: Client, start: int, revision: int) -> list[bytes]:
 
 
 def described(member: Member) -> dict[str, Any]:
-    """The content, users and roles of a member whose auth is off, as JSON can have them."""
+    """Returns a member's content, users and roles as JSON data. Auth must be disabled."""
     found = content(member)
     client = Client(member.channel())
 
@@ -107,7 +107,7 @@ def described(member: Member) -> dict[str, Any]:
         "roles": {
             name: call("RoleGet", rpc.AuthRoleGetRequest(role=name)).SerializeToString().hex()
             for name in roles
-            if name != "root"  # which is not stored; from etcd 3.6 on it is answered all the same
+            if name != "root"  # etcd 3.6 and later report permissions for it that are not stored
         },
     }
     client.close()

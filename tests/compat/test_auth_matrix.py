@@ -1,4 +1,4 @@
-"""Every method gives every kind of caller the matrix's answer, in rusd and in etcd."""
+"""Checks the auth matrix: every method and kind of caller, against both rusd and etcd."""
 
 import re
 import time
@@ -22,12 +22,12 @@ from tests.methods import METHODS
 
 _ETCDS = "/etcdserverpb.", "/v3lockpb.", "/v3electionpb."
 TTL = 3
-"""Seconds that a token lives; each call has a new one."""
+"""Token TTL. Each call uses a new token."""
 
 
 @dataclass
 class Site:
-    """A server with users, rights and leases as the matrix says, and its callers."""
+    """A server with the users, permissions and leases that the auth matrix assumes."""
 
     member: Member
     plain: grpc.Channel
@@ -35,7 +35,7 @@ class Site:
     expired: str = ""
 
     def prepare(self) -> None:
-        """Make the users, and turn auth on."""
+        """Creates the users, keys and leases, and enables authentication."""
         grants = (("own", b"k", b"l"), ("others", b"x", b"y"))
         for name, role in (("root", "root"), ("user", "own"), ("stranger", "others")):
             self.do(
@@ -58,26 +58,26 @@ class Site:
         self.expired = self.token("user")
 
     def do(self, *steps: Step, metadata: Metadata = ()) -> None:
-        """Make calls that must succeed."""
+        """Makes calls, and asserts that they succeed."""
         client = Client(self.plain)
         for method, request in steps:
             answer = client.call(method, request, metadata)
             assert answer.code == "OK", (method, answer)
 
     def as_root(self, steps: Sequence[Step]) -> None:
-        """Make calls as root; one that changes nothing more may fail."""
+        """Makes calls as root. Errors are ignored, since a call may have nothing to change."""
         client = Client(self.plain)
         for method, request in steps:
             client.call(method, request, self.metadata("root"))
 
     def token(self, user: str) -> str:
-        """A new token; none while auth is off."""
+        """Returns a new token for `user`, or "" while auth is disabled."""
         answer, token = Client(self.plain).login(user, f"password of {user}")
         assert token or "not enabled" in answer.details, answer
         return token
 
     def metadata(self, caller: str) -> Metadata:
-        """The metadata of a caller's requests."""
+        """Returns the gRPC metadata that `caller` sends."""
         match caller:
             case "anonymous" | "certificate":
                 return ()
@@ -90,7 +90,7 @@ class Site:
                 return (("token", token),) if token else ()
 
     def outcome(self, row: Row, caller: str) -> str:
-        """The answer to a row's request from a caller."""
+        """Sends a row's request as `caller`, and returns the result in the matrix's format."""
         self.as_root(row.before)
         channel = self.with_certificate if caller == "certificate" else self.plain
         try:
@@ -117,7 +117,7 @@ def _called(channel: grpc.Channel, path: str, request: Message, metadata: Metada
 
 
 def _reason(answer: rpc.WatchResponse) -> str:
-    """A watcher that is refused is answered in one message, and the stream goes on."""
+    """Returns the status in a rejected watch's cancel reason. The stream itself stays open."""
     assert answer.created, answer
     assert answer.watch_id == -1, answer
     found = re.fullmatch(r"rpc error: code = (\w+) desc = (.*)", answer.cancel_reason)
@@ -129,7 +129,7 @@ def _reason(answer: rpc.WatchResponse) -> str:
 def _site(
     command: Sequence[str], folder: Path, certificates: Certificates, stack: ExitStack
 ) -> Site:
-    """A server that listens with TLS and without."""
+    """Starts a server with both a TLS and a plaintext client URL."""
     member = Member(command, folder)
     port = free_ports(1)[0]
     member.flags = (
@@ -156,7 +156,7 @@ def sites(
     subject_command: Sequence[str],
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[tuple[Site, Site]]:
-    """Real etcd and the server under test, after the time in which a token expires."""
+    """Etcd and the server under test, once their first tokens have expired."""
     folder = tmp_path_factory.mktemp("matrix")
     write_all(folder / "certificates", users=("user",))
     certificates = Certificates(folder / "certificates", client="user-user")
@@ -167,13 +167,12 @@ def sites(
         )
         for site in both:
             site.prepare()
-        # Only time makes a token expire: to ask whether it has would renew it.
+        # The sleep is unavoidable: using a token to check whether it has expired would renew it.
         time.sleep(TTL + 2)
         yield both
 
 
 def test_no_method_is_without_a_row() -> None:
-    """Of etcd's own services."""
     assert {row.path for row in ROWS} == {each for each in METHODS if each.startswith(_ETCDS)}
 
 

@@ -1,4 +1,4 @@
-"""A member writes no password and no token: not to its log, its data or its answers."""
+"""A member never writes a password or token to its log or its data directory."""
 
 import json
 from collections.abc import Iterator
@@ -23,7 +23,7 @@ def _post(member: Member, path: str, body: dict[str, str], token: str = "") -> N
 
 
 def _live(member: Member) -> list[str]:
-    """Log in, also with wrong passwords, over gRPC and HTTP; return all tokens that came."""
+    """Logs in over gRPC and HTTP, also with wrong passwords. Returns the issued gRPC tokens."""
     with member.channel() as channel:
         client = Client(channel)
         client.add_user("root", PASSWORDS[0])
@@ -60,7 +60,7 @@ def _live(member: Member) -> list[str]:
 
 
 def _stored(folder: Path) -> Iterator[tuple[str, bytes]]:
-    """All bytes of all files, and, as they may be compressed there, all rows of the database."""
+    """Yields the bytes of every file, and every database row, since files may be compressed."""
     for path in folder.rglob("*"):
         if path.is_file():
             yield str(path), path.read_bytes()
@@ -74,7 +74,10 @@ def _stored(folder: Path) -> Iterator[tuple[str, bytes]]:
 
 
 def _parts(tokens: list[str]) -> list[bytes]:
-    """The secrets to look for: of a simple token its letters, of a signed one its signature."""
+    """Returns the secrets to search for: passwords, the signing key, and each token's secret.
+
+    That is the random part of a simple token, or the signature of a JWT.
+    """
     return [
         *(password.encode() for password in PASSWORDS),
         SIGNING_SECRET.encode(),
@@ -106,7 +109,7 @@ def test_no_secret_is_written_anywhere(
 
 
 def _parts_after_restart(member: Member) -> list[bytes]:
-    """The log is applied again, and written to the database when the member ends."""
+    """Restarts the member, which replays its WAL, and returns a new login's secrets."""
     member.start()
     with member.channel() as channel:
         token = Client(channel).login("root", PASSWORDS[1])[1]

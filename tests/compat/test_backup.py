@@ -1,7 +1,7 @@
-"""Backups go both ways: real etcd serves what rusd had, and rusd serves what real etcd had.
+"""Snapshots are interchangeable: etcd restores rusd's, and rusd restores etcd's.
 
-All that a client can ask of a store is compared: every key at every revision that is not compacted,
-every event of a watch, leases with their keys, users, roles and alarms.
+All client-visible state is compared: every key at every uncompacted revision, every watch event,
+leases with their keys, users, roles and alarms.
 """
 
 import json
@@ -27,10 +27,10 @@ from tests.programs import run
 
 @dataclass(frozen=True)
 class Tools:
-    """The programs that handle backups: etcd's and ours."""
+    """Runs etcdctl, etcdutl and `rusd snapshot`."""
 
     etcd: Path
-    """The folder of etcd, etcdctl and etcdutl."""
+    """The directory of etcd, etcdctl and etcdutl."""
 
     def etcdctl(self, member: Member, *arguments: str | Path) -> str:
         return run(self.etcd / "etcdctl", "--endpoints", member.client_url, *arguments).stdout
@@ -55,7 +55,7 @@ Make = Callable[..., Member]
 
 @pytest.fixture
 def make(tmp_path: Path, etcd_command: Sequence[str]) -> Iterator[Make]:
-    """Makes members that are not started yet: `make("etcd")`, `make("rusd")`."""
+    """A function that creates a member without starting it. It takes "etcd" or "rusd"."""
     made: list[Member] = []
 
     def one(program: str) -> Member:
@@ -69,7 +69,7 @@ def make(tmp_path: Path, etcd_command: Sequence[str]) -> Iterator[Make]:
 
 
 def fill(member: Member, seed: int, steps: int = 300) -> None:
-    """Give a store history: puts, deletes, transactions, leases, large values, compactions."""
+    """Writes a random history: puts, deletes, transactions, leases, large values, compactions."""
     print(f"seed {seed}")
     chance = random.Random(seed)
     keys = [b"key%02d" % number for number in range(40)] + [b"\x00odd\xff", b"\xff\xff"]
@@ -106,7 +106,7 @@ def fill(member: Member, seed: int, steps: int = 300) -> None:
             call(rpc.LeaseRevokeRequest(ID=leases.pop()))
             revision = call(put()).header.revision
             call(rpc.CompactionRequest(revision=revision - 20, physical=True))
-            # Then at a delete: the tombstone of the compacted revision itself stays.
+            # Also compact at a delete: a tombstone at the compact revision itself is kept.
             call(rpc.PutRequest(key=b"gone", value=b"1"))
             deleted = call(rpc.DeleteRangeRequest(key=b"gone")).header.revision
             call(rpc.CompactionRequest(revision=deleted, physical=True))
@@ -114,13 +114,13 @@ def fill(member: Member, seed: int, steps: int = 300) -> None:
 
 
 def same_status(tools: Tools, backup: Path) -> dict[str, Any]:
-    """The status of a backup, which both tools must report alike."""
+    """Asserts that etcdutl and rusd report the same snapshot status, and returns it."""
     theirs = json.loads(tools.etcdutl("snapshot", "status", backup, "-w", "json"))
     ours: dict[str, Any] = json.loads(tools.rusd("status", backup, "-w", "json").stdout)
     printed = (tools.etcdutl("snapshot", "status", backup), tools.rusd("status", backup).stdout)
     words = [text.strip(", \n").split(", ") for text in printed]
     if tools.older_than_36():
-        # There totalKey counts every item of every bucket, and no version follows the size.
+        # Before 3.6, totalKey counts every item of every bucket, and no version follows the size.
         del theirs["totalKey"], words[0][2], words[1][2], words[1][3:]
     assert {name: ours[name] for name in theirs} == theirs
     assert words[1] == words[0]
@@ -128,7 +128,7 @@ def same_status(tools: Tools, backup: Path) -> dict[str, Any]:
 
 
 def test_real_etcd_serves_what_rusd_had(tmp_path: Path, tools: Tools, make: Make) -> None:
-    """From rusd, by etcdctl save and etcdutl restore, to etcd: all its history."""
+    """Saves with etcdctl, restores with etcdutl, and compares the full history."""
     ours = make("rusd").start()
     fill(ours, seed=random.SystemRandom().randrange(1 << 32))
     wanted = content(ours)
@@ -153,7 +153,7 @@ def test_real_etcd_serves_what_rusd_had(tmp_path: Path, tools: Tools, make: Make
 def test_rusd_serves_what_real_etcd_had_and_gives_it_back(
     tmp_path: Path, tools: Tools, make: Make
 ) -> None:
-    """From etcd to rusd and back: rusd answers as etcd did, and in the end HashKV is the same."""
+    """Rusd serves the same content, and etcd has the same HashKV after the round trip."""
     etcd = make("etcd").start()
     fill(etcd, seed=random.SystemRandom().randrange(1 << 32))
     ask(
@@ -186,7 +186,7 @@ def test_rusd_serves_what_real_etcd_had_and_gives_it_back(
 def test_a_copy_of_a_data_directory_is_taken_without_its_checksum(
     tmp_path: Path, tools: Tools, make: Make
 ) -> None:
-    """The db file of a stopped etcd has none: it needs --skip-hash-check, as for etcdutl."""
+    """The db file of a stopped etcd has no checksum, so it needs the flag, as with etcdutl."""
     etcd = make("etcd").start()
     fill(etcd, seed=4, steps=100)
     wanted = content(etcd)

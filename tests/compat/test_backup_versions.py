@@ -1,4 +1,4 @@
-"""Backups that other versions of etcd have made, which are in `data/backups`, are taken by rusd."""
+"""rusd restores the snapshots of several etcd versions, checked in under `data/backups`."""
 
 from pathlib import Path
 
@@ -10,13 +10,12 @@ from tests.members import Member, rusd_command
 
 
 def test_there_are_backups_of_each_line_of_versions() -> None:
-    """From the oldest that is supported to the newest."""
     assert {version.rsplit(".", 1)[0] for version in versions()} >= {"3.4", "3.5", "3.6", "3.7"}
 
 
 @pytest.mark.parametrize("version", versions())
 def test_rusd_serves_what_an_etcd_of_that_version_had(version: str, tmp_path: Path) -> None:
-    """Every key at every revision, events, leases with their keys, users, roles, alarms."""
+    """Compares every key at every revision, events, leases, users, roles and alarms."""
     backup = backup_of(version, tmp_path)
     with Backup(backup) as opened:
         opened.check_digest(lambda _: None)
@@ -34,5 +33,5 @@ def test_rusd_serves_what_an_etcd_of_that_version_had(version: str, tmp_path: Pa
 
 
 def test_an_etcd_serves_what_rusd_had(etcd_programs: Path, tmp_path: Path) -> None:
-    """With the rights and passwords of users, which rusd has from an etcd."""
+    """The snapshot includes the permissions and passwords that rusd imported from etcd."""
     back(etcd_programs, tmp_path, next(each for each in versions() if each.startswith("3.5.")))

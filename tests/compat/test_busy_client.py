@@ -1,4 +1,4 @@
-"""A busy program written with etcd's own Go client: no call fails and its connection holds."""
+"""Load test with etcd's Go client: no call fails, and the connection stays open."""
 
 import os
 import shutil
@@ -13,14 +13,14 @@ pytestmark = pytest.mark.timeout(600)  # the first build takes a minute or two
 
 MODULE = Path(__file__).parents[1] / "etcd-3.7"
 TRIAL_SECONDS = 2.0
-"""How long real etcd is kept busy, which shows that a failure is not the program's."""
+"""Duration of the run against etcd, which validates the load generator itself."""
 
 
 @pytest.fixture(scope="module")
 def busy_client() -> Path:
-    """The program, which Go builds again when it has changed. In CI there must be a Go."""
+    """The load generator, which Go rebuilds when it changes. Go is required in CI."""
     if shutil.which("go") is None and os.environ.get("CI") != "true":
-        pytest.skip("there is no Go to build the client with")
+        pytest.skip("Go is required to build the load generator")
     cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
     program = cache / "rusd-tests" / "busy"
     build = ["go", "build", "-mod=readonly", "-buildvcs=false", "-o", str(program), "./busy"]
@@ -33,7 +33,7 @@ def busy_client() -> Path:
 def test_a_busy_client_loses_nothing(
     server: str, busy_client: Path, start_member: StartMember, request: pytest.FixtureRequest
 ) -> None:
-    """No call, no connection, no event, and no update of a number that all count up."""
+    """No call fails, and no connection, event or shared counter increment is lost."""
     seconds = request.config.getoption("--busy") if server == "subject" else TRIAL_SECONDS
     member = start_member(request.getfixturevalue(f"{server}_command"))
     ended = subprocess.run(

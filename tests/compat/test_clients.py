@@ -1,6 +1,6 @@
-"""Programs written with well-used client libraries run unchanged, against real etcd and against us.
+"""Programs that use popular client libraries run unchanged against etcd and rusd.
 
-That they run against real etcd shows that a failure is not the program's.
+The runs against etcd validate the programs themselves.
 """
 
 import os
@@ -20,7 +20,7 @@ HERE = Path(__file__).parent
 
 @pytest.fixture(params=["reference", "subject"])
 def server(request: pytest.FixtureRequest) -> Member:
-    """Real etcd, then the server under test, without keys."""
+    """etcd, then the server under test, with all keys deleted."""
     member: Member = request.getfixturevalue(request.param)
     everything = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0")
     client = Client(member.channel())
@@ -48,9 +48,9 @@ def test_python_client_works(program: str, server: Member, tmp_path: Path) -> No
 
 @pytest.fixture(scope="session")
 def npm_folder() -> Path:
-    """A folder outside the tree with the locked npm packages installed."""
+    """A cache directory with the locked npm packages installed."""
     if shutil.which("npm") is None or shutil.which("node") is None:
-        reason = "node and npm are not there"
+        reason = "node and npm are not installed"
         if os.environ.get("CI") == "true":
             pytest.fail(reason, pytrace=False)
         pytest.skip(reason)

@@ -1,8 +1,8 @@
-"""`rusd ctl` on rusd prints what etcdctl prints on real etcd, byte for byte, with its exit code.
+"""`rusd ctl` on rusd gives the same output and exit code as etcdctl on etcd, byte for byte.
 
-The two servers have the same ids, and get the same commands. The whole output is compared, but for
-versions, leases' ids, times, Raft's indexes and client addresses. etcdctl's log lines, and its help
-after a line that cannot be read, are left out.
+Both servers have the same IDs and get the same commands. All output is compared except versions,
+lease IDs, durations, Raft indexes and client addresses. etcdctl's log lines, and the help that it
+prints after a usage error, are ignored.
 """
 
 import re
@@ -25,7 +25,7 @@ _WITHOUT_JSON = ("simple", "fields", "protobuf", "table")
 
 
 class Outcome(NamedTuple):
-    """The result of a command."""
+    """The exit code and output of a command."""
 
     code: int
     out: bytes
@@ -33,36 +33,36 @@ class Outcome(NamedTuple):
 
 
 class Line(NamedTuple):
-    """A command line, and its standard input; `{lease}` is the lease granted last."""
+    """A command line and its standard input. `{lease}` stands for the last granted lease."""
 
     words: Sequence[str]
     stdin: str = ""
 
     def __str__(self) -> str:
-        """Return it as it would be typed."""
+        """Formats the command as it would be typed."""
         return " ".join(self.words) + (f" <<< {self.stdin!r}" if self.stdin else "")
 
 
 def line(text: str, stdin: str = "") -> Line:
-    """Split at single spaces; '' is an empty word."""
+    """Splits `text` into arguments at single spaces. '' stands for an empty argument."""
     return Line(["" if each == "''" else each for each in text.split(" ")], stdin)
 
 
 def each_format(*texts: str, stdin: str = "", formats: Sequence[str] = FORMATS) -> list[Line]:
-    """Return these lines in each output format."""
+    """Returns each command line once for each output format."""
     return [line(f"{text} -w {form}", stdin) for form in formats for text in texts]
 
 
 @dataclass
 class Side:
-    """One of the two programs with the server that it talks to."""
+    """A command-line client, etcdctl or `rusd ctl`, and the server that it talks to."""
 
     member: Member
     run: Callable[[Sequence[str], str], Outcome]
     lease: str = "7fffffffffffffff"
 
     def do(self, given: Line) -> Outcome:
-        """Run a line; return the result, without the parts that may differ on both sides."""
+        """Runs a command line, and returns its outcome with server-specific values masked."""
         words = [each.replace("{lease}", self.lease) for each in given.words]
         outcome = self.run(["--endpoints", self.member.endpoint, *words], given.stdin)
         if granted := re.match(rb"lease (\w{16}) granted with TTL\(\d+s\)\n", outcome.out):
@@ -85,7 +85,7 @@ _OWN = (
     # Titles are centered above their columns.
     (re.compile(rb"(?<=TOOK) +|(?<=HASH) +|(?<=\xe2\x94\x82) +(?=TOOK|HASH)"), b""),
     (re.compile(rb"(\xe2\x94\x80)+"), b"-"),
-    # Whether it leads, whether it learns, Raft's term, two indexes.
+    # The columns: is leader, is learner, Raft term, and two indexes.
     (re.compile(rb"((true|false)( \xe2\x94\x82|,) +\d+)\3 +\d+\3 +\d+"), rb"\1<indexes>"),
     (re.compile(rb'(?i)(?<=index" : )\d+|(?<=index":)\d+'), b"<index>"),
     (re.compile(rb"\b\d{5,10}\b"), b"<hash>"),
@@ -116,7 +116,7 @@ def _ctl(words: Sequence[str], stdin: str) -> Outcome:
 
 
 def _errors(text: bytes) -> bytes:
-    """Return each error once, without log lines and the program's name."""
+    """Returns each distinct error line, without log lines or the program name."""
     text = re.sub(rb'for "(etcdctl|ctl)', rb'for "', text)
     lines = dict.fromkeys(each for each in text.splitlines() if each.startswith(b"Error: "))
     return b"\n".join(lines)
@@ -126,11 +126,11 @@ def _errors(text: bytes) -> bytes:
 def sides(
     etcd_programs: Path, tmp_path_factory: pytest.TempPathFactory
 ) -> Iterator[tuple[Side, Side]]:
-    """Etcdctl with real etcd, and `rusd ctl` with rusd; the servers are new, with the same ids."""
+    """Both clients, each with a fresh server. The two servers have the same IDs."""
     folder = tmp_path_factory.mktemp("ctl")
     first = Member((str(etcd_programs / "etcd"),), folder / "etcdctl", CHEAP)
     second = Member(rusd_command(), folder / "ctl")
-    second.peer_port = first.peer_port  # the peer URL is in its output, and its id is made of it
+    second.peer_port = first.peer_port  # the peer URL is printed, and determines the member ID
     second.flags = (*CHEAP, "--listen-peer-urls", f"http://127.0.0.1:{free_ports(1)[0]}")
     members = first, second
     try:
@@ -145,7 +145,7 @@ def sides(
 
 
 def compare(sides: tuple[Side, Side], lines: Sequence[Line]) -> None:
-    """Run all lines on both sides; name all those that differ."""
+    """Runs each command line with both clients, and reports all that differ."""
     differences = []
     for each in lines:
         expected, seen = (side.do(each) for side in sides)
@@ -259,7 +259,7 @@ LEASES = [
 
 MEMBERS = [
     *each_format("member list", "endpoint health", "alarm list"),
-    # A newer server has more to say in JSON than etcdctl 3.5 knows of.
+    # A newer server has JSON fields that etcdctl 3.5 does not know.
     *each_format("endpoint status", "endpoint hashkv", formats=_WITHOUT_JSON),
     line("endpoint health --cluster"),
     line("endpoint status --cluster"),
@@ -289,7 +289,7 @@ MEMBERS = [
 
 
 def test_keys_are_put_read_deleted_and_compacted_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
-    """`get`, `put`, `del`, `compaction`: flags, forms, refusals."""
+    """Covers the flags, output formats and errors of `get`, `put`, `del` and `compaction`."""
     compare(sides, KEYS)
 
 
@@ -298,7 +298,7 @@ def test_leases_live_and_end_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
 
 
 def test_members_and_endpoints_are_shown_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
-    """`member`, `endpoint`, `alarm`, `defrag`, `move-leader`."""
+    """Covers `member`, `endpoint`, `alarm`, `defrag` and `move-leader`."""
     compare(sides, MEMBERS)
 
 
@@ -433,15 +433,15 @@ WATCHES = [
 
 
 def test_transactions_are_read_and_shown_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
-    """`txn`: comparisons, requests in quotes, lines that cannot be read."""
+    """Covers comparisons, quoted requests and syntax errors."""
     compare(sides, TXNS)
 
 
 def test_users_and_roles_are_changed_and_shown_as_with_etcdctl(sides: tuple[Side, Side]) -> None:
-    """`auth`, `user`, `role`; with auth on, also refusals."""
+    """Covers `auth`, `user` and `role`, including rejections once auth is enabled."""
     compare(sides, USERS)
 
 
 def test_what_runs_on_refuses_what_etcdctl_refuses(sides: tuple[Side, Side]) -> None:
-    """`watch`, `lock`, `elect`, `make-mirror`, `check`: lines that end at once."""
+    """Covers invocations of `watch`, `lock`, `elect`, `make-mirror` and `check` that exit early."""
     compare(sides, WATCHES)

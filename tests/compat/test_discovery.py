@@ -1,4 +1,4 @@
-"""Members register at a discovery service, which is a real etcd or a rusd, and find each other."""
+"""Members bootstrap through a discovery service, which is either etcd or rusd."""
 
 import asyncio
 import signal
@@ -33,7 +33,7 @@ def put(service: Member, key: str, value: str) -> None:
 
 
 def new_cluster(service: Member, size: str) -> str:
-    """Returns the token of a cluster that may register now."""
+    """Sets a cluster's size in the discovery service, and returns its new token."""
     token = next(_tokens)
     put(service, f"{token}/_config/size", size)
     return token
@@ -44,13 +44,13 @@ def flags(service: Member, token: str) -> tuple[str, ...]:
 
 
 def member(number: int, *given: str) -> Config:
-    """The configuration of a member that has never started."""
+    """Returns the configuration of a member that has never started."""
     url = f"--initial-advertise-peer-urls=http://127.0.0.1:{number}"
     return load([f"--name=m{number}", url, *given], {})
 
 
 async def found(*configs: Config) -> list[Config]:
-    """What members that start together find."""
+    """Runs discovery for several members concurrently, and returns the resulting configs."""
     async with asyncio.timeout(SECONDS):
         return await asyncio.gather(*(discovered(each, SILENT) for each in configs))
 
@@ -58,10 +58,10 @@ async def found(*configs: Config) -> list[Config]:
 @pytest.mark.timeout(900)  # the first run may have to build etcd
 @pytest.mark.parametrize("kind", ["etcd", "rusd"])
 def test_members_find_each_other_through_the_other_kind(
-    kind: str, newer_command: Sequence[str], start_member: StartMember, tmp_path: Path
+    kind: str, etcd37_command: Sequence[str], start_member: StartMember, tmp_path: Path
 ) -> None:
-    """Later they start without the service."""
-    commands = {"etcd": newer_command, "rusd": rusd_command()}
+    """Etcd uses rusd as its service, and vice versa. Restarts no longer need the service."""
+    commands = {"etcd": etcd37_command, "rusd": rusd_command()}
     service = start_member(commands.pop(kind))
     token = new_cluster(service, "3")
     (command,) = commands.values()
@@ -77,7 +77,7 @@ def test_members_find_each_other_through_the_other_kind(
 
 
 def test_the_first_to_register_are_the_cluster(server: Member) -> None:
-    """A member that starts once more before the cluster is complete is the same member."""
+    """A member that restarts before the cluster is complete keeps its registration."""
     token = new_cluster(server, "2")
     one, two, late = (member(number, *flags(server, token)) for number in (1, 2, 3))
 
@@ -90,7 +90,9 @@ def test_the_first_to_register_are_the_cluster(server: Member) -> None:
         assert [each.member.name for each in both] == ["m1", "m2"]
         with pytest.raises(BootstrapError, match=r"\(discovery: cluster is full\)"):
             await found(late)
-        put(server, f"{token}/members/0", "m0=http://127.0.0.1:4")  # as if it had not looked
+        put(
+            server, f"{token}/members/0", "m0=http://127.0.0.1:4"
+        )  # a late member that skipped the size check
         assert [founder(each) for each in await found(one, two)] == both
 
     asyncio.run(test())
@@ -126,7 +128,7 @@ def test_a_running_cluster_is_not_joined_through_discovery(server: Member) -> No
 def test_a_service_with_tls_and_users_is_asked_as_the_flags_say(
     etcd_command: Sequence[str], tmp_path: Path
 ) -> None:
-    """Of several endpoints, the first that can be reached."""
+    """Of several endpoints, the first reachable one is used."""
     certificates = Certificates.made(tmp_path / "certificates")
     with running_cluster(etcd_command, tmp_path, 1, certificates=certificates) as service:
         environment = {**certificates.etcdctl, "ETCDCTL_ENDPOINTS": service.members[0].client_url}
@@ -158,7 +160,11 @@ def test_a_member_that_waits_for_others_can_be_stopped(reference: Member, tmp_pa
     waiting = Member(rusd_command(), tmp_path, given)
     try:
         waiting.launch()
-        wait_for(lambda: "waiting for members to register" in waiting.log, SECONDS, "it waits")
+        wait_for(
+            lambda: "waiting for members to register" in waiting.log,
+            SECONDS,
+            "the member to wait for others",
+        )
         waiting.terminate()
         assert waiting.wait_exit() == -signal.SIGTERM
     finally:

@@ -1,4 +1,4 @@
-"""Features newer than the packaged etcd, compared with etcd 3.7, which Go builds once."""
+"""Compares features that the packaged etcd lacks with etcd 3.7, which is built with Go."""
 
 import random
 from collections.abc import Sequence
@@ -17,34 +17,34 @@ from tests.conftest import StartMember
 pytestmark = pytest.mark.timeout(900)  # the first run may have to build etcd
 
 SEEDS = (8,)
-"""`make soak` has many more."""
+"""`make soak` runs many more seeds."""
 STEPS = 500
 
 
 @pytest.fixture
 def clients(
-    newer_command: Sequence[str], subject_command: Sequence[str], start_member: StartMember
+    etcd37_command: Sequence[str], subject_command: Sequence[str], start_member: StartMember
 ) -> list[NewerClient]:
-    """Clients of etcd 3.7 and of the server under test, both new."""
-    members = start_member(newer_command, *FAST), start_member(subject_command)
+    """Clients of a fresh etcd 3.7 and of a fresh server under test."""
+    members = start_member(etcd37_command, *FAST), start_member(subject_command)
     return [NewerClient(member.channel()) for member in members]
 
 
 @pytest.mark.parametrize("seed", SEEDS)
 def test_random_calls_get_equal_answers(
     seed: int,
-    newer_command: Sequence[str],
+    etcd37_command: Sequence[str],
     subject_command: Sequence[str],
     start_member: StartMember,
 ) -> None:
-    """All that the side-by-side runs draw, with most ranges as streams."""
-    members = start_member(newer_command, *FAST), start_member(subject_command)
+    """Runs the usual differential steps, with most Range calls as RangeStream."""
+    members = start_member(etcd37_command, *FAST), start_member(subject_command)
     reference, subject = (member.channel() for member in members)
     run_seed(reference, subject, seed, STEPS, KINDS["newer"])
 
 
 def both(clients: list[NewerClient], method: str, request: Message, tokens: Any = ("", "")) -> None:
-    """Call both servers, which must give the same answer."""
+    """Calls both servers, and asserts that the results are equal."""
     answers = [
         client.begin(method, request, (("token", token),) if token else ())
         for client, token in zip(clients, tokens, strict=True)
@@ -53,7 +53,7 @@ def both(clients: list[NewerClient], method: str, request: Message, tokens: Any 
 
 
 def test_streams_of_many_keys_are_the_same_together(clients: list[NewerClient]) -> None:
-    """Servers cut their streams at different places; the joined answers are the same."""
+    """The servers split their streams differently, but the merged responses are equal."""
     draw = random.Random(1)
     for _ in range(20):
         puts = [
@@ -80,7 +80,7 @@ def test_streams_of_many_keys_are_the_same_together(clients: list[NewerClient]) 
 
 
 def test_streams_ask_for_the_same_rights(clients: list[NewerClient]) -> None:
-    """For no user, for a user with a right to one range, and for root."""
+    """Covers no token, an invalid token, a user with permission on one range, and root."""
     for client in clients:
         client.add_user("root")
         client.add_user("ann")

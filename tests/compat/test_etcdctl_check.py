@@ -1,4 +1,4 @@
-"""`etcdctl check` finds a member of rusd fast enough, and cleans up behind itself."""
+"""rusd passes `etcdctl check`, which leaves no keys behind."""
 
 from pathlib import Path
 
@@ -10,7 +10,7 @@ from tests.programs import run
 
 
 def etcdctl(programs: Path, member: Member, *arguments: str) -> str:
-    """The output of a command, which must succeed."""
+    """Runs etcdctl against the member, asserts that it succeeds, and returns its output."""
     return run(programs / "etcdctl", "--endpoints", member.endpoint, *arguments).stdout
 
 
@@ -26,7 +26,7 @@ def test_datascale(etcd_programs: Path, start_member: StartMember) -> None:
 @pytest.mark.soak
 @pytest.mark.parametrize("load", ["s", "m"])
 def test_perf(load: str, etcd_programs: Path, start_member: StartMember) -> None:
-    """A minute each, of 150 writes a second by 50 clients, and of 1000 by 200."""
+    """Each load runs for a minute: 150 writes/s from 50 clients, or 1,000 writes/s from 200."""
     member = start_member(rusd_command())
     output = etcdctl(etcd_programs, member, "check", "perf", "--load", load)
     assert output.rstrip().endswith("PASS"), output[-2000:]

@@ -1,4 +1,4 @@
-"""The JSON gateway answers as real etcd's: the same bodies to each path, good and bad."""
+"""The JSON gateway responds like etcd's on every path, to valid and invalid bodies."""
 
 import base64
 import http.client
@@ -18,14 +18,14 @@ from tests.members import Member, free_ports
 
 
 def b64(text: str) -> str:
-    """As JSON has bytes."""
+    """Encodes text as base64, the JSON representation of bytes fields."""
     return base64.b64encode(text.encode()).decode()
 
 
 FOO, BAR = b64("foo"), b64("bar")
 PUT = f'{{"key":"{FOO}","value":"{BAR}"}}'
 
-# For each path: bodies in order. Some of them need the effects of earlier paths.
+# The request bodies for each path, in order. Some depend on the effects of earlier paths.
 BODIES: dict[str, list[str]] = {
     "/v3/kv/put": [
         PUT,
@@ -161,18 +161,18 @@ RUSDS = {
     "/v3/overview/finalize": "{}",
     "/v3/overview/members": "{}",
 }
-"""The paths that etcd does not have."""
+"""A request body for each path that is specific to rusd."""
 ARCHIVED = {"/v3/insight/keysat", "/v3/insight/archivedhistory"}
-"""Those of them that need an archive."""
+"""The rusd-specific paths that need a backup archive."""
 NONE_FITS = ["[]", "null", "{", "no JSON", '{"no_such_field":[{"a":null}]}']
 NOTHING = ["", "{}"]
 
-# Where an empty request waits without an end, gives ids that differ, or has rusd's own refusal.
+# Paths on which an empty request blocks forever, returns differing IDs, or gets rusd's own error.
 WAITING = {
     *("/v3/watch", "/v3/lock/lock", "/v3/election/campaign", "/v3/election/observe"),
     "/v3/maintenance/downgrade",
 }
-# Of bad JSON etcd's gateway says nothing in a stream of requests: watch hangs, keepalive ends well.
+# etcd's gateway does not report bad JSON in a request stream: watch hangs, keepalive succeeds.
 SILENT = {"/v3/watch", "/v3/lease/keepalive"}
 
 
@@ -268,7 +268,7 @@ def _comparable(data: bytes) -> object:
 
 
 def both(reference: Member, subject: Member, path: str, body: str, count: int) -> list[object]:
-    """The first lines of a stream, which must be equal."""
+    """Asserts that the first `count` lines of a stream match on both servers, and returns them."""
     expected, seen = (
         comparable(lines(member, path, body, count)) for member in (reference, subject)
     )
@@ -292,7 +292,7 @@ def test_a_watch_is_lines_of_results(reference: Member, subject: Member) -> None
     seen = both(reference, subject, "/v3/watch", body, 2)
     assert "events" in str(seen[1])
     now = '{"createRequest":{"key":"YQ=="}}'
-    progress = now + '\n{"progress_request":{}}'  # which etcd may answer first
+    progress = now + '\n{"progress_request":{}}'  # etcd may respond to it first
     expected, seen = (lines(each, "/v3/watch", progress, 2) for each in (reference, subject))
     assert sorted(map(str, _comparables(seen))) == sorted(map(str, _comparables(expected)))
     both(reference, subject, "/v3/watch", now + '{"cancelRequest":{"watchId":0}}', 2)
@@ -452,7 +452,7 @@ def test_json_over_tls(
 
 @contextmanager
 def watching(curl: list[str], url: str) -> Iterator[str]:
-    """The first line of a watch that goes on."""
+    """Starts a watch with curl, and yields its first line while the stream is open."""
     body = '{"create_request":{"key":"YQ=="}}'
     command = [*curl, "--data", body, url]
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:

@@ -1,4 +1,4 @@
-"""Health checks answer as real etcd's: the same status and body to each request."""
+"""The HTTP health endpoints return the same status and body as etcd's."""
 
 import http.client
 import json
@@ -74,7 +74,7 @@ METHODS = ("GET", "POST", "HEAD", "PUT")
 
 
 class Answer(NamedTuple):
-    """The compared parts of an answer. Lines are sorted: etcd runs a path's checks in any order."""
+    """The compared parts of a response. Body lines are sorted: etcd's check order varies."""
 
     status: int
     kind: str | None
@@ -100,20 +100,20 @@ def ask(port: int, path: str, method: str = "GET", context: ssl.SSLContext | Non
 
 
 def alarm(member: Member, kind: rpc.AlarmType, *, on: bool) -> None:
-    """Raises, or clears, an alarm in the name of no member."""
+    """Activates or deactivates an alarm for member ID 1, which does not exist."""
     action = rpc.AlarmRequest.ACTIVATE if on else rpc.AlarmRequest.DEACTIVATE
     request = rpc.AlarmRequest(action=action, memberID=1, alarm=kind)
     calls.ask(member, request, rpc.AlarmResponse, SECONDS)
 
 
 def add_learner(member: Member, peer_url: str) -> None:
-    """Tells the cluster of one."""
+    """Adds a learner to the cluster membership, without starting it."""
     request = rpc.MemberAddRequest(peerURLs=[peer_url], isLearner=True)
     calls.ask(member, request, rpc.MemberAddResponse, SECONDS)
 
 
 def has_no_leader(member: Member) -> bool:
-    """Whether the member knows it; unlike /health, `Status` never waits for a leader."""
+    """Returns True if the member knows no leader. Unlike /health, Status never waits."""
     return not calls.status(member).leader
 
 
@@ -123,7 +123,7 @@ def pair(
     subject_command: Sequence[str],
     tmp_path_factory: pytest.TempPathFactory,
 ) -> Iterator[list[tuple[Member, int]]]:
-    """Real etcd and the subject, each with its port for metrics; tests leave them well."""
+    """Both servers, etcd first, with their metrics ports. Tests must leave them healthy."""
     with ExitStack() as stack:
         started = []
         for command, port in zip((etcd_command, subject_command), free_ports(2), strict=True):
@@ -134,7 +134,7 @@ def pair(
 
 
 def compare(pair: list[tuple[Member, int]], paths: Sequence[str] = PATHS) -> None:
-    """Both answer the same on both of their ports."""
+    """Asserts that both servers respond alike on their client and metrics ports."""
     for path in paths:
         (expected, reference), (asked, subject) = pair
         wanted = ask(expected.port, path)
@@ -148,7 +148,7 @@ def test_a_member_that_is_well_says_so_in_etcds_words(pair: list[tuple[Member, i
         for method in METHODS:
             wanted = ask(pair[0][0].port, path, method)
             assert ask(pair[1][0].port, path, method) == wanted, (method, path)
-    # The port for monitoring serves no other paths.
+    # The metrics port serves no other paths.
     compare(pair, ["/", "/nothing"])
     for path in ("/version", "/v3/kv/range"):
         assert ask(pair[1][1], path) == ask(pair[0][1], path)
@@ -183,7 +183,7 @@ def test_alarms_are_told_unless_they_are_excluded(
     for member, _ in pair:
         for kind in kinds:
             alarm(member, kind, on=True)
-    # etcd tells any one of two alarms.
+    # With two alarms, etcd reports an arbitrary one.
     both = len(kinds) == 2
     compare(pair, [path for path in PATHS if not both or "exclude=NOSPACE&exclude" in path])
     if both:
@@ -238,7 +238,7 @@ def test_a_metrics_url_may_be_plain_where_clients_need_certificates(
 def test_a_learner_and_a_member_without_a_leader_are_told_apart(
     etcd_command: Sequence[str], subject_command: Sequence[str], tmp_path: Path
 ) -> None:
-    """The last member still answers some requests, and says why it cannot do the rest."""
+    """The last running member still passes some checks, and reports why the others fail."""
     both = []
     with ExitStack() as stack:
         for name, command in (("etcd", etcd_command), ("subject", subject_command)):
@@ -264,10 +264,10 @@ def test_a_learner_and_a_member_without_a_leader_are_told_apart(
                 member.kill()
         ports = [cluster.members[0].port for cluster in both]
         for cluster in both:
-            wait_for(partial(has_no_leader, cluster.members[0]), SECONDS, "no leader")
+            wait_for(partial(has_no_leader, cluster.members[0]), SECONDS, "the loss of the leader")
         requests = [(port, path) for port in ports for path in LEADERLESS]
         with ThreadPoolExecutor(len(requests)) as threads:
-            # A read that asks for a leader waits for one as long as any request.
+            # A check with a linearizable read waits for a leader until the request timeout.
             answers = list(threads.map(lambda request: ask(*request), requests))
         assert answers[len(LEADERLESS) :] == answers[: len(LEADERLESS)]
         assert "NO LEADER" in str(answers[0])

@@ -1,4 +1,4 @@
-"""Answers at the edges that random calls do not reach, the same from real etcd and from us."""
+"""Compares etcd and rusd on edge cases that random calls do not reach."""
 
 import time
 from collections.abc import Iterator
@@ -14,7 +14,7 @@ from tests.members import Member
 
 
 def emptied(member: Member) -> Iterator[Client]:
-    """Connect to a server whose keys are removed."""
+    """Deletes all keys on the member, and yields a client for it."""
     client = Client(member.channel())
     everything = rpc.DeleteRangeRequest(key=b"\0", range_end=b"\0")
     assert client.call("DeleteRange", everything).code == "OK"
@@ -34,13 +34,13 @@ def subject_client(subject: Member) -> Iterator[Client]:
 
 @dataclass
 class Servers:
-    """Both servers."""
+    """Clients of etcd and of the server under test."""
 
     etcd: Client
     ours: Client
 
     def same(self, method: str, request: Message) -> Answer:
-        """Call both; the answers must be equal but for the revision."""
+        """Calls both servers, and asserts that the results are equal except for the header."""
         answers = []
         for client in (self.etcd, self.ours):
             answer = client.call(method, request)
@@ -58,13 +58,13 @@ def both(etcd: Client, ours: Client) -> Servers:
 
 @pytest.mark.parametrize("ttl", [0, -5, 1, 2, 9_000_000_000, 9_000_000_001, 2**62])
 def test_a_lease_gets_the_same_time_to_live(both: Servers, ttl: int) -> None:
-    """Short ones are made longer, very long ones refused."""
+    """Short TTLs are raised to the minimum, and very long ones are rejected."""
     both.same("LeaseGrant", rpc.LeaseGrantRequest(TTL=ttl, ID=5))
     both.same("LeaseRevoke", rpc.LeaseRevokeRequest(ID=5))
 
 
 def watching(client: Client, create: rpc.WatchCreateRequest) -> WatchStream:
-    """Open a stream with one watcher, which is there when this returns."""
+    """Opens a watch stream, creates one watcher, and waits for the confirmation."""
     stream = client.watch_stream()
     stream.send(rpc.WatchRequest(create_request=create))
     assert stream.await_controls(0, 1)[0].created
@@ -75,7 +75,7 @@ def watching(client: Client, create: rpc.WatchCreateRequest) -> WatchStream:
 def test_a_request_that_is_too_large_gets_the_same_code(
     etcd: Client, ours: Client, size: int
 ) -> None:
-    """Over the request limit: etcd's error; over the message limit: gRPC's, in any words."""
+    """Above the request limit, etcd's message must match. Above gRPC's limit, only the code."""
     request = rpc.PutRequest(key=b"large", value=bytes(size))
     expected, seen = (client.call("Put", request) for client in (etcd, ours))
     assert seen.code == expected.code
@@ -85,7 +85,7 @@ def test_a_request_that_is_too_large_gets_the_same_code(
 
 @pytest.mark.parametrize("fragment", [False, True])
 def test_a_large_history_arrives_whole(etcd: Client, ours: Client, fragment: bool) -> None:
-    """Eight values, larger together than a message may be; no answer is a fragment unasked."""
+    """The eight values exceed the message limit. Fragments are sent only if requested."""
     for client in (etcd, ours):
         first = client.call("Put", rpc.PutRequest(key=b"large")).response
         assert isinstance(first, rpc.PutResponse)
@@ -106,7 +106,7 @@ def test_a_large_history_arrives_whole(etcd: Client, ours: Client, fragment: boo
 def test_a_large_revision_is_one_answer_unless_the_watcher_takes_fragments(
     etcd: Client, ours: Client, fragment: bool
 ) -> None:
-    """The deletes of 30 keys with their previous values are more than a message may be."""
+    """The 30 delete events with their previous values exceed the message limit."""
     for client in (etcd, ours):
         for number in range(30):
             put = rpc.PutRequest(key=b"%02d" % number, value=bytes(100_000))
@@ -128,15 +128,15 @@ OURS_ONLY = pytest.mark.usefixtures("not_real_etcd")
 
 @pytest.fixture
 def not_real_etcd(request: pytest.FixtureRequest) -> None:
-    """Skip where real etcd is the server under test: it has the defect."""
+    """Skips the test if the server under test is etcd, which has the bug."""
     if request.config.getoption("--subject") == "etcd":
-        pytest.skip("etcd's defect, which rusd does not share")
+        pytest.skip("tests a bug that etcd has and rusd does not")
 
 
 @OURS_ONLY
 @pytest.mark.parametrize("field", ["sort_target", "sort_order"])
 def test_an_unknown_sort_option_is_an_error(ours: Client, field: str) -> None:
-    """An unknown target crashes etcd 3.5; 3.6 and later know the error for an unknown order."""
+    """An unknown target crashes etcd 3.5. Since 3.6, an unknown order gets this error."""
     request = rpc.RangeRequest(key=b"a", range_end=b"b")
     setattr(request, field, 9)
     answer = ours.call("Range", request)
@@ -151,7 +151,7 @@ def test_an_unknown_sort_option_is_an_error(ours: Client, field: str) -> None:
 def test_a_put_inside_a_delete_from_a_key_on_is_a_duplicate(
     ours: Client, ignore_lease: bool
 ) -> None:
-    """Etcd 3.5 accepts it, and with ignore_lease it then panics, again after every restart."""
+    """With ignore_lease, etcd 3.5 accepts the txn and then panics, again after every restart."""
     assert ours.call("Put", rpc.PutRequest(key=b"b")).code == "OK"
     delete = rpc.DeleteRangeRequest(key=b"a", range_end=b"\0")
     put = rpc.PutRequest(key=b"b", ignore_lease=ignore_lease)
@@ -168,7 +168,7 @@ def test_a_put_inside_a_delete_from_a_key_on_is_a_duplicate(
 def test_a_watcher_that_compaction_cancelled_frees_its_id_and_holds_nothing_back(
     ours: Client,
 ) -> None:
-    """Etcd keeps the id until the client cancels it, and answers no progress request until then."""
+    """Until the client cancels it, etcd keeps the ID and ignores progress requests."""
     for _ in range(3):
         put = ours.call("Put", rpc.PutRequest(key=b"k")).response
     assert isinstance(put, rpc.PutResponse)
@@ -188,7 +188,7 @@ def test_a_watcher_that_compaction_cancelled_frees_its_id_and_holds_nothing_back
 
 
 def test_progress_is_not_told_before_a_watcher_begins(etcd: Client, ours: Client) -> None:
-    """It may have seen more at another member. Requests get no answer until then."""
+    """The client may have seen later revisions on another member, so requests get no response."""
     for client in (etcd, ours):
         put = rpc.PutRequest(key=b"a")
         answer = client.call("Put", put).response

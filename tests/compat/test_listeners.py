@@ -1,4 +1,4 @@
-"""Where a member listens, and for how many connections: real etcd and rusd do the same."""
+"""Listen addresses, including dual-stack wildcards and Unix sockets, work as in etcd."""
 
 import socket
 import subprocess
@@ -20,14 +20,14 @@ Start = Callable[..., Member]
 
 @pytest.fixture(params=["etcd_command", "subject_command"], ids=["etcd", "subject"])
 def command(request: pytest.FixtureRequest) -> Sequence[str]:
-    """How to start each of the two."""
+    """The command that starts etcd, then the one for the server under test."""
     found: Sequence[str] = request.getfixturevalue(request.param)
     return found
 
 
 @pytest.fixture
 def start(tmp_path: Path) -> Iterator[Start]:
-    """Starts a member whose flags may name its ports: `start(command, "--flag={client}")`."""
+    """Starts a member whose flags may refer to its ports: `start(command, "--flag={client}")`."""
     with ExitStack() as stack:
 
         def begin(command: Sequence[str], *flags: str) -> Member:
@@ -40,7 +40,7 @@ def start(tmp_path: Path) -> Iterator[Start]:
         yield begin
 
 
-@pytest.mark.skipif(not has_ipv6(), reason="there is no IPv6")
+@pytest.mark.skipif(not has_ipv6(), reason="IPv6 is not available")
 @pytest.mark.parametrize("host", ["0.0.0.0", "[::]"])
 def test_any_address_serves_both_families(start: Start, command: Sequence[str], host: str) -> None:
     kinds = ("client", "peer", "metrics")
@@ -66,16 +66,16 @@ def test_a_unix_socket_serves_clients(
 
 
 class Local(Member):
-    """A member that others reach at a Unix socket."""
+    """A member whose peer URL is a Unix socket."""
 
     @property
     def peer_url(self) -> str:
-        """With TLS."""
+        """The URL of a Unix socket with TLS."""
         return f"unixs://{self.folder}/peers"
 
 
 def test_members_talk_over_unix_sockets(subject_command: Sequence[str], tmp_path: Path) -> None:
-    """In etcd they work too, but only with names like `localhost:2380`, in the current folder."""
+    """In etcd this works only with names like `localhost:2380`, in the working directory."""
     cluster = Cluster(subject_command, tmp_path, 0)
     cluster.members = [
         Local(subject_command, tmp_path / name, ["--peer-auto-tls"], name=name)

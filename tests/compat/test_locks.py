@@ -1,4 +1,4 @@
-"""Locks and elections: the services, etcdctl's (Go's concurrency package) and both together."""
+"""The Lock and Election services behave like etcd's."""
 
 import threading
 from collections.abc import Iterator
@@ -27,7 +27,7 @@ def connected(server: Member) -> Iterator[Client]:
 
 
 class Waiting:
-    """A call in a thread of its own, which may take its time."""
+    """A gRPC call that may block, run on a separate thread and connection."""
 
     def __init__(self, server: Member, method: str, request: Message) -> None:
         self.answer: Answer | None = None
@@ -40,7 +40,7 @@ class Waiting:
         self.answer = answer()
 
     def result(self) -> Answer:
-        """The answer, which must come."""
+        """Waits for the call to finish, and returns its result."""
         self._thread.join(SECONDS)
         assert self.answer is not None
         self._client.close()
@@ -57,7 +57,7 @@ def grant(client: Client, seconds: int = 600) -> int:
 
 
 def keys(client: Client, name: bytes) -> list[bytes]:
-    """The keys of a lock or an election, the oldest first."""
+    """Returns the keys of a lock or an election, oldest first."""
     request = rpc.RangeRequest(
         key=name + b"/",
         range_end=name + b"0",
@@ -81,7 +81,7 @@ def test_a_lock_passes_on_in_the_order_of_asking(server: Member, client: Client)
     for number in range(2, 5):
         request = lock.LockRequest(name=name, lease=grant(client))
         waiting.append(Waiting(server, "Lock", request))
-        wait_for(partial(has_keys, client, name, number), SECONDS, "its key")
+        wait_for(partial(has_keys, client, name, number), SECONDS, "the waiter's key")
     order = keys(client, name)
     assert order[0] == first.response.key
     for number, (expected, waiter) in enumerate(zip(order[1:], waiting, strict=True)):
@@ -96,12 +96,12 @@ def test_a_lock_passes_on_in_the_order_of_asking(server: Member, client: Client)
 def test_a_lock_is_kept_by_its_lease_and_goes_with_it(server: Member, client: Client) -> None:
     name = b"lease"
     lease = grant(client)
-    for _ in range(2):  # the same lease has it already
+    for _ in range(2):  # the second time, this lease already holds the lock
         held = client.call("Lock", lock.LockRequest(name=name, lease=lease))
         assert isinstance(held.response, lock.LockResponse), held
         assert held.response.key == b"lease/%x" % lease
     waiter = Waiting(server, "Lock", lock.LockRequest(name=name, lease=grant(client)))
-    wait_for(partial(has_keys, client, name, 2), SECONDS, "its key")
+    wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
     client.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease))
     assert waiter.result().response is not None
 
@@ -122,7 +122,7 @@ def test_who_waits_with_a_lease_that_ends_does_not_get_the_lock(
     held = client.call("Lock", lock.LockRequest(name=name, lease=grant(client)))
     lease = grant(client)
     waiter = Waiting(server, "Lock", lock.LockRequest(name=name, lease=lease))
-    wait_for(partial(has_keys, client, name, 2), SECONDS, "its key")
+    wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
     client.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=lease))
     assert isinstance(held.response, lock.LockResponse), held
     client.call("Unlock", lock.UnlockRequest(key=held.response.key))
@@ -137,9 +137,9 @@ def test_who_hangs_up_leaves_the_line(server: Member, client: Client) -> None:
         held = client.call(method, request)
         assert held.code == "OK", held
         waiter = Waiting(server, method, request)
-        wait_for(partial(has_keys, client, name, 2), SECONDS, "its key")
+        wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
         waiter.leave()
-        wait_for(partial(has_keys, client, name, 1), SECONDS, "its key to be gone")
+        wait_for(partial(has_keys, client, name, 1), SECONDS, "deletion of the waiter's key")
 
 
 def test_a_deadline_ends_the_waiting(
@@ -147,14 +147,14 @@ def test_a_deadline_ends_the_waiting(
 ) -> None:
     expected = {grpc.StatusCode.DEADLINE_EXCEEDED}
     if request.node.callspec.params["server"] == "reference":
-        # Real etcd may reset the stream at the same moment: error code 8 in HTTP/2.
+        # etcd may reset the stream at the deadline, with the HTTP/2 error code CANCEL.
         expected.add(grpc.StatusCode.CANCELLED)
     name = b"deadline"
     assert client.call("Lock", lock.LockRequest(name=name)).code == "OK"
     with server.channel() as channel, pytest.raises(grpc.RpcError) as caught:
         UNARY[lock.LockRequest].on(channel)(lock.LockRequest(name=name), timeout=0.5)
     assert caught.value.code() in expected
-    wait_for(partial(has_keys, client, name, 1), SECONDS, "its key to be gone")
+    wait_for(partial(has_keys, client, name, 1), SECONDS, "deletion of the waiter's key")
 
 
 def test_an_election_goes_from_leader_to_leader(server: Member, client: Client) -> None:
@@ -179,10 +179,10 @@ def test_an_election_goes_from_leader_to_leader(server: Member, client: Client) 
     wait_for(partial(values, b"one"), SECONDS, "the first leader")
     proclaim = election.ProclaimRequest(leader=first.leader, value=b"uno")
     assert client.call("Proclaim", proclaim).code == "OK"
-    wait_for(partial(values, b"one", b"uno"), SECONDS, "what it proclaims")
+    wait_for(partial(values, b"one", b"uno"), SECONDS, "the proclaimed value")
     request = election.CampaignRequest(name=name, lease=grant(client), value=b"two")
     waiter = Waiting(server, "Campaign", request)
-    wait_for(partial(has_keys, client, name, 2), SECONDS, "its key")
+    wait_for(partial(has_keys, client, name, 2), SECONDS, "the waiter's key")
     leader = client.call("Leader", election.LeaderRequest(name=name)).response
     assert isinstance(leader, election.LeaderResponse)
     assert leader.kv.value == b"uno"
@@ -213,12 +213,12 @@ def test_an_election_goes_from_leader_to_leader(server: Member, client: Client) 
 def test_who_waits_is_told_at_once_that_its_lease_has_ended(
     subject: Member, method: str, request_: lock.LockRequest, text: str
 ) -> None:
-    """Real etcd lets it wait on for nothing, and then reports a leader that is none."""
+    """In etcd the call keeps waiting, and then reports a leader that does not exist."""
     client = Client(subject.channel())
     assert client.call(method, request_).code == "OK"
     request_.lease = grant(client)
     waiter = Waiting(subject, method, request_)
-    wait_for(partial(has_keys, client, request_.name, 2), SECONDS, "its key")
+    wait_for(partial(has_keys, client, request_.name, 2), SECONDS, "the waiter's key")
     client.call("LeaseRevoke", rpc.LeaseRevokeRequest(ID=request_.lease))
     assert waiter.result() == Answer(None, "UNKNOWN", text)
     client.close()

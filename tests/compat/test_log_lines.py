@@ -1,4 +1,4 @@
-"""The log has the lines that scripts wait for, in etcd's words."""
+"""rusd logs the same lines as etcd where scripts wait for them."""
 
 import re
 import signal
@@ -27,10 +27,10 @@ LINES = (
     "closing etcd server",
     "closed etcd server",
 )
-"""Regular expressions."""
+"""Regular expressions that must each match the log."""
 
 
-@pytest.mark.parametrize("server", ["newer", "subject"])
+@pytest.mark.parametrize("server", ["etcd37", "subject"])
 def test_scripts_find_the_lines_that_they_wait_for(
     server: str, request: pytest.FixtureRequest, start_member: StartMember
 ) -> None:

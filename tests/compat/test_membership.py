@@ -1,7 +1,7 @@
-"""etcdctl changes a cluster's members, with the same results as in real etcd.
+"""Membership changes through etcdctl give the same results on rusd as on etcd.
 
-The same operations run against both, through any of their members. etcdctl's output, its exit code
-and the members afterwards are compared, with ids and addresses replaced by names.
+The same operations run against both clusters, through various members. etcdctl's output, its exit
+code and the resulting member lists are compared, with IDs and addresses replaced by names.
 """
 
 import json
@@ -33,7 +33,7 @@ class Operator:
         """Each command, etcdctl's exit code, and its output."""
         self._etcdctl = etcdctl
         self._ids: dict[str, str] = {}
-        """Every member's id, which may have changed, by its name."""
+        """The latest known member ID, by member name."""
 
     def id(self, name: str) -> str:
         return self._ids[name]
@@ -42,7 +42,7 @@ class Operator:
         self.transcript.append((asked, outcome, self._named(text)))
 
     def members(self, through: Member) -> None:
-        """Lists the members, and learns their ids."""
+        """Records the member list, and updates the known member IDs."""
         listing = json.loads(self._run(through, ("member", "list", "-w", "json")).stdout)
         by_url = {member.peer_url: member.name for member in self.cluster.members}
         for member in listing["members"]:
@@ -66,8 +66,9 @@ class Operator:
         self.note(f"{through.name}: {self._named(' '.join(arguments))}", *_outcome(done))
 
     def do_in_time(self, through: Member, *arguments: str, shown: str = "") -> None:
-        """Runs a command until it is not too early for it. `shown` stands for the member that is
-        asked, where that differs from run to run.
+        """Retries a command until the cluster is ready for it, and records the result.
+
+        `label` replaces the name of the contacted member in the transcript, if that varies by run.
         """
         done: list[subprocess.CompletedProcess[str]] = []
 
@@ -102,13 +103,13 @@ class Operator:
 
 
 def _outcome(done: subprocess.CompletedProcess[str]) -> tuple[int, str]:
-    """Exit status and text, without the client's own log lines about its retries."""
+    """Returns the exit code and output, without etcdctl's log lines about retries."""
     errors = [line for line in done.stderr.splitlines() if not line.startswith("{")]
     return done.returncode, "\n".join([done.stdout.strip(), *errors])
 
 
 def fatal(member: Member) -> tuple[int, str]:
-    """Exit status and error of a member that does not start, without the list of members."""
+    """Returns the exit code and error of a member that fails to start, without the member list."""
     status = member.wait_exit(SECONDS)
     (error,) = [
         json.loads(line)["error"] for line in member.log.splitlines() if '"level":"fatal"' in line
@@ -117,7 +118,7 @@ def fatal(member: Member) -> tuple[int, str]:
 
 
 def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
-    """All of it, on a cluster of three that has just started."""
+    """Runs the whole membership scenario on a freshly started three-member cluster."""
     cluster = operator.cluster
     m1, m2, m3 = cluster.members
     etcds_way = {"ETCD_AUTO_REJOIN": "false"}
@@ -133,7 +134,7 @@ def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
     operator.members(m1)
     refusals(operator)
 
-    # A learner comes and is promoted.
+    # Add a learner and promote it.
     operator.do_in_time(m2, "member", "add", "m4", "--learner", "--peer-urls", m4.peer_url)
     operator.members(m3)
     operator.do(m3, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1")
@@ -141,7 +142,7 @@ def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
         operator.do(member, "member", "promote", operator.id("m4"))
     m4.initial_cluster = initial_cluster((m1, m2, m4))
     m4.launch()
-    operator.note("m4 forgets m3", *fatal(m4))
+    operator.note("m4 starts without m3 in --initial-cluster", *fatal(m4))
     cluster.name_members()
     m4.launch()
     wait_for(lambda: "learner" in status(operator, m4), SECONDS, "m4 to serve as a learner")
@@ -155,26 +156,26 @@ def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
     for member in cluster.members:
         operator.members(member)
 
-    # One of four is down: another can come before that one is removed.
+    # With one of four members down, a learner can still be added.
     m4.kill()
     operator.do_in_time(m1, "member", "add", "m5", "--learner", "--peer-urls", "http://127.0.0.1:1")
     (m5,) = [each["ID"] for each in listed(operator, m1) if "name" not in each]
     operator.do(m1, "member", "remove", f"{m5:x}")
     m4.start()
 
-    # Its URLs change, and it goes.
+    # Update m4's peer URLs, then remove it.
     both = f"{m4.peer_url},http://localhost:{m4.peer_port}"
     operator.do(m1, "member", "update", operator.id("m4"), "--peer-urls", both)
     operator.members(m2)
     operator.do(m1, "member", "update", operator.id("m4"), "--peer-urls", m4.peer_url)
-    # Asked itself, it may be gone before etcd's answer is sent.
+    # Remove it through m1: in etcd, m4 itself may exit before it sends the response.
     operator.do_in_time(m1, "member", "remove", operator.id("m4"))
     operator.note("m4 stops", m4.wait_exit(SECONDS), "")
     assert "the member has been permanently removed from the cluster" in m4.log
     operator.do(m3, "member", "remove", operator.id("m4"))
     operator.members(m1)
 
-    # A member that loses its data does not come back under its old id.
+    # A member that loses its data cannot return with its old ID.
     m3.kill()
     cluster.leader()
     shutil.rmtree(m3.data_dir)
@@ -192,7 +193,7 @@ def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
     assert operator.id("m3") != before
     operator.do(m3, "get", "key")
 
-    # The leadership moves.
+    # Transfer leadership.
     leader, other = cluster.leader(), follower(operator, cluster.members)
     done = operator._run(leader, ("move-leader", operator.id(other.name)))
     assert done.returncode == 0, done.stderr
@@ -200,7 +201,7 @@ def operate(operator: Operator, command: Sequence[str], folder: Path) -> None:
 
 
 def refusals(operator: Operator) -> None:
-    """Requests that every cluster refuses, whatever its health."""
+    """Sends requests that every cluster rejects, whatever its health."""
     for member in operator.cluster.members[:3]:
         operator.do(member, "member", "promote", operator.id("m1"))
         operator.do(member, "member", "promote", "1234")
@@ -219,13 +220,13 @@ def refusals(operator: Operator) -> None:
 
 
 def listed(operator: Operator, member: Member) -> list[dict[str, Any]]:
-    """The members as etcdctl lists them."""
+    """Returns the members as etcdctl lists them."""
     listing = json.loads(operator._run(member, ("member", "list", "-w", "json")).stdout)
     return list(listing["members"])
 
 
 def status(operator: Operator, member: Member) -> str:
-    """The member's role: "learner", "voter", or "nothing" when it does not answer."""
+    """Returns the member's role: "learner", "voter", or "nothing" if it does not respond."""
     done = operator._run(member, ("endpoint", "status", "-w", "json"))
     if done.returncode:
         return "nothing"

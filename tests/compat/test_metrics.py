@@ -1,4 +1,4 @@
-"""/metrics has etcd's names, types and labels, and its numbers follow the calls."""
+"""/metrics has etcd's metric names, types and labels, and its values track the requests."""
 
 import fnmatch
 import re
@@ -24,13 +24,13 @@ _ROW = re.compile(r"^\| (`[^|]+`) \|", re.MULTILINE)
 
 
 def listed(section: str) -> list[str]:
-    """The names, with wildcards, in a table of docs/metrics.md."""
+    """Returns the metric names, which may have wildcards, in a section of the metrics page."""
     text = DOCUMENT.read_text().partition(f"## {section}\n")[2].partition("\n## ")[0]
     return [name for row in _ROW.findall(text) for name in re.findall("`([^`]+)`", row)]
 
 
 def call(channel: grpc.Channel, path: str, request: Message) -> bytes:
-    """One call; any answer will do."""
+    """Makes a unary call, and returns the serialized response."""
     answer: bytes = channel.unary_unary(f"/etcdserverpb.{path}")(
         request.SerializeToString(), timeout=SECONDS
     )
@@ -38,7 +38,7 @@ def call(channel: grpc.Channel, path: str, request: Message) -> bytes:
 
 
 def provoke(member: Member, channel: grpc.Channel) -> None:
-    """Causes what etcd shows only after it has happened once: alarms and failures."""
+    """Raises an alarm and causes failures, whose metrics etcd exports only after they occur."""
     alarm = rpc.AlarmRequest(action=rpc.AlarmRequest.ACTIVATE, memberID=1, alarm=rpc.NOSPACE)
     call(channel, "Maintenance/Alarm", alarm)
     with pytest.raises(grpc.RpcError):
@@ -51,34 +51,34 @@ def provoke(member: Member, channel: grpc.Channel) -> None:
         "X-Min-Cluster-Version": "3.0.0",
     }
     request = urllib.request.Request(f"{member.peer_url}/raft", b"no message", headers)
-    with pytest.raises(OSError):  # noqa: PT011 - etcd refuses the message, rusd the protocol
+    with pytest.raises(OSError):  # noqa: PT011 - etcd rejects the message, rusd the protocol
         urllib.request.urlopen(request, timeout=SECONDS)
 
 
 def hold_to_the_document(etcds: Sequence[Scrape], served: Scrape) -> None:
-    """Each metric of an etcd is served with the same type and labels, or listed as left out."""
+    """Asserts that rusd exports each etcd metric alike, or documents its omission."""
     names = {name for etcd in etcds for name in etcd.types}
     left_out = {pattern: fnmatch.filter(names, pattern) for pattern in listed("Left out")}
-    assert not [pattern for pattern, found in left_out.items() if not found], "no etcd has it"
+    assert not [pattern for pattern, found in left_out.items() if not found], "not an etcd metric"
     missing = names - served.types.keys()
-    assert missing == {*chain(*left_out.values())}, "serve it, or say why not"
+    assert missing == {*chain(*left_out.values())}, "export it, or document why it is omitted"
     for etcd in etcds:
         for name in etcd.types.keys() - missing:
             assert served.types[name] == etcd.types[name], name
             labels = etcd.labels(name)
             assert not labels or not served.labels(name) or served.labels(name) == labels, name
     own = {pattern: fnmatch.filter(served.types, pattern) for pattern in listed("rusd's own")}
-    assert not [pattern for pattern, found in own.items() if not found], "it is not served"
+    assert not [pattern for pattern, found in own.items() if not found], "not exported"
     beside = {name for name in served.types if not name.startswith("etcd_network_")} - names
-    assert beside == {*chain(*own.values())}, "document it"
+    assert beside == {*chain(*own.values())}, "exported but not documented"
 
 
 @pytest.mark.timeout(900)  # the first run may have to build etcd
 def test_the_names_and_types_are_etcds(
-    start_member: StartMember, etcd_command: Sequence[str], newer_command: Sequence[str]
+    start_member: StartMember, etcd_command: Sequence[str], etcd37_command: Sequence[str]
 ) -> None:
     scrapes = []
-    for command in (etcd_command, newer_command, rusd_command()):
+    for command in (etcd_command, etcd37_command, rusd_command()):
         (port,) = free_ports(1)
         url = f"http://127.0.0.1:{port}"
         member = start_member(command, "--metrics", "extensive", "--listen-metrics-urls", url)
@@ -92,14 +92,14 @@ def test_the_names_and_types_are_etcds(
         assert of(member).types.keys() == scrapes[-1].types.keys()
     *etcds, served = scrapes
     hold_to_the_document(etcds, served)
-    # Of buckets too, that rules may name.
+    # Bucket bounds must match too, because alerting rules may refer to them.
     for name in ("etcd_disk_wal_fsync_duration_seconds", "grpc_server_handling_seconds"):
         bounds = [
             {float(labels["le"]) for labels, _ in each.samples[f"{name}_bucket"]}
             for each in scrapes
         ]
         assert bounds[0] == bounds[1] == bounds[2], name
-    # A stream through the gateway is a call as well.
+    # A stream through the JSON gateway counts as a gRPC call.
     kept = {
         "grpc_type": "bidi_stream",
         "grpc_service": "etcdserverpb.Lease",
@@ -140,7 +140,7 @@ def member(start_member: StartMember) -> Member:
 
 
 def difference(before: Scrape, after: Scrape) -> Callable[..., float]:
-    """By how much a metric has grown."""
+    """Returns a function that gives a metric's increase between two scrapes."""
     return lambda name, **labels: after(name, **labels) - before(name, **labels)
 
 
@@ -215,7 +215,7 @@ def test_watchers_and_leases_are_counted(member: Member) -> None:
         wait_for(
             lambda: of(member)("etcd_debugging_server_lease_expired_total") == 1,
             SECONDS,
-            "a lease to run out",
+            "a lease to expire",
         )
         during = of(member)
         watch = {"grpc_method": "Watch", "grpc_service": "etcdserverpb.Watch"}
@@ -295,7 +295,7 @@ def test_three_members_tell_of_each_other(tmp_path: Path, etcd_command: Sequence
         wait_for(
             lambda: of(leader)("etcd_network_peer_round_trip_time_seconds_count") >= 2,
             SECONDS,
-            "pings to be answered",
+            "ping responses",
         )
         assert 0 < of(leader)("etcd_network_peer_round_trip_time_seconds_sum") < 60
         changes = {m: each("etcd_server_leader_changes_seen_total") for m, each in scrapes.items()}

@@ -1,6 +1,6 @@
-"""cluster/monitoring: all metrics of the dashboard and the rules are served, with those labels.
+"""Every metric and label that cluster/monitoring's dashboard and rules use is exported.
 
-Also the configuration of Prometheus in docs/metrics.md.
+Also checks the Prometheus configurations in the documentation.
 """
 
 import json
@@ -39,7 +39,7 @@ _TARGET = frozenset(("job", "instance", "namespace", "cluster"))
 
 
 def expressions() -> list[str]:
-    """All that is asked of Prometheus."""
+    """Returns every PromQL expression in the alerting rules and the dashboard."""
     groups = yaml.safe_load(RULES.read_text())["groups"]
     found = [rule["expr"] for group in groups for rule in group["rules"]]
     dashboard = json.loads(DASHBOARD.read_text())
@@ -50,7 +50,7 @@ def expressions() -> list[str]:
 
 
 def selections() -> Iterator[tuple[str, frozenset[str]]]:
-    """Each metric that is named, and the labels that it is selected by."""
+    """Yields each metric in the expressions, with the labels in its selector."""
     for expression in expressions():
         names = list(_NAME.finditer(expression))
         assert names or "up{" in expression, expression
@@ -61,12 +61,12 @@ def selections() -> Iterator[tuple[str, frozenset[str]]]:
 
 _LABELS = frozenset(("grpc_type", "grpc_service", "grpc_method", "grpc_code"))
 _WITH_TLS = frozenset(("rusd_certificate_expiry_timestamp_seconds",))
-"""Served where there are certificates."""
+"""Metrics that are exported only if certificates are configured."""
 
 
 @pytest.fixture(scope="module")
 def served(tmp_path_factory: pytest.TempPathFactory) -> Scrape:
-    """Of one of two members that measure all there is."""
+    """A scrape of one member of a two-member cluster with `--metrics extensive`."""
     folder = tmp_path_factory.mktemp("monitored")
     with running_cluster(rusd_command(), folder, 2, ("--metrics", "extensive")) as cluster:
         member = cluster.members[0]
@@ -136,7 +136,7 @@ def test_prometheus_is_told_which_pods_are_members() -> None:
 @pytest.mark.parametrize("text", CONFIGURATIONS, ids=["addresses", "pods"])
 def test_promtool_takes_the_configurations_of_the_document(text: str, tmp_path: Path) -> None:
     assert PROMTOOL is not None
-    # Debian builds promtool without the discovery of pods.
+    # Debian builds promtool without Kubernetes service discovery.
     known = text.replace("kubernetes_sd_configs: [{role: pod}]", "static_configs: []")
     (tmp_path / "prometheus.yml").write_text(known)
     (tmp_path / RULES.name).symlink_to(RULES)
@@ -147,7 +147,7 @@ def test_promtool_takes_the_configurations_of_the_document(text: str, tmp_path: 
 
 @pytest.mark.skipif(PROMTOOL is None, reason="promtool is not on PATH")
 def test_promtool_finds_no_fault_with_names_of_rusds_own(start_member: StartMember) -> None:
-    """Of etcd's it does: some counters have no `_total`, and some gauges have one."""
+    """Some etcd names fail the lint: counters without `_total`, and gauges with it."""
     assert PROMTOOL is not None
     member = start_member(rusd_command(), "--metrics", "extensive")
     with urllib.request.urlopen(f"{member.client_url}/metrics", timeout=SECONDS) as answer:
@@ -156,5 +156,5 @@ def test_promtool_finds_no_fault_with_names_of_rusds_own(start_member: StartMemb
         [PROMTOOL, "check", "metrics"], input=text, capture_output=True, check=False
     )
     faults = (done.stdout + done.stderr).decode().splitlines()
-    assert faults, "etcd's names are among them"
+    assert faults, "promtool should flag some of etcd's names"
     assert all(fault.startswith("etcd_") for fault in faults), faults

@@ -1,5 +1,6 @@
-"""The end of a member that is asked to stop: accepted calls are answered, others are not done,
-streams end with an error that clients try again, and the process's status is etcd's.
+"""Graceful shutdown: accepted calls get a response, and rejected calls have no effect.
+
+Streams close with a retryable error, and the exit status matches etcd's.
 """
 
 import os
@@ -27,18 +28,18 @@ from tests.methods import KEEP_ALIVE, WATCH
 SECONDS = 30.0
 CLIENTS = 5
 WINDOW = 20
-"""Requests that a client has under way."""
+"""Number of concurrent requests per client."""
 
 
 @pytest.fixture(params=["etcd", "subject"], name="member")
 def each_member(request: pytest.FixtureRequest, start_member: StartMember) -> Member:
-    """Real etcd, which checks the test itself, then the server under test; new ones."""
+    """A fresh etcd, to validate the test, then a fresh server under test."""
     command: Sequence[str] = request.getfixturevalue(f"{request.param}_command")
     return start_member(command)
 
 
 class Writer:
-    """Puts keys of its own, `WINDOW` at a time, until a put fails; then no more."""
+    """Puts unique keys from `REQUESTS_PER_CLIENT` threads, until a put fails."""
 
     def __init__(self, member: Member, number: int) -> None:
         self.answers: dict[bytes, Answer] = {}
@@ -82,9 +83,7 @@ def keys_of(member: Member) -> set[bytes]:
 
 
 def stopped_under_load(member: Member) -> dict[str, set[bytes]]:
-    """Asks a member to stop while several clients write: the keys of their puts, by what they were
-    answered.
-    """
+    """Sends SIGTERM while clients write. Returns the keys of their puts by status code."""
     writers = [Writer(member, number) for number in range(CLIENTS)]
     for writer in writers:
         writer.start()
@@ -92,7 +91,7 @@ def stopped_under_load(member: Member) -> dict[str, set[bytes]]:
     begin = time.monotonic()
     member.terminate()
     assert member.wait_exit(SECONDS) == -signal.SIGTERM
-    print("ended in", time.monotonic() - begin, "s")
+    print("exited after", time.monotonic() - begin, "s")
     found: defaultdict[str, set[bytes]] = defaultdict(set)
     for writer in writers:
         writer.join()
@@ -103,7 +102,7 @@ def stopped_under_load(member: Member) -> dict[str, set[bytes]]:
 
 
 def test_what_was_taken_is_answered_and_what_was_not_is_not_done(member: Member) -> None:
-    """Of every put it is known whether it was made."""
+    """The status of every put says whether it was applied."""
     with pytest.raises(TimeoutError, match="did not end"):
         member.wait_exit(0.01)
     answered = stopped_under_load(member)
@@ -114,7 +113,7 @@ def test_what_was_taken_is_answered_and_what_was_not_is_not_done(member: Member)
 def test_a_leader_hands_over_and_answers_what_it_took(
     tmp_path: Path, subject_command: Sequence[str]
 ) -> None:
-    """Its clients know of every put, though others end it, and no put that was made is lost."""
+    """Every put gets a response despite the leader transfer, and no acknowledged put is lost."""
     with running_cluster(subject_command, tmp_path) as cluster:
         answered = stopped_under_load(cluster.leader())
         assert keys_of(cluster.leader()) >= answered["OK"]
@@ -123,10 +122,10 @@ def test_a_leader_hands_over_and_answers_what_it_took(
 def test_streams_end_with_an_error_that_clients_try_again(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
-    """A watcher has all events that were acknowledged before, then UNAVAILABLE; keep-alives too.
+    """Watchers get all acknowledged events, then UNAVAILABLE. Keep-alives get UNAVAILABLE too.
 
-    A client that opens another stream at once does not hold the member up. etcd 3.5 ends so as
-    well, but waits for its request timeout, 7 s, while a stream is open.
+    A client that immediately opens another stream does not delay shutdown. etcd 3.5 closes streams
+    the same way, but waits for its request timeout of 7 s while one is open.
     """
     member = start_member(subject_command)
     with ExitStack() as stack:
@@ -148,7 +147,7 @@ def test_streams_end_with_an_error_that_clients_try_again(
         begin = time.monotonic()
         member.terminate()
         assert member.wait_exit(SECONDS) == -signal.SIGTERM
-        print("ended in", time.monotonic() - begin, "s")
+        print("exited after", time.monotonic() - begin, "s")
         assert stream.wait(lambda: bool(stream.faults), SECONDS)
         assert len(stream.events[0]) == 20
         (fault,) = stream.faults
@@ -177,7 +176,7 @@ def _keep_alive(channel: grpc.Channel, lease: int, ended: "queue.Queue[grpc.RpcE
 
 
 def _watch_again(channel: grpc.Channel) -> None:
-    """Watches, and watches again when that ends, as clients do, until there is no server."""
+    """Reopens a watch whenever it fails, as clients do, until the server is unreachable."""
     while True:
         done = threading.Event()
 
@@ -205,11 +204,11 @@ def test_the_status_is_the_signals(member: Member) -> None:
 def test_a_second_signal_ends_it_at_once(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
-    """An impatient operator need not look for kill -9; acknowledged writes stay."""
+    """An operator does not need SIGKILL, and acknowledged writes survive."""
     member = start_member(subject_command)
     client = Client(member.channel())
     assert client.call("Put", rpc.PutRequest(key=b"k")).code == "OK"
-    # A client that never answers holds the member up.
+    # An unresponsive client delays the graceful shutdown.
     with socket.create_connection(("127.0.0.1", member.port)) as silent:
         silent.sendall(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n" + bytes(3) + b"\4" + bytes(5))
         assert silent.recv(100)

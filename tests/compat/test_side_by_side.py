@@ -1,8 +1,8 @@
-"""Random calls, sent to real etcd and to the server under test, get equal answers and errors.
+"""Differential tests: random calls get the same responses and errors from etcd and rusd.
 
-`python -m tests.compat --kind KIND --seed N --steps N --runs N` runs longer ones, and shrinks. The
-kinds: keys, leases and watches; users whose rights change meanwhile, with simple tokens and with
-signed ones; any call of the API, with any values.
+`python -m tests.compat --kind KIND --seed N --steps N --runs N` runs longer tests and shrinks
+failures. Kind `kv` covers keys, leases and watches. `auth` and `jwt` add users whose permissions
+change, with simple tokens or JWTs. `any` fuzzes the whole API.
 """
 
 from collections.abc import Sequence
@@ -32,7 +32,7 @@ def test_random_calls_get_equal_answers(
     start_member: StartMember,
     tmp_path: Path,
 ) -> None:
-    """Both servers begin empty; every step's answers, and every watcher's events, are equal."""
+    """Both servers start empty. Every response and every watcher's events must be equal."""
     flags = KINDS[kind].flags(tmp_path)
     reference = start_member(etcd_command, *FAST, *flags)
     subject = start_member(subject_command, *flags)

@@ -1,7 +1,7 @@
-"""TLS as openssl's client and etcdctl see it: real etcd and rusd let the same ones in.
+"""etcd and rusd accept and reject the same TLS clients, tested with openssl and etcdctl.
 
-Both serve the same clients with the same certificates, and both have a plain port beside the one
-with TLS. `tests/unit/tls` has the rest: new certificates, and revoked ones.
+Both servers use the same certificates, and have a plaintext port besides the TLS port.
+`tests/unit/tls` covers certificate rotation and revocation.
 """
 
 import os
@@ -23,20 +23,19 @@ from tests.unit.config.spellings import SPELLINGS
 SECONDS = 30.0
 OPENSSL = shutil.which("openssl") or ""
 
-pytestmark = pytest.mark.skipif(not OPENSSL, reason="there is no openssl")
+pytestmark = pytest.mark.skipif(not OPENSSL, reason="openssl is not installed")
 
 
 class Served:
-    """A member with a plain port and one with TLS, and clients of the latter."""
+    """Connects to the TLS port of a running member with openssl and etcdctl."""
 
     def __init__(self, member: Member, port: int, certificates: Certificates) -> None:
-        """It runs."""
         self.member = member
         self.port = port
         self.certificates = certificates
 
     def serves(self, name: str = "", *options: str) -> bool:
-        """Whether openssl's client gets an answer to GET /health."""
+        """Returns True if `openssl s_client` with certificate `name` can GET /health."""
         command = [OPENSSL, "s_client", "-connect", f"127.0.0.1:{self.port}", "-quiet"]
         command += ["-CAfile", self.certificates["ca.crt"], "-verify_return_error"]
         if name:
@@ -52,7 +51,7 @@ class Served:
         return b'"health"' in ran.stdout
 
     def etcdctl(self, program: Path, name: str, *options: str, patience: float = 20) -> bool:
-        """Whether etcdctl can put and get; `patience` is the seconds that it tries for."""
+        """Returns True if etcdctl can put and get, with a timeout of `timeout_s` for each."""
         flags = [f"--endpoints=https://127.0.0.1:{self.port}", f"--command-timeout={patience}s"]
         flags += [f"--dial-timeout={patience}s", f"--cacert={self.certificates['ca.crt']}"]
         if name:
@@ -76,7 +75,7 @@ class Served:
         return not self.etcdctl(program, name, patience=1)
 
     def shown(self) -> x509.Certificate:
-        """The certificate that the port shows now, trusted or not."""
+        """Returns the certificate that the TLS port presents, without verifying it."""
         pem = ssl.get_server_certificate(("127.0.0.1", self.port), timeout=SECONDS)
         return x509.load_pem_x509_certificate(pem.encode())
 
@@ -85,7 +84,7 @@ class Served:
 def serving(
     command: Sequence[str], folder: Path, certificates: Certificates, *flags: str
 ) -> Iterator[Served]:
-    """A member with both ports, by default without flags about its clients' certificates."""
+    """Runs a member with a plaintext and a TLS client URL. `flags` configure TLS."""
     (port,) = free_ports(1)
     member = Member(command, folder)
     urls = f"{member.client_url},https://127.0.0.1:{port}"
@@ -102,7 +101,7 @@ Serve = Callable[..., Served]
 
 @pytest.fixture(params=["rusd", "etcd"])
 def command(request: pytest.FixtureRequest) -> Sequence[str]:
-    """How to start each of the two servers."""
+    """The command that starts rusd, then the one that starts etcd."""
     if request.param == "rusd":
         return rusd_command()
     given: Sequence[str] = request.getfixturevalue("etcd_command")
@@ -116,13 +115,13 @@ def etcdctl(etcd_programs: Path) -> Path:
 
 @pytest.fixture(scope="module")
 def certificates(tmp_path_factory: pytest.TempPathFactory) -> Certificates:
-    """One of each kind, for all tests that do not change them."""
+    """Certificates shared by all tests that do not modify them."""
     return Certificates.made(tmp_path_factory.mktemp("certificates"))
 
 
 @pytest.fixture
 def serve(tmp_path: Path) -> Iterator[Serve]:
-    """Starts members that end with the test: `serve(command, certificates, *flags)`."""
+    """A function `serve(command, certificates, *flags)`. Its members stop when the test ends."""
     with ExitStack() as ending:
         count = 0
 
@@ -136,7 +135,7 @@ def serve(tmp_path: Path) -> Iterator[Serve]:
 
 
 def trusting(certificates: Certificates) -> tuple[str, ...]:
-    """Flags that ask clients for a certificate."""
+    """Returns server flags that require a client certificate."""
     return (
         *certificates.pair("server"),
         "--client-cert-auth",
@@ -255,11 +254,11 @@ CANNOT_START = {
     "no key": ("--cert-file", "{}/server.crt"),
     "no file": ("--cert-file", "{}/none.crt", "--key-file", "{}/server.key"),
     "no key file": ("--cert-file", "{}/server.crt", "--key-file", "{}/none.key"),
-    "the key of another": ("--cert-file", "{}/server.crt", "--key-file", "{}/peer.key"),
+    "mismatched key": ("--cert-file", "{}/server.crt", "--key-file", "{}/peer.key"),
     "no PEM": ("--cert-file", "{}/crl.der", "--key-file", "{}/server.key"),
     "a key for a certificate": ("--cert-file", "{}/server.key", "--key-file", "{}/server.key"),
-    "no authority": ("{pair}", "--trusted-ca-file", "{}/none.crt"),
-    "half of a client's": ("{pair}", "--client-cert-file", "{}/client.crt"),
+    "no CA file": ("{pair}", "--trusted-ca-file", "{}/none.crt"),
+    "client certificate without key": ("{pair}", "--client-cert-file", "{}/client.crt"),
     "an unknown suite": ("{pair}", "--cipher-suites", "TLS_FOO"),
     "no suite for HTTP/2": ("{pair}", "--cipher-suites", "TLS_ECDHE_RSA_WITH_AES_256_GCM_SHA384"),
     "suites for 1.3": (
@@ -267,17 +266,21 @@ CANNOT_START = {
         *("--cipher-suites", "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"),
         "--tls-min-version=TLS1.3",
     ),
-    "versions the wrong way": ("{pair}", "--tls-min-version=TLS1.3", "--tls-max-version=TLS1.2"),
+    "min version above max version": (
+        "{pair}",
+        "--tls-min-version=TLS1.3",
+        "--tls-max-version=TLS1.2",
+    ),
     "an unknown version": ("{pair}", "--tls-min-version=TLS1.1"),
-    "validity of no time": ("--auto-tls", "--self-signed-cert-validity=0"),
-    "names and hosts": (
+    "zero validity": ("--auto-tls", "--self-signed-cert-validity=0"),
+    "both allowed CN and hostname": (
         *("{pair}", "{peer}", "--listen-peer-urls=https://127.0.0.1:{port}"),
         *("--peer-cert-allowed-cn=a", "--peer-cert-allowed-hostname=b"),
     ),
-    "no certificate for members": ("{pair}", "--listen-peer-urls=https://127.0.0.1:{port}"),
+    "no peer certificate": ("{pair}", "--listen-peer-urls=https://127.0.0.1:{port}"),
 }
-"""Flags with which no server starts that has an https client URL."""
-NAMES_ITS_FILE = ("no file", "no key file", "the key of another", "no PEM", "no authority")
+"""Flags that make a server with an https client URL fail at startup, by case name."""
+NAMES_ITS_FILE = ("no file", "no key file", "mismatched key", "no PEM", "no CA file")
 
 _REASON = re.compile(r'"level":"(?:fatal|warn)".*"error":"((?:[^"\\]|\\.)*)"')
 
@@ -312,7 +315,7 @@ def test_what_etcd_does_not_start_with_is_refused_in_its_words(
         for member in members.values():
             member.close()
     reason = _REASON.findall(said["etcd"])[-1].replace('\\"', '"')
-    # etcd's own names of its parts; rusd names the file.
+    # etcd names the kind of input here, whereas rusd names the file.
     reason = reason.removeprefix("tls: failed to find any PEM data in certificate input")
     reason = re.sub("^tls: failed to find certificate PEM data in certificate input.*", "", reason)
     assert reason in said["rusd"].replace('\\"', '"')

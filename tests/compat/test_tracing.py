@@ -1,4 +1,4 @@
-"""Spans of calls, as a collector of OpenTelemetry gets them from real etcd and from us."""
+"""Compares the spans that an OpenTelemetry collector receives from etcd and from rusd."""
 
 import os
 import threading
@@ -32,7 +32,7 @@ NOT_SAMPLED = (("traceparent", f"00-{TRACE}-{PARENT}-00"),)
 
 @dataclass
 class Collector(TraceServiceServicer):
-    """Takes spans, as `otelcol` does."""
+    """An OTLP trace collector that stores the spans it receives."""
 
     port: int = 0
     spans: list[Span] = field(default_factory=list)
@@ -52,7 +52,7 @@ class Collector(TraceServiceServicer):
         return collector.ExportTraceServiceResponse()
 
     def wait(self, count: int) -> list[Span]:
-        """Waits for so many spans."""
+        """Waits until at least `count` spans have arrived, and returns all spans."""
         with self._changed:
             assert self._changed.wait_for(lambda: len(self.spans) >= count, SECONDS)
         return self.spans
@@ -60,7 +60,7 @@ class Collector(TraceServiceServicer):
 
 @pytest.fixture(name="collectors")
 def two_collectors() -> Iterator[list[Collector]]:
-    """One for each server."""
+    """Two running collectors, one for each server."""
     servers, made = [], []
     for _ in range(2):
         taker = Collector()
@@ -76,7 +76,7 @@ def two_collectors() -> Iterator[list[Collector]]:
 
 
 def flags(taker: Collector, rate: int, prefix: str = "") -> list[str]:
-    """The flags that turn tracing on; `prefix` precedes their names until etcd 3.6."""
+    """Returns the flags that enable tracing. Before etcd 3.6, their names need a `prefix`."""
     return [
         f"--{prefix}enable-distributed-tracing",
         f"--{prefix}distributed-tracing-address=127.0.0.1:{taker.port}",
@@ -86,8 +86,9 @@ def flags(taker: Collector, rate: int, prefix: str = "") -> list[str]:
 
 
 def some_calls(member: Member) -> int:
-    """Make calls that succeed and fail, one of them marked as not sampled. Returns how many are
-    sampled where every call without a parent is.
+    """Makes successful and failing calls, one of them marked as not sampled.
+
+    Returns the number of spans expected at a sampling rate of 100%.
     """
     client = Client(member.channel())
     client.call("Put", rpc.PutRequest(key=b"k"), SAMPLED)
@@ -106,7 +107,7 @@ def some_calls(member: Member) -> int:
 
 
 def shown(span: Span, member: Member) -> tuple[object, ...]:
-    """The parts of a span that are the same on two servers."""
+    """Returns the parts of a span that must be equal on both servers."""
     attributes = {
         each.key: each.value.string_value or each.value.int_value for each in span.attributes
     }
@@ -124,7 +125,7 @@ def test_spans_are_etcds(
     subject_command: Sequence[str],
     request: pytest.FixtureRequest,
 ) -> None:
-    """Names, parents, attributes; and of the service that made them."""
+    """Compares span names, parents, attributes and the service's resource attributes."""
     seen = []
     real = request.config.getoption("--subject") == "etcd"
     prefixes = ("experimental-", "experimental-" if real else "")
@@ -148,7 +149,7 @@ def test_spans_are_etcds(
 def test_without_a_rate_only_calls_with_a_sampled_parent_are_followed(
     collectors: list[Collector], start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
-    """As an API server wants it, which decides about sampling itself. A server error shows."""
+    """This suits kube-apiserver, which samples itself. A server error sets the span's status."""
     taker = collectors[0]
     member = start_member(subject_command, *flags(taker, 0))
     some_calls(member)
@@ -157,7 +158,7 @@ def test_without_a_rate_only_calls_with_a_sampled_parent_are_followed(
     stream.send(rpc.WatchRequest(create_request=rpc.WatchCreateRequest(key=b"k")))
     assert stream.await_controls(0, 1)
     taker.wait(5)
-    member.stop()  # which has two seconds to send what is left
+    member.stop()  # it has two seconds to export the remaining spans
     spans = taker.wait(6)
     stream.close()
     client.close()
@@ -170,7 +171,6 @@ def test_without_a_rate_only_calls_with_a_sampled_parent_are_followed(
 def test_a_collector_that_is_not_there_holds_up_nothing(
     start_member: StartMember, subject_command: Sequence[str]
 ) -> None:
-    """Calls are answered, and the member ends in time."""
     member = start_member(subject_command, *flags(Collector(port=1), 1_000_000))
     some_calls(member)
     begin = time.monotonic()
@@ -179,7 +179,7 @@ def test_a_collector_that_is_not_there_holds_up_nothing(
 
 
 def test_without_the_extra_the_member_says_what_to_install(tmp_path: Path) -> None:
-    """One line, and no traceback."""
+    """The error is one line, without a traceback."""
     hidden = tmp_path / "hidden" / "opentelemetry"
     hidden.mkdir(parents=True)
     (hidden / "__init__.py").write_text("raise ImportError('no module named opentelemetry')\n")

@@ -1,4 +1,5 @@
-"""Calls of the whole API with any values, to one member in process and to a real one beside etcd.
+"""Fuzzes the whole gRPC API with random requests.
 
-`python -m tests.fuzz --calls 1000000` runs the first, `--beside` the second.
+`python -m tests.fuzz --calls 1000000` fuzzes an in-process member. `python -m tests.compat --kind
+any` sends such requests to both rusd and etcd, and compares the responses.
 """

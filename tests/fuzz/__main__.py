@@ -1,7 +1,7 @@
-"""Long runs by hand: `python -m tests.fuzz --calls 1000000`.
+"""Runs the API fuzzer for a long time: `python -m tests.fuzz --calls 1000000`.
 
-Each run has a new member and the next seed. A failed one is shrunk and printed, and ends it with
-status 1.
+Each run uses a new member and the next seed. The first failing run is shrunk and printed, and the
+program exits with status 1.
 """
 
 import argparse
@@ -14,7 +14,7 @@ from tests.compat.side_by_side import RunFailedError
 from tests.fuzz.runs import run_seed, shrunk
 
 _OF_RUN = 5_000
-"""Calls that one member gets."""
+"""Number of calls that each member receives."""
 
 
 def main() -> int:
@@ -22,7 +22,7 @@ def main() -> int:
     options.add_argument("--seed", type=int, default=random.SystemRandom().randrange(10**9))
     options.add_argument("--calls", type=int, default=100_000)
     options.add_argument("--shrink", action=argparse.BooleanOptionalAction, default=True)
-    options.add_argument("--answers", action="store_true", help="print how often each came")
+    options.add_argument("--answers", action="store_true", help="print counts by method and status")
     chosen = options.parse_args()
     began, left, seed = time.monotonic(), chosen.calls, chosen.seed
     print(f"--seed {seed} --calls {left}", flush=True)
@@ -35,7 +35,7 @@ def main() -> int:
             if chosen.shrink:
                 steps, reason = shrunk(error.steps)
                 print("shrunk to:", *steps, sep="\n  ")
-                print("which gives:", reason or "no fault this time")
+                print("which gives:", reason or "no failure this time")
             return 1
         left, seed = left - _OF_RUN, seed + 1
         if seed % 20 == 0:
@@ -44,7 +44,7 @@ def main() -> int:
         for answer, count in sorted(answers.items()):
             print(f"{count:9} {answer}")
     seconds = time.monotonic() - began
-    print(f"{chosen.calls} calls without a fault, {chosen.calls / seconds:.0f} a second")
+    print(f"{chosen.calls} calls without a failure, {chosen.calls / seconds:.0f} per second")
     return 0
 
 

@@ -1,8 +1,8 @@
-"""Draws calls of every method that `protos/` describes, from a seed.
+"""Generates random calls to every gRPC method in `protos/`, reproducibly from a seed.
 
-Every field of every message, nested ones too, has a value that exists in the run (a key, a lease, a
-revision, a member, a user), a small one, or an extreme one. How many are extreme is drawn for each
-call, so that some calls go deep and others are wrong all over.
+Each field, including nested ones, gets a value that exists in the run (a key, lease, revision,
+member or user), a small value, or an extreme one. The share of extreme values varies per call, so
+that some calls pass validation and reach deep code while others are invalid throughout.
 """
 
 import re
@@ -29,28 +29,28 @@ WEIGHTS: Final[dict[str, float]] = {
     "/etcdserverpb.Lease/LeaseGrant": 12,
     "/etcdserverpb.Lease/LeaseRevoke": 4,
     "/etcdserverpb.Watch/Watch": 6,
-    # They take long; a long run has some all the same.
+    # These are slow, but a long run still includes some.
     "/etcdserverpb.Maintenance/Snapshot": 0.002,
     "/etcdserverpb.Maintenance/Defragment": 0.02,
     _AUTH + "Authenticate": 0.2,
-    # It takes as long as it is told to, up to a minute.
+    # This runs for the requested duration, up to a minute.
     "/rusd.Insight/Top": 1e-9,
 }
-"""How often a method is called; 1 for any other."""
+"""Relative frequency of each method. The default is 1."""
 
 
 _REPEATED: Final = re.compile(r"(\w)\1{39,}")
 
 
 def one_line(message: Message) -> str:
-    """A message's fields on one line; of a letter that is repeated, how often."""
+    """Formats a message on one line, abbreviating long runs of one character as `x*40`."""
     text = " ".join(str(message).split())
     return _REPEATED.sub(lambda found: f"{found[1]}*{len(found[0])}", text)
 
 
 @dataclass(frozen=True, slots=True)
 class Call:
-    """A call: its messages, more than one only where the method streams them, and its user."""
+    """A generated gRPC call and its user. Only client streams have more than one message."""
 
     method: Method
     messages: tuple[Message, ...]
@@ -63,13 +63,13 @@ class Call:
 
 @dataclass
 class World:
-    """Names and numbers that exist in a run, as far as is known; calls use them, or create them."""
+    """The keys, leases, users and other values from which the fuzzer fills request fields."""
 
     revision: int = 1
     compacted: int = 0
     members: Sequence[int] = ()
     alarms: Sequence[tuple[int, int]] = ()
-    """Member and kind of those that are raised."""
+    """(member ID, alarm type) of each active alarm."""
     auth: bool = False
     keys: Sequence[bytes] = (
         *(b"a", b"a\0", b"aa", b"ab", b"b", b"ba", b"c", b"d", b"e", b"f", b"g", b"h", b"i", b"j"),
@@ -79,19 +79,29 @@ class World:
     users: Sequence[str] = ("root", "alice", "bob")
     roles: Sequence[str] = ("root", "reader", "writer")
     values: Sequence[bytes] = (b"", b"1", b"2", b"\0\xff", b"x" * 40, b"y" * 5000)
-    ends: Sequence[bytes] = (b"", b"", b"\0", b"\0", b"b", b"c", b"z", b"lock0", b"\xff\xff\xff")
-    names: Sequence[bytes] = (b"lock", b"l")
+    range_ends: Sequence[bytes] = (
+        b"",
+        b"",
+        b"\0",
+        b"\0",
+        b"b",
+        b"c",
+        b"z",
+        b"lock0",
+        b"\xff\xff\xff",
+    )
+    lock_names: Sequence[bytes] = (b"lock", b"l")
     ttls: Sequence[int] = (5, 60, 3600)
-    watches: Sequence[int] = (0, 1, 2, 1000, -7)
+    watch_ids: Sequence[int] = (0, 1, 2, 1000, -7)
     urls: Sequence[str] = ("http://127.0.0.1:1", "http://10.0.0.1:2380", "https://[::1]:2380")
     versions: Sequence[str] = ("3.6.0", "3.6", "3.7.0", "3.5", "3.4.0")
     services: Sequence[str] = ("", "etcdserverpb.KV")
-    small: Sequence[int] = (0, 1, 2, 3, 5)
+    small_ints: Sequence[int] = (0, 1, 2, 3, 5)
     texts: Sequence[str] = ("", "a", "1")
 
 
 _KNOWN: Final = {
-    "range_end": "ends",
+    "range_end": "range_ends",
     "key": "keys",
     "value": "values",
     "lease": "leases",
@@ -99,21 +109,21 @@ _KNOWN: Final = {
     "role": "roles",
     "memberID": "members",
     "targetID": "members",
-    "watch_id": "watches",
+    "watch_id": "watch_ids",
     "peerURLs": "urls",
     "version": "versions",
     "service": "services",
     "TTL": "ttls",
     "password": "users",
-    "Compare.version": "small",
+    "Compare.version": "small_ints",
     "AuthRoleAddRequest.name": "roles",
     "AuthRoleGrantPermissionRequest.name": "roles",
-    "LockRequest.name": "names",
-    "CampaignRequest.name": "names",
-    "LeaderRequest.name": "names",
-    "LeaderKey.name": "names",
+    "LockRequest.name": "lock_names",
+    "CampaignRequest.name": "lock_names",
+    "LeaderRequest.name": "lock_names",
+    "LeaderKey.name": "lock_names",
 }
-"""Which of a world's values a field names, by the field or its message and it."""
+"""Maps `field` or `Message.field` to the `ValuePool` attribute that supplies its values."""
 
 _OF_ID: Final = {"Member": "members", "Lease": "leases"}
 
@@ -131,22 +141,22 @@ _TARGETS: Final = {
     "value": Compare.VALUE,
     "lease": Compare.LEASE,
 }
-"""The target of a Compare, by the field of its oneof that has the value."""
+"""Maps each field of Compare's oneof to the matching compare target."""
 
 _Draw = Callable[[int], Any]
-"""Draws a value for a field; given how deep its message is nested."""
+"""Generates a value for a field, given the nesting depth of its message."""
 
 
 class _Field(NamedTuple):
     name: str
     draw: _Draw
     likely: float
-    """How often it is set."""
+    """Probability that the field is set."""
     repeated: bool
 
 
 class _Shape(NamedTuple):
-    """A message's fields; of each oneof, one is set."""
+    """Describes how to generate a message type: its plain fields and its weighted oneofs."""
 
     make: type[Message]
     fields: tuple[_Field, ...]
@@ -154,7 +164,7 @@ class _Shape(NamedTuple):
 
 
 _DEEPEST: Final = 4
-"""Transactions are nested as deep, but for the few that are a chain."""
+"""Maximum nesting depth of transactions, except for the rare long chains."""
 
 _LIKELY: Final = {
     **dict.fromkeys(("key", "name", "user", "role"), 1.0),
@@ -167,10 +177,10 @@ _OF_ONEOF: Final = {"request_txn": 0.3, "create_request": 4.0}
 
 
 class Generator:
-    """Draws calls, the same ones for the same seed and the same worlds."""
+    """Generates random calls. The same seed and the same pool states give the same calls."""
 
     def __init__(self, seed: int, world: World, methods: Iterable[Method] = ()) -> None:
-        """Looks at `world`, which changes, at each draw. Without `methods`, calls all."""
+        """Reads `pool`, which may change, for each call. `methods` defaults to all."""
         self._random = Random(seed)
         self._world = world
         self._methods = list(methods) or list(METHODS.values())
@@ -182,7 +192,7 @@ class Generator:
     def call(self) -> Call:
         random, world = self._random, self._world
         if world.alarms and random.random() < 0.05:
-            # While there is one, nothing is written.
+            # An active alarm blocks all writes.
             member, alarm = random.choice(world.alarms)
             return self._call_of(
                 "/etcdserverpb.Maintenance/Alarm",
@@ -197,7 +207,7 @@ class Generator:
         count = random.choice((1, 1, 1, 2, 3)) if method.streams_requests else 1
         messages = tuple(self.message(method.fields, 0) for _ in range(count))
         if isinstance(messages[0], MemberAddRequest):
-            # One member would have no quorum with another voter that never comes.
+            # Adding a voter that never starts would cost the single member its quorum.
             messages[0].isLearner = True
         return Call(method, messages, self._user())
 
@@ -237,7 +247,7 @@ class Generator:
         return shape.make(**values)
 
     def _count(self, depth: int, name: str) -> int:
-        """How many a repeated field has."""
+        """Returns a random length for a repeated field."""
         random = self._random
         if self._chain > depth:
             return name == "success"
@@ -264,7 +274,7 @@ class Generator:
         return _Field(field.name, self._draw(field), likely, field.is_repeated)
 
     def _draw(self, field: FieldDescriptor) -> _Draw:
-        """The function that draws the field's values."""
+        """Returns a function that generates values for `field`."""
         random, known = self._random, _known(field)
         of_message = field.message_type
         if of_message is not None:
@@ -287,7 +297,7 @@ class Generator:
             extremes = [number for number in _UNSIGNED if number < 2**32]
         elif field.type == field.TYPE_INT32:
             extremes = _OF_32_BITS
-        world, name = self._world, known or "small"
+        world, name = self._world, known or "small_ints"
 
         def draw(_: int) -> Any:
             if self._is_extreme():
@@ -300,7 +310,7 @@ class Generator:
         return self._random.random() < self._extreme
 
     def _revision(self) -> int:
-        """A revision: mostly one that can be read."""
+        """Returns a random revision, usually one that is readable."""
         world, random = self._world, self._random
         if random.random() < 0.85:
             return random.randint(max(1, world.compacted), world.revision)
@@ -308,7 +318,7 @@ class Generator:
 
 
 def _known(field: FieldDescriptor) -> str | None:
-    """The name of a world's values that a field may have."""
+    """Returns the name of the `ValuePool` attribute for `field`, "revisions", or None."""
     assert field.containing_type is not None
     message = field.containing_type.name
     found = _KNOWN.get(f"{message}.{field.name}") or _KNOWN.get(field.name)
@@ -329,7 +339,7 @@ def _summed(weights: Iterable[float]) -> Iterable[float]:
 
 
 def fields(message: Descriptor) -> set[FieldDescriptor]:
-    """All fields of a message and of those in it."""
+    """Returns the fields of a message type and of all types nested in it."""
     found: dict[str, Descriptor] = {message.full_name: message}
     waiting = [message]
     while waiting:

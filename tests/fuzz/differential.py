@@ -1,6 +1,7 @@
-"""Drawn calls of the whole API to two servers: codes, texts and answers are equal.
+"""Differential fuzzing: sends random calls to etcd and rusd, and compares the responses.
 
-`python -m tests.compat --kind any` runs them, and shrinks.
+Status codes and error messages must match too. `python -m tests.compat --kind any` runs it and
+shrinks failures.
 """
 
 import time
@@ -25,7 +26,7 @@ from tests.fuzz.calls import Call, Generator, World, one_line
 from tests.methods import METHODS, UNARY, WATCH
 
 _WAIT: Final = 0.5
-"""Seconds for a call that waits for its turn, perhaps in vain."""
+"""Timeout for a call that may block indefinitely, such as Lock."""
 
 _WAITING: Final = (
     "/v3lockpb.Lock/Lock",
@@ -35,16 +36,16 @@ _WAITING: Final = (
 )
 _STABLE: Final = 12
 _MARK: Final = 99_999
-"""Id of a watcher that is created last: all answers before its own are compared."""
+"""ID of a sentinel watcher that is created last. All responses up to its own are compared."""
 
 _OTHER_IN_3_5: Final = {
-    "RangeStream": "younger than etcd 3.5",
-    "Downgrade": "judged by the version, which is another",
-    "AuthStatus": "told to everybody since 3.6",
-    "AuthEnable": "calls need tokens then: `tests.compat --kind auth` has them",
-    "Snapshot": "a file that is made otherwise; the tests of backups read both",
+    "RangeStream": "not in etcd 3.5",
+    "Downgrade": "depends on the server version, which differs",
+    "AuthStatus": "open to all clients since 3.6",
+    "AuthEnable": "later calls would need tokens; `tests.compat --kind auth` covers it",
+    "Snapshot": "the files differ byte for byte; the backup tests read both",
     **{
-        method.name: "rusd's own"
+        method.name: "specific to rusd"
         for file in (insight.DESCRIPTOR, overview.DESCRIPTOR)
         for service in file.services_by_name.values()
         for method in service.methods
@@ -54,14 +55,14 @@ _OTHER_IN_3_5: Final = {
 
 
 class Side:
-    """One of the two servers."""
+    """Sends fuzzed calls to one of the two compared servers."""
 
     def __init__(self, channel: grpc.Channel, seconds: float) -> None:
-        """A call may take so many seconds."""
+        """Uses `seconds` as the timeout of each call."""
         self.channel, self._seconds = channel, seconds
 
     def ask(self, call: Call) -> Callable[[], str]:
-        """Begins a call. The function that is returned waits for the answer, on one line."""
+        """Starts a call. Returns a function that waits for the result, formatted as one line."""
         method = call.method
         seconds = _WAIT if method.path in _WAITING else self._seconds
         if method == WATCH:
@@ -73,7 +74,7 @@ class Side:
         return partial(_answered, begin.future(sent, timeout=seconds))
 
     def everything(self) -> rpc.RangeResponse:
-        """The revision, and how many keys there are."""
+        """Counts all keys. The response also carries the current revision."""
         everything = rpc.RangeRequest(key=b"\0", range_end=b"\0", count_only=True)
         ask = UNARY[rpc.RangeRequest].on(self.channel)
         answer: rpc.RangeResponse = ask(everything, timeout=self._seconds)
@@ -83,7 +84,8 @@ class Side:
 def _error(error: grpc.RpcError) -> str:
     details = error.details()
     if details == MEMBER_EXIST.message:
-        # etcd says this of the same URLs within a second, as it makes its ids of both.
+        # etcd returns this error for the same URLs within one second, because it derives member IDs
+        # from the URLs and the time.
         details = PEER_URL_EXIST.message
     return f"{error.code().name}: {details}"
 
@@ -96,7 +98,7 @@ def _answered(future: grpc.Future) -> str:
 
 
 def _streamed(responses: Iterator[Message]) -> str:
-    """All responses of a stream until it ends, sorted: servers may differ in their order."""
+    """Formats all responses of a stream, sorted because their order may differ by server."""
     found: list[str] = []
     try:
         found.extend(_shown(response) for response in responses)
@@ -106,7 +108,10 @@ def _streamed(responses: Iterator[Message]) -> str:
 
 
 def _watched(stream: WatchStream, requests: Sequence[Message]) -> str:
-    """The answers to creates and cancels; those of a cancel by compaction come when they will."""
+    """Sends watch requests, and formats the responses to creates and cancels.
+
+    Cancellations caused by compaction are omitted, because their timing is not deterministic.
+    """
     mark = rpc.WatchCreateRequest(key=b"mark", watch_id=_MARK)
     for request in (*requests, rpc.WatchRequest(create_request=mark)):
         stream.send(request)  # type: ignore[arg-type]
@@ -119,7 +124,7 @@ def _watched(stream: WatchStream, requests: Sequence[Message]) -> str:
 
 
 def _shown(response: Message) -> str:
-    """The response, without the parts that differ between two like servers."""
+    """Formats a response without the fields that legitimately differ between servers."""
     comparable(response)
     if isinstance(response, rpc.StatusResponse | rpc.HashResponse):
         return "OK"
@@ -129,7 +134,7 @@ def _shown(response: Message) -> str:
     for member in members or ():
         member.ID = 0
         if member.name:
-            # The server itself, at ports of its own.
+            # This is the server itself, whose ports differ.
             del member.clientURLs[:], member.peerURLs[:]
     if isinstance(response, rpc.MemberAddResponse):
         response.member.ID = 0
@@ -137,53 +142,53 @@ def _shown(response: Message) -> str:
 
 
 def why_not(call: Call) -> str:
-    """Why a call is not made: etcd 3.5 would crash, or the answers cannot be equal."""
+    """Returns why a call must be skipped, or "" if it can be compared with etcd 3.5."""
     request = call.messages[0]
     if call.method.name in _OTHER_IN_3_5:
         return _OTHER_IN_3_5[call.method.name]
     match request:
         case lock.LockRequest() | CampaignRequest():
             if not request.lease:
-                return "each server chooses another lease"
+                return "each server chooses a different lease"
         case ProclaimRequest() | ResignRequest():
             if not request.leader.lease:
-                return "etcd makes a lease for it, as if it campaigned"
+                return "etcd grants a lease, as it does for Campaign"
         case rpc.AuthUserChangePasswordRequest():
             if request.hashedPassword and not request.password:
-                return "etcd takes a hash that the client has made"
+                return "etcd accepts a password hash from the client"
         case rpc.AlarmRequest():
             is_unknown = request.action == request.ACTIVATE and not 0 <= request.alarm <= 2
             if is_unknown or not 0 <= request.action <= 2:
                 return "crashes etcd"
         case rpc.AuthRoleGetRequest(role="root"):
-            return "shown as a right to everything since 3.6"
+            return "reported with permission for all keys since 3.6"
     return steps.why_not(request)
 
 
 class Beside:
-    """Both servers, and their state as far as the answers have shown it."""
+    """Runs fuzzed calls on etcd and the server under test, and compares the responses."""
 
     def __init__(self, reference: grpc.Channel, subject: grpc.Channel, seconds: float) -> None:
-        """Take over channels to two new servers; a call may take `seconds`."""
+        """Takes ownership of channels to two fresh servers. `seconds` is the call timeout."""
         self._sides = Side(reference, seconds), Side(subject, seconds)
         self._seconds = seconds
         self._world = World(members=(1, 2), keys=KEYS, ttls=(FOREVER, FOREVER + 1))
         self._compared = 0
 
     def draws(self, seed: int) -> Callable[[], Call]:
-        """A function that draws the next call."""
+        """Returns a function that generates the next random call."""
         methods = [each for each in METHODS.values() if each.name not in _OTHER_IN_3_5]
         return Generator(seed, self._world, methods).call
 
     def settle(self) -> None:
-        """Nothing is outstanding between calls."""
+        """Does nothing, because no response is outstanding between calls."""
 
     def close(self) -> None:
         for side in self._sides:
             side.channel.close()
 
     def run(self, call: Call) -> None:
-        """Make a call of both. Raises DifferenceError, and ReferenceStoppedError."""
+        """Sends a call to both servers. Raises DifferenceError or ReferenceCrashedError."""
         if why_not(call) or self._why_not_watch(call) or self._why_not_sorted(call):
             return
         expected, seen = (wait() for wait in [side.ask(call) for side in self._sides])
@@ -218,7 +223,7 @@ class Beside:
         return ""
 
     def _even_out(self) -> None:
-        """Waits until both have cleaned up after a call that was given up."""
+        """Waits until both servers have cleaned up after a call that timed out."""
         deadline = time.monotonic() + self._seconds
         while len(revisions := {side.everything().header.revision for side in self._sides}) > 1:
             if time.monotonic() > deadline:

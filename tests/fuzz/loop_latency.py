@@ -1,7 +1,7 @@
-"""Measures how long one step of a server's event loop takes while a client sends much at once.
+"""Measures the longest event loop iteration of a server while clients flood it.
 
-The server is a whole one, with all its methods and pages. Its loop counts the processor time
-between two looks at its sockets, so other processes on the machine hardly change the result.
+The server is complete, with all gRPC methods and HTTP endpoints. Its loop measures CPU time per
+iteration, so other processes on the machine hardly affect the result.
 """
 
 import asyncio
@@ -46,24 +46,25 @@ from tests.members import free_ports
 from tests.unit.running import SECONDS
 
 _CALLS: Final = 300
-"""Calls, or requests, that arrive at once: more than a turn should begin."""
+"""Calls or HTTP requests per burst: more than one loop iteration should start."""
 _BODY: Final = 20_000
-"""Bytes of small messages that arrive at once on one stream."""
+"""Total size of the small messages in a burst on one stream."""
 _LARGE: Final = 300_000
-"""Bytes of a long message. One of 2 MB would do too, but protobuf needs 30 ms to parse some."""
+"""Size of a large message. 2 MB would work too, but protobuf needs 30 ms to parse some."""
 _FRAMES: Final = 1000
-"""Frames that arrive at once from a member."""
+"""Frames per burst from a peer."""
 _QUIET: Final = 0.001
-"""Seconds of processor time within which a loop that has nothing to do answers twice."""
+"""The loop counts as idle if it uses at most this much CPU time between two probes."""
 _FEW_COUNTS: Final = 0.006
-"""Seconds that the counting in `slowness` takes on a quiet core."""
+"""CPU time that the loop in `cpu_slowdown` takes on an idle core."""
 
 T = TypeVar("T")
 
 
 def slowness() -> float:
-    """How many times as long as on a quiet core a step takes now, at least 1. What runs on the
-    other half of the core, or elsewhere on the host, slows a thread down.
+    """Returns how many times slower this thread runs than on an idle core, at least 1.
+
+    Load on a sibling hyperthread or elsewhere on the host slows a thread down.
     """
     began = time.thread_time()
     counts = dict.fromkeys(range(1000), 0)
@@ -73,7 +74,7 @@ def slowness() -> float:
 
 
 class _Loop(asyncio.SelectorEventLoop):
-    """Notes the processor time of its longest step."""
+    """An event loop that records the CPU time of its longest iteration."""
 
     longest = 0.0
 
@@ -84,7 +85,10 @@ class _Loop(asyncio.SelectorEventLoop):
 
 
 class Steps:
-    """A server on a thread of its own, and clients that send much and read nothing."""
+    """Floods a server that runs on another thread, and reports its longest loop iteration.
+
+    The clients never read their responses.
+    """
 
     def __init__(
         self,
@@ -95,18 +99,19 @@ class Steps:
         thread: threading.Thread,
     ) -> None:
         self.member, self.pages = member, pages
-        """The member, to call in its own loop alone, and the paths of its plain pages (not those of
-        the JSON gateway)."""
+        """The member, which may only be called on its own loop, and the paths of its HTTP endpoints
+        other than the JSON gateway."""
         self.clients, self.members = ports
-        """The ports for clients and for members."""
+        """The client port and the peer port."""
         self._loop, self._clock = loop, _clock(thread)
 
     def do(self, work: Coroutine[Any, Any, T]) -> T:
         return asyncio.run_coroutine_threadsafe(work, self._loop).result(SECONDS)
 
     def longest(self, port: int, sent: Sequence[bytes], connections: int = 1) -> float:
-        """Seconds of the longest step after so many clients have each sent all this at once, and
-        then leave.
+        """Sends `chunks` in one burst on each of `connections`, then disconnects.
+
+        Returns the CPU seconds of the longest loop iteration.
         """
         data = b"".join(sent)
         with ExitStack() as clients:
@@ -120,15 +125,16 @@ class Steps:
                 for client in opened:
                     client.settimeout(0.2)
                     with suppress(TimeoutError, ConnectionError):
-                        # The server may want the client to read first, or may refuse it.
+                        # The server may apply backpressure, or reject the connection.
                         client.sendall(data)
             self._rest()
         self._rest()
         return self._loop.longest
 
     def longest_of_parts(self, sent: Sequence[bytes]) -> float:
-        """The same for a client that sends the next part when the server has handled the one
-        before, and has opened its windows.
+        """Sends `chunks` one by one, and returns the longest iteration's CPU seconds.
+
+        Waits after each chunk until the server has handled it and opened its flow control windows.
         """
         with socket.create_connection(("127.0.0.1", self.clients)) as client:
             self._rest()
@@ -141,7 +147,7 @@ class Steps:
 
     @contextmanager
     def _held(self) -> Iterator[None]:
-        """Keeps the loop from its sockets: what is sent meanwhile arrives in one step."""
+        """Blocks the loop, so that all data sent meanwhile arrives in one iteration."""
         released = threading.Event()
         self._loop.call_soon_threadsafe(released.wait, SECONDS)
         try:
@@ -150,15 +156,15 @@ class Steps:
             released.set()
 
     def _rest(self) -> None:
-        """Waits until the loop has nothing more to do."""
+        """Waits until the loop is idle."""
         deadline, before = time.monotonic() + SECONDS, -1.0
         while (now := self._spent()) - before > _QUIET:
-            assert time.monotonic() < deadline, "the server does not come to rest"
+            assert time.monotonic() < deadline, "the server did not become idle"
             before = now
             time.sleep(0.005)
 
     def _spent(self) -> float:
-        """The loop's processor time, after all that was scheduled."""
+        """Returns the loop thread's CPU time, once all scheduled callbacks have run."""
         reached = threading.Event()
         self._loop.call_soon_threadsafe(reached.set)
         assert reached.wait(SECONDS)
@@ -172,7 +178,7 @@ def _clock(thread: threading.Thread) -> int:
 
 @contextmanager
 def measured(directory: Path) -> Iterator[Steps]:
-    """Runs a server."""
+    """Runs a server on a separate thread, and yields a `LoopLatencyProbe` for it."""
     client, peer = free_ports(2)
     config = load(
         [
@@ -203,7 +209,7 @@ def measured(directory: Path) -> Iterator[Steps]:
 
     thread = threading.Thread(target=loop.run_until_complete, args=[serve()], daemon=True)
     thread.start()
-    gc.disable()  # it would walk what the tests before have left
+    gc.disable()  # a collection would scan the objects left by earlier tests
     try:
         assert ready.wait(SECONDS)
         yield Steps(serving[1], serving[2], (client, peer), loop, thread)
@@ -215,11 +221,11 @@ def measured(directory: Path) -> Iterator[Steps]:
 
 
 Attacks = Iterator[tuple[str, Sequence[bytes]]]
-"""What somebody may send at once, with a name for it."""
+"""Named bursts of data that a client or peer could send."""
 
 
 def to_methods(methods: Iterable[Method], token: str = "", calls: int = _CALLS) -> Attacks:
-    """Many calls of each method, and many messages to each that takes them."""
+    """Yields a burst of calls for each method, and one of messages for each client stream."""
     for method in methods:
         yield f"calls of {method.path}", (_HELLO, *_calls(method, token, calls))
         if method.streams_requests:
@@ -227,18 +233,23 @@ def to_methods(methods: Iterable[Method], token: str = "", calls: int = _CALLS) 
 
 
 def to_methods_at_length(methods: Iterable[Method]) -> Attacks:
-    """One long message to each method: for each list in it, as many of the smallest elements as
-    fit. And a packed one that has as many parts as fit.
+    """Yields large messages that have as many elements as possible.
+
+    There is one for each repeated field of each method, and one that consists of empty gzip
+    members.
     """
     for method in methods:
         for name, message in _lists(method.fields, 2):
             yield f"{name} to {method.path}", _long_call(method, message)
     method, empty = next(iter(methods)), gzip.compress(b"")
-    yield "parts of a packed message", _long_call(method, empty * (_LARGE // len(empty)), packed=1)
+    yield (
+        "gzip members in a compressed message",
+        _long_call(method, empty * (_LARGE // len(empty)), packed=1),
+    )
 
 
 def _lists(message: Descriptor, depth: int) -> Iterator[tuple[str, bytes]]:
-    """Serialized messages, each with one long list; those within other messages down to `depth`."""
+    """Yields serialized messages that each have one long repeated field, nested up to `depth`."""
     for field in message.fields:
         tag = varint(field.number << 3 | 2)
         if field.is_repeated:
@@ -266,7 +277,7 @@ def _long_call(method: Method, message: bytes, packed: int = 0) -> Sequence[byte
 
 
 def to_pages(pages: Sequence[str]) -> Attacks:
-    """Many requests to each path of the JSON gateway, and to each other page."""
+    """Yields a burst of requests for each JSON gateway route and other HTTP endpoint."""
     for path, route in ROUTES.items():
         yield f"POST {path}", [_request("POST", path, b"{}")] * _CALLS
         if route.client_streaming:
@@ -276,8 +287,9 @@ def to_pages(pages: Sequence[str]) -> Attacks:
 
 
 def to_members(cluster: int, member: int, sender: int) -> Attacks:
-    """Many frames of each kind on the port for members, from a stranger and from `sender`, which is
-    a member, or says so.
+    """Yields a burst of each frame type for the peer port.
+
+    They come from an unidentified client, or from one that claims to be the member `sender`.
     """
     urls = ("http://127.0.0.1:1",)
 
@@ -285,11 +297,11 @@ def to_members(cluster: int, member: int, sender: int) -> Attacks:
         return encode_hello(Hello(purpose, cluster, sender, member, peer_urls=urls))
 
     asks = encode_hello(Hello(Purpose.ASK))
-    yield "requests of HTTP", [_request("GET", "/members")] * _CALLS
-    yield "hellos of a stranger", [asks] * _CALLS
+    yield "HTTP requests", [_request("GET", "/members")] * _CALLS
+    yield "hellos from an unidentified client", [asks] * _CALLS
     for method in PeerMethod:
         call = encode_call(Call(1, method, 1.0, b""))
-        yield f"questions for {method.name}", [asks, *[call] * _FRAMES]
+        yield f"unidentified calls of {method.name}", [asks, *[call] * _FRAMES]
         yield f"calls of {method.name}", [of_sender(Purpose.CONTROL), *[call] * _FRAMES]
     for purpose in (Purpose.CONTROL, Purpose.BULK):
         yield f"pings on {purpose.name}", [of_sender(purpose), *[PING] * _FRAMES]
@@ -308,7 +320,7 @@ _HELLO: Final = b"".join(
 
 
 def _small(method: Method) -> bytes:
-    """A message in which each field that is no list has a value."""
+    """Returns a serialized request in which every non-repeated field is set."""
     message = method.request()
     for field in method.fields.fields:
         if not field.is_repeated and field.message_type is not None:

@@ -1,8 +1,8 @@
-"""One member in process, with all services, and other members that apply its log.
+"""The fuzzer's target: an in-process member with all services, and replicas of its log.
 
-Calls go the way of those from outside, without the network: through the turn, the gate, a service,
-the pipeline and the log. Faults show in the answers and in the log file's errors. The other members
-apply the same log again, and must have the same state then.
+Calls take the same path as client calls, minus the network: dispatcher, interceptors, service,
+proposer and WAL. Failures show up in responses and in logged errors. Afterwards other members
+replay the same WAL, and must reach the same state.
 """
 
 import asyncio
@@ -40,7 +40,7 @@ _FLAGS: Final = (
     "--warning-unary-request-duration=1h",
 )
 _STREAMS: Final = 8
-"""Streaming calls that are open at a time; each new one ends the oldest."""
+"""Limit on open streaming calls. At the limit, a new stream cancels the oldest."""
 
 _OF_ETCD: Final = {
     status.message
@@ -51,22 +51,22 @@ _OF_ETCD: Final = {
         errors.MALFORMED,
     )
 }
-"""Errors that etcd answers too with a code that else tells of a defect."""
+"""Errors that etcd also returns with a status code that otherwise indicates a bug."""
 
 _FOLLOWER, _INTERRUPTED, _RESTARTED = "a follower", "an interrupted member", "a restarted member"
-"""Others that apply a member's log: from its start, from the middle of an entry, from the end."""
+"""The members that replay the WAL: from its start, from within an entry, and from its end."""
 
 _NEVER: Final = (Code.INTERNAL, Code.UNKNOWN, Code.UNAVAILABLE)
 _INNER: Final = ("/v3lockpb.Lock/", "/v3electionpb.Election/")
-"""Services whose errors have no code in etcd."""
+"""Services for which etcd reports errors as UNKNOWN."""
 
 
 class FaultError(AssertionError):
-    """A member that broke a promise."""
+    """The member logged an error, returned an unexpected response, or diverged."""
 
 
 class ErrorLog(Logger):
-    """Keeps the logged errors."""
+    """A logger that collects the lines logged at error level."""
 
     def __init__(self) -> None:
         super().__init__("error")
@@ -80,16 +80,16 @@ class ErrorLog(Logger):
 
 
 class _NoOthers(Peers):
-    """Connects with no other member: those that calls add are only in the log."""
+    """A peer transport that never connects. Added members exist only in the log."""
 
     def update(self, *_: object) -> None:
         pass
 
 
 class _Interruptions:
-    """Keeps the files of a member that has flushed in the middle of an entry, and ended.
+    """Saves the backend as a crash in the middle of applying an entry would leave it.
 
-    It does so at the first such moment, then at the second, the fourth and so on.
+    It takes a checkpoint at the first mid-entry flush, then at the second, the fourth and so on.
     """
 
     def __init__(self, member: Running, folder: Path) -> None:
@@ -114,13 +114,13 @@ def _checkpoint(member: Running, folder: Path) -> None:
 
 
 class Served:
-    """A member with its services."""
+    """Sends fuzzed calls to an in-process member, and checks the responses."""
 
     def __init__(self, member: Running, log: ErrorLog) -> None:
         self.member, self.log = member, log
         self.world = World()
         self.counts: dict[str, int] = {}
-        """Answers by method and code."""
+        """Number of responses by method and status code."""
         self._waiting = 0
         self._answered = asyncio.Event()
         self._faults: list[str] = []
@@ -128,12 +128,12 @@ class Served:
         applier, replica, services = member.applier, member.replica, member.services
         replica.on_failure.append(lambda _: self._answered.set())
         member.keyspace.subscribe_to_corruption(
-            lambda error: self._faults.append(f"damage: {error}")
+            lambda error: self._faults.append(f"corruption: {error}")
         )
-        # Others apply the log from its start: nothing of it is dropped.
+        # Other members replay the WAL from its start, so it must not be truncated.
         member.entry_applier.after_entry.unsubscribe(member.truncation.check)
         member.entry_applier.after_entry.unsubscribe(member.quota.check)
-        # Time passes only in `pass_time`.
+        # Time passes only in `advance_clock`.
         member.leases.stop()
         applier.authority.activate_tokens(
             SimpleTokens(applier.rights.store, lambda: replica.applied_index, member.clock)
@@ -142,7 +142,7 @@ class Served:
         self.look()
 
     def look(self) -> None:
-        """Notes the member's state for the next calls."""
+        """Updates the value pool from the member's state, for generating the next calls."""
         applier, world = self.member.applier, self.world
         world.revision = applier.keyspace.revision
         world.compacted = applier.keyspace.compacted
@@ -152,7 +152,7 @@ class Served:
         world.alarms = [(alarm.memberID, alarm.alarm) for alarm in raised]
 
     async def run(self, calls: Sequence[Call]) -> None:
-        """Makes calls together, and waits for the answers. Raises FaultError."""
+        """Sends calls concurrently, and waits for the responses. Raises FuzzFailureError."""
         loopback = self._server.loopback
         self._answered.clear()
         self._waiting = 1
@@ -160,7 +160,7 @@ class Served:
             path = call.method.path.encode()
             messages = [message.SerializeToString() for message in call.messages]
             if not loopback.knows(path):
-                raise FaultError(f"there is no method {call.method.path}")
+                raise FaultError(f"unknown method {call.method.path}")
             head, origin = RequestHead(path, {}), Origin(call.user or None)
             if path in self._server.turn.batches:
                 self._waiting += 1
@@ -178,18 +178,18 @@ class Served:
             async with asyncio.timeout(SECONDS):
                 await self._answered.wait()
         except TimeoutError:
-            self._faults.append(f"{self._waiting} calls have no answer")
+            self._faults.append(f"{self._waiting} calls got no response")
         self.check()
         self.look()
 
     def answered(self) -> None:
-        """One less to wait for."""
+        """Marks one pending call as complete."""
         self._waiting -= 1
         if not self._waiting:
             self._answered.set()
 
     def take(self, call: Call, answer: bytes | Status | None) -> None:
-        """Judges an answer, or a stream's end."""
+        """Counts a response or the end of a stream, and records it if it is a failure."""
         code = answer.code if isinstance(answer, Status) else Code.OK
         seen = f"{call.method.name} {Code(code).name}"
         self.counts[seen] = self.counts.get(seen, 0) + 1
@@ -197,18 +197,18 @@ class Served:
             try:
                 call.method.response.FromString(answer)
             except DecodeError:
-                self._faults.append(f"{call}\n  is answered with bytes that are no message")
+                self._faults.append(f"{call}\n  got a response that cannot be parsed")
         elif isinstance(answer, Status) and _is_fault(call.method, answer):
-            self._faults.append(f"{call}\n  is answered with {answer}")
+            self._faults.append(f"{call}\n  failed with {answer}")
 
     def check(self) -> None:
-        """Raises FaultError for all that has gone wrong by now."""
+        """Raises FuzzFailureError with all failures so far, if there are any."""
         faults = [*map(repr, self.member.failures), *self._faults, *self.log.lines]
         if faults:
             raise FaultError("\n".join(faults))
 
     async def pass_time(self, seconds: float) -> None:
-        """Lets leases run out, or notes their remaining time."""
+        """Advances the clock, and proposes the expiry of leases that are due."""
         member = self.member
         member.clock.now += seconds
         member.leases.stop()
@@ -217,7 +217,7 @@ class Served:
         await member.pipeline.idle()
 
     async def rest(self) -> None:
-        """Ends all streams, and waits until nothing is under way."""
+        """Cancels all streams, and waits until the member is idle."""
         for stream in self._streams:
             stream.cancel()
         self._streams.clear()
@@ -226,7 +226,7 @@ class Served:
 
 
 def _is_permanent(task: "asyncio.Task[object]") -> bool:
-    """Whether a task is the caller, or runs for as long as the member does."""
+    """Returns True for the current task and for the member's long-lived tasks."""
     name = getattr(task.get_coro(), "__qualname__", "")
     return task is asyncio.current_task() or name.startswith(f"{PeriodicTask.__name__}.")
 
@@ -234,7 +234,7 @@ def _is_permanent(task: "asyncio.Task[object]") -> bool:
 async def _at_rest(member: Running) -> None:
     keyspace = member.keyspace
     async with asyncio.timeout(SECONDS):
-        # A lock that was given up is still to be left, for example.
+        # For example, a cancelled Lock call still has to delete its key.
         while under_way := {task for task in asyncio.all_tasks() if not _is_permanent(task)}:
             await asyncio.wait(under_way)
     await member.pipeline.idle()
@@ -251,7 +251,7 @@ def _is_fault(method: Method, status: Status) -> bool:
 
 
 class _Answered:
-    """Waits for one answer."""
+    """Callback that passes the response of a unary call to the target."""
 
     def __init__(self, served: Served, call: Call) -> None:
         self._served, self._call = served, call
@@ -262,7 +262,7 @@ class _Answered:
 
 
 class _Receiver:
-    """The receiving end of a stream."""
+    """Passes the messages and final status of a streaming call to the target."""
 
     congested = False
 
@@ -278,9 +278,7 @@ class _Receiver:
 
 @asynccontextmanager
 async def served(directory: Path) -> AsyncIterator[Served]:
-    """A new member with its services. Its folder is in the directory, and so is a copy of it as it
-    was before the first call.
-    """
+    """Runs a new member under `directory`, and saves a copy of its initial data there."""
     log = ErrorLog()
     log_loop_exceptions(asyncio.get_running_loop(), log)
     async with running(
@@ -292,8 +290,9 @@ async def served(directory: Path) -> AsyncIterator[Served]:
 
 
 async def compare_others(served: Served, directory: Path) -> None:
-    """Has other members apply the log, or the part that they lack, and compares their state with
-    this member's. Raises FaultError.
+    """Replays the WAL on other members, and compares their state with the target's.
+
+    Raises FuzzFailureError if a member fails or differs.
     """
     await served.rest()
     expected = _state(served.member)
@@ -309,7 +308,7 @@ async def compare_others(served: Served, directory: Path) -> None:
         ) as member:
             await _at_rest(member)
             found = _state(member)
-            # It has elected itself, which has started an epoch of its own.
+            # This member elected itself, which started an extra epoch.
             del found["state"][max(row for row in found["state"] if row.startswith(EPOCH_PREFIX))]
             if member.failures or log.lines:
                 raise FaultError("\n".join([folder.name, *map(repr, member.failures), *log.lines]))
@@ -319,7 +318,7 @@ async def compare_others(served: Served, directory: Path) -> None:
 
 
 def _state(member: Running) -> dict[str, Any]:
-    """All that members that have applied the same entries agree on."""
+    """Returns the state that must be equal on members that applied the same entries."""
     keyspace, applier = member.keyspace, member.applier
     store = applier.rights.store
     return {

@@ -1,6 +1,4 @@
-"""Runs of drawn calls against one member in process: one from a seed, and the shrinking of a failed
-one.
-"""
+"""Runs the fuzzer against an in-process member from a seed, and shrinks failing runs."""
 
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -22,14 +20,14 @@ from tests.fuzz.member import FaultError, compare_others, served
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
 _TOGETHER: Final = (1, 8, 64, 400)
-"""Calls that are made at a time: those of a run make entries of about as many requests."""
+"""Choices for the number of concurrent calls, and thus roughly of requests per entry."""
 
 _PASSES: Final = 0.01
 
 
 @dataclass(frozen=True, slots=True)
 class Pass:
-    """Time that passes for the leases."""
+    """A fuzzer step that advances the lease clock."""
 
     seconds: float
 
@@ -39,8 +37,9 @@ Draw = Callable[[World], Iterator[Step]]
 
 
 def run_seed(seed: int, calls: int) -> Counter[str]:
-    """Makes `calls` calls, drawn from a seed, of a new member; then others apply its log, and are
-    compared with it. Returns the answers by method and code. Raises RunFailedError.
+    """Sends `calls` random calls to a new member, then checks that its WAL replays equally.
+
+    Returns the number of responses by method and status code. Raises RunFailedError.
     """
     random = Random(seed)
     together = random.choice(_TOGETHER)
@@ -62,7 +61,7 @@ def run_seed(seed: int, calls: int) -> Counter[str]:
 
 
 def fault(steps: Sequence[Step], together: int) -> str:
-    """Takes given steps on a new member. Returns the fault, or "" without one."""
+    """Runs `steps` on a new member. Returns the failure message, or "" if there is none."""
     try:
         uvloop.run(_run(lambda _: iter(steps), together, []))
     except FaultError as error:
@@ -71,8 +70,9 @@ def fault(steps: Sequence[Step], together: int) -> str:
 
 
 def shrunk(failed: Sequence[Step]) -> tuple[Sequence[Step], str]:
-    """A smallest part of a failed run's steps that still fails, and how. All of them, and nothing,
-    where the fault does not come again.
+    """Returns a minimal subsequence of `failed` that still fails, and its failure message.
+
+    Returns all steps and "" if the failure does not reproduce.
     """
     together = next((each for each in _TOGETHER if fault(failed, each)), 0)
     if not together:
@@ -83,7 +83,7 @@ def shrunk(failed: Sequence[Step]) -> tuple[Sequence[Step], str]:
 
 @contextmanager
 def _small_limits() -> Iterator[None]:
-    """Lowers the sizes from which data counts as large, so that few keys and calls reach them."""
+    """Lowers the thresholds for large data, so that a few keys and calls reach them."""
     with ExitStack() as stack:
         stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
         for module in (bulk_delete, incremental_txn, apply):

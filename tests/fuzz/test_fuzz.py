@@ -1,4 +1,4 @@
-"""No call of the API harms a member or makes members differ."""
+"""Fuzz tests: no API call crashes a member or makes members diverge."""
 
 from collections import Counter
 from itertools import count
@@ -19,7 +19,7 @@ _CALLS = 1000
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Runs the seeds that were asked for, else fixed ones: `make soak` has others."""
+    """Uses the seeds from --seed, or fixed ones. `make soak` runs others."""
     if "seed" in metafunc.fixturenames:
         metafunc.parametrize("seed", metafunc.config.getoption("--seed") or (1, 2))
 
@@ -58,14 +58,14 @@ def test_an_exception_while_a_request_is_applied_is_found(monkeypatch: pytest.Mo
 
     def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Result:
         if request.key == b"j":
-            raise ValueError("a fault of the test")
+            raise ValueError("injected failure")
         return applied(keyspace, request)
 
     monkeypatch.setattr(txn, "delete_range", delete_range)
-    with pytest.raises(RunFailedError, match="a fault of the test") as failed:
+    with pytest.raises(RunFailedError, match="injected failure") as failed:
         run_seed(1, 5000)
     steps, reason = shrunk(failed.value.steps)
-    assert "a fault of the test" in reason
+    assert "injected failure" in reason
     # The calls of a seed depend on timing, and the one with the delete may need earlier ones.
     assert len(steps) <= 5
     assert isinstance(steps[-1], Call)

@@ -1,4 +1,4 @@
-"""No client and no member decides how long a step of the event loop takes."""
+"""No client or peer can stall the event loop by flooding the server."""
 
 import sys
 from collections.abc import Callable
@@ -23,18 +23,18 @@ from tests.timing import time_limit
 from tests.unit.users import Users
 
 _LONGEST = time_limit(0.020)
-"""Seconds of a quiet core. A follower misses no heartbeat of its leader for that."""
+"""Limit in CPU seconds on an idle core. A follower misses no heartbeat in this time."""
 _MANY = 200
-"""Connections on which the same arrives at once."""
+"""Number of connections that send the same burst simultaneously."""
 
-pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="a thread's clock is Linux's")
+pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs Linux per-thread CPU clocks")
 
 
 def slow(attacks: Attacks, longest: Callable[[list[bytes]], float]) -> dict[str, list[float]]:
-    """The attacks that take too long, each with its times."""
+    """Returns the bursts that exceed the iteration time limit, with their measured times."""
     found = {}
     for name, sent in attacks:
-        # The first of a kind may import a module, and the machine may disturb one.
+        # Retry: the first attempt may import a module, and machine load may distort any.
         times: list[float] = []
         while not times or (len(times) < 4 and min(times) > _LONGEST):
             times.append(longest([*sent]) / slowness())
@@ -44,21 +44,21 @@ def slow(attacks: Attacks, longest: Callable[[list[bytes]], float]) -> dict[str,
 
 
 def test_many_small_messages_at_once_leave_others_their_turn(tmp_path: Path) -> None:
-    """Without a login, and without reading an answer. A new method or page is in it by itself."""
+    """The client is unauthenticated and reads nothing. New endpoints are covered automatically."""
     with measured(tmp_path / "member") as steps:
         attacks = chain(to_methods(METHODS.values()), to_pages(steps.pages))
         assert not slow(attacks, lambda sent: steps.longest(steps.clients, sent))
 
 
 def test_one_long_message_leaves_others_their_turn(tmp_path: Path) -> None:
-    """It has as many parts as fit in it, and comes without a login."""
+    """The message has as many elements as fit, and comes from an unauthenticated client."""
     with measured(tmp_path / "member") as steps:
         attacks = to_methods_at_length([*METHODS.values()])
         assert not slow(attacks, steps.longest_of_parts)
 
 
 def test_many_connections_at_once_leave_others_their_turn(tmp_path: Path) -> None:
-    """Each sends little: a few calls that wait for answers of others, or that open streams."""
+    """Each connection sends only a few calls, which wait for other members or open streams."""
     paths = (
         "/etcdserverpb.KV/Range",
         "/etcdserverpb.Watch/Watch",
@@ -72,7 +72,7 @@ def test_many_connections_at_once_leave_others_their_turn(tmp_path: Path) -> Non
 
 
 def test_members_leave_others_their_turn(tmp_path: Path) -> None:
-    """Without certificates, any process can say that it is a member."""
+    """Without peer certificates, any process can claim to be a member."""
     with measured(tmp_path / "member") as steps:
         attacks = [*to_members(*_introduced(steps))]
         assert not slow(iter(attacks), lambda sent: steps.longest(steps.members, sent))
@@ -81,14 +81,14 @@ def test_members_leave_others_their_turn(tmp_path: Path) -> None:
 
 
 def _introduced(steps: Steps) -> tuple[int, int, int]:
-    """The cluster, the member, and another one that it knows."""
+    """Adds a learner. Returns the cluster ID, the local member ID and the learner's ID."""
     member = steps.member
     added, _ = steps.do(member.reconfiguration.add(["http://127.0.0.1:1"], is_learner=True))
     return member.membership.cluster_id, member.membership.local_id, added.ID
 
 
 def test_calls_without_rights_leave_others_their_turn(tmp_path: Path) -> None:
-    """With auth on: without a token, and with one of a user who has no rights."""
+    """Covers calls without a token, and with the token of a user who has no permissions."""
     with measured(tmp_path / "member") as steps:
         steps.do(Users(steps.member).set_up())  # type: ignore[arg-type]
         token = steps.do(_token(steps))

@@ -1,6 +1,6 @@
-"""The system's calls as macOS has them: `PYTHONPATH=tests/macos pytest ...`.
+"""Emulates macOS system calls on Linux: `PYTHONPATH=tests/macos pytest ...`.
 
-The processes that the tests start have the same variable, so they have the same calls.
+Subprocesses inherit the variable, so the emulation applies to them too.
 """
 
 import ctypes
@@ -27,7 +27,7 @@ def _macos_fcntl(fd: int, command: int, argument: int | bytes = 0) -> int | byte
     if command != _PREALLOCATE:
         return _fcntl(fd, command, argument)
     assert isinstance(argument, bytes)
-    # All of it or nothing, counted from the end of the file, whose size stays.
+    # F_ALLOCATEALL and F_PEOFPOSMODE: all or nothing, from the end of the file, keeping its size.
     *how, size, _ = struct.unpack("=Iiqqq", argument)
     assert how == [4, 3, 0]
     end, size = (ctypes.c_int64(number) for number in (os.fstat(fd).st_size, size))

@@ -1,7 +1,8 @@
-"""Run etcd's own robustness tests on rusd: `python -m tests.robustness --minutes N`.
+"""Runs etcd's robustness tests against rusd: `python -m tests.robustness --minutes N`.
 
-Clients write, read, watch and compact while a member is killed or replaced, or loses the others.
-Then etcd's model judges whether all answers and events fit one order of the requests in the logs.
+Clients write, read, watch and compact while a member is killed, replaced or partitioned. etcd's
+model then checks that all responses and events are consistent with one order of the requests in the
+WALs.
 """
 
 import os
@@ -19,7 +20,7 @@ from tests.suites.programs import printed, run, rusd_as_etcd
 
 _TESTS: Final = (
     "TestRobustnessExploratory",
-    # Those of the known faults of etcd that need no failpoint.
+    # The regression tests for etcd's known bugs that need no failpoint.
     "TestRobustnessRegression/^Issue(13766|15220|15271|20221)$",
 )
 _PASSED: Final = re.compile(r"--- PASS: Test\w+/(Issue\d+|\w+/\w+/\w+) ")
@@ -29,7 +30,7 @@ _FAILED: Final = re.compile(r"--- FAIL: (\S+) ")
 @click.command()
 @click.option("--minutes", default=10.0, show_default=True)
 def main(minutes: float) -> None:
-    """Print what was done, and fail at the first answer that is wrong."""
+    """Run the tests repeatedly, stop at the first failure, and print the pass counts."""
     program, etcd = printed("robustness/build"), printed("fetch-etcd", "3.7")
     folder = Path(tempfile.mkdtemp(prefix="rusd-robustness-"))
     print(f"logs: {folder}", flush=True)

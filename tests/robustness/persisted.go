@@ -13,28 +13,28 @@ import (
 	"go.etcd.io/etcd/tests/v3/robustness/model"
 )
 
-// PersistedRequestsCluster returns the requests in the members' logs.
+// PersistedRequestsCluster returns the requests in the members' WALs.
 func PersistedRequestsCluster(lg *zap.Logger, cluster *e2e.EtcdProcessCluster) ([]model.EtcdRequest, error) {
-	var folders []string
+	var dataDirs []string
 	for _, member := range cluster.Procs {
-		folders = append(folders, memberDataDir(member))
+		dataDirs = append(dataDirs, memberDataDir(member))
 	}
-	return PersistedRequests(lg, folders)
+	return PersistedRequests(lg, dataDirs)
 }
 
-// LoadClusterPersistedRequests does it for a saved report.
+// LoadClusterPersistedRequests returns the requests in the WALs of a saved report.
 func LoadClusterPersistedRequests(lg *zap.Logger, path string) ([]model.EtcdRequest, error) {
-	folders, err := filepath.Glob(filepath.Join(path, "server-*"))
+	dataDirs, err := filepath.Glob(filepath.Join(path, "server-*"))
 	if err != nil {
 		return nil, err
 	}
-	return PersistedRequests(lg, folders)
+	return PersistedRequests(lg, dataDirs)
 }
 
-// PersistedRequests lets a program read the logs: $PERSISTED, called with the data directories.
-func PersistedRequests(_ *zap.Logger, folders []string) (requests []model.EtcdRequest, err error) {
+// PersistedRequests runs the command in $PERSISTED on the data directories, and parses its output.
+func PersistedRequests(_ *zap.Logger, dataDirs []string) (requests []model.EtcdRequest, err error) {
 	command := strings.Fields(os.Getenv("PERSISTED"))
-	program := exec.Command(command[0], append(command[1:], folders...)...)
+	program := exec.Command(command[0], append(command[1:], dataDirs...)...)
 	program.Stderr = os.Stderr
 	output, err := program.Output()
 	if err == nil {

@@ -1,8 +1,6 @@
-"""Prints the requests in the members' logs: `python -m tests.robustness.persisted FOLDER...`, with
-their data directories.
+"""Prints the requests in the members' WALs: `python -m tests.robustness.persisted DATA_DIR...`.
 
-The output is for persisted.go: JSON, in the fields of the model by which etcd's robustness tests
-judge.
+persisted.go reads the output, which is JSON in the format of etcd's robustness model.
 """
 
 import json
@@ -22,21 +20,21 @@ from rusd.storage.wal import Wal
 _Json = dict[str, Any]
 
 _SHORT = 20
-"""The model has longer values as their FNV-1a hashes."""
+"""The model represents values of this size or more by their FNV-1a hash."""
 
 
 def committed(folders: Iterable[Path]) -> list[Entry]:
-    """The entries of a cluster's log, whose members have nothing more to do."""
+    """Merges the WALs of an idle cluster into one list of committed entries."""
     logs = [entries for folder in folders if (entries := _entries(folder))]
     found: dict[int, Entry] = {}
-    # The log that ends last has all that is committed, but for what a snapshot has replaced.
+    # The most up-to-date log has every committed entry, except those replaced by a snapshot.
     for entries in sorted(logs, key=lambda entries: (entries[-1].term, entries[-1].index)):
         found.update((entry.index, entry) for entry in entries)
     return [found[index] for index in sorted(found)]
 
 
 def _entries(folder: Path) -> list[Entry]:
-    with tempfile.TemporaryDirectory() as copy:  # to open a log changes it
+    with tempfile.TemporaryDirectory() as copy:  # opening a WAL modifies it
         source = folder / "member" / "wal"
         subprocess.run(["cp", "-r", "--sparse=always", source, copy], check=True)
         wal = Wal(Path(copy, "wal"))
@@ -47,7 +45,7 @@ def _entries(folder: Path) -> list[Entry]:
 
 
 def requests(entries: Iterable[Entry]) -> Iterator[_Json]:
-    """What clients asked for, and the leases that ran out."""
+    """Yields the client requests and lease expirations in `entries`, in the model's format."""
     for entry in entries:
         if entry.kind == EntryKind.NORMAL:
             for kind, message in decode(entry.data):
@@ -93,7 +91,7 @@ def _txn(conditions: list[_Json], success: list[_Json], failure: list[_Json]) ->
 
 def _condition(compare: rpc.Compare) -> _Json:
     if compare.result != rpc.Compare.EQUAL:
-        raise ValueError(f"the model has no such condition: {compare}")
+        raise ValueError(f"etcd's model supports only equality comparisons: {compare}")
     return {
         "Key": compare.key.decode(),
         "ExpectedRevision": compare.mod_revision,

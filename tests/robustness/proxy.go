@@ -2,7 +2,7 @@ package e2e
 
 import "go.etcd.io/etcd/pkg/v3/proxy"
 
-// dropErrors reads a proxy's errors until it is closed: the proxy stops after 16 that nobody reads.
+// dropErrors drains a proxy's errors until it is closed. A proxy stalls after 16 unread errors.
 func dropErrors(server proxy.Server) {
 	for {
 		select {

@@ -1,6 +1,6 @@
-"""Run etcd's own suites on rusd and on real etcd: `python -m tests.suites --help`.
+"""Runs etcd's test suites against both rusd and etcd: `python -m tests.suites --help`.
 
-`common` and `e2e` start members, kill them, and read the answers of etcdctl and the logs.
+The `common` and `e2e` suites start and kill members, and check etcdctl's output and the logs.
 """
 
 import os
@@ -21,18 +21,18 @@ from tests.suites.run import Test, all_tests, passes
 _BY_ETCD_ALONE = (True, False)
 _PASSED_BY = {
     (True, True): "both",
-    _BY_ETCD_ALONE: "etcd alone",
-    (False, True): "rusd alone",
+    _BY_ETCD_ALONE: "etcd only",
+    (False, True): "rusd only",
     (False, False): "neither (most skip themselves: they need failpoints, or an older etcd)",
 }
 
 
 @click.command()
-@click.option("--only", default="", help="A regular expression for names of tests.")
-@click.option("--jobs", default=os.cpu_count(), show_default=True, help="Tests at a time.")
+@click.option("--only", default="", help="Run only tests that match this regular expression.")
+@click.option("--jobs", default=os.cpu_count(), show_default=True, help="Parallel tests.")
 @click.option("--quick", is_flag=True, help="Assume that etcd passes the tests that rusd passes.")
 def main(only: str, jobs: int, quick: bool) -> None:
-    """Print who passes how many tests; fail where etcd alone does, and the reason is not known."""
+    """Print the pass counts. Fail if rusd has a failure that is not listed as known."""
     suites, etcd = printed("suites/build"), printed("fetch-etcd", "3.7")
     folder = Path(tempfile.mkdtemp(prefix="rusd-suites-"))
     print(f"logs: {folder}", flush=True)
@@ -51,11 +51,11 @@ def main(only: str, jobs: int, quick: bool) -> None:
     tests = [test for test in all_tests(suites) if re.search(only, test.name)]
     with ThreadPoolExecutor(jobs) as pool:
         list(pool.map(compare, (test for test in tests if test.name not in LEFT_OUT)))
-    print(f"\n{len(LEFT_OUT)} left out:\n{_listed(LEFT_OUT)}\n")
+    print(f"\n{len(LEFT_OUT)} excluded:\n{_listed(LEFT_OUT)}\n")
     for passed, who in _PASSED_BY.items():
         print(f"{len(found[passed])} passed by {who}")
-    missed = {name: KNOWN.get(name, "why?") for name in found[_BY_ETCD_ALONE]}
-    print(f"\nPassed by etcd alone:\n{_listed(missed)}" if missed else "")
+    missed = {name: KNOWN.get(name, "UNEXPECTED") for name in found[_BY_ETCD_ALONE]}
+    print(f"\nPassed by etcd only:\n{_listed(missed)}" if missed else "")
     sys.exit(bool(missed.keys() - KNOWN))
 
 

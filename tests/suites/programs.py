@@ -1,4 +1,4 @@
-"""The programs that etcd's own tests are made of, and that they start."""
+"""Runs etcd's Go test binaries, with rusd standing in for the etcd executable."""
 
 import os
 import shlex
@@ -11,26 +11,27 @@ from tests.members import ISOLATED, rusd_command
 
 _START: Final = """
 ip link set lo up
-ip address add 8.8.8.8 dev lo  # a test finds the machine's address by the way to this one
+ip address add 8.8.8.8 dev lo  # a test finds the host's address from the route to this one
 exec "$@"
 """
 
 
 def printed(script: str, *arguments: str) -> Path:
-    """The path that a script in tests/ prints."""
+    """Runs a script in tests/, and returns the path that it prints."""
     command = (str(Path(__file__).parents[1] / script), *arguments)
     return Path(subprocess.check_output(command, text=True).strip())
 
 
 def rusd_as_etcd(folder: Path, etcd: Path, *variables: str) -> Path:
-    """Makes a folder with the programs in the folder `etcd`, in which `etcd` is rusd.
+    """Creates a directory with etcdctl, etcdutl and an `etcd` wrapper that starts rusd.
 
-    `variables` are `NAME=value` for its environment.
+    `etcd` is the directory of the real programs. `variables` are `NAME=value` pairs for rusd's
+    environment.
     """
     folder.mkdir()
     for name in ("etcdctl", "etcdutl"):
         (folder / name).symlink_to(etcd / name)
-    # The tests keep all variables but etcd's from it.
+    # etcd's tests pass only etcd's own environment variables to the server.
     place = f"PYTHONPATH={os.environ.get('PYTHONPATH', '')}"
     program = folder / "etcd"
     program.write_text(
@@ -41,10 +42,12 @@ def rusd_as_etcd(folder: Path, etcd: Path, *variables: str) -> Path:
 
 
 def run(program: Path, programs: Path, log: Path, *flags: str, **variables: str) -> None:
-    """Runs one of etcd's test programs, with a network and processes of its own. `programs` has the
-    etcd, etcdctl and etcdutl to test. `log` gets the output of all.
+    """Runs one of etcd's test binaries in separate network and PID namespaces.
+
+    `programs` is the directory of the etcd, etcdctl and etcdutl under test. All output goes to
+    `log`.
     """
-    # The tests look for ../fixtures, and make sockets in their folder.
+    # The tests read ../fixtures, and create sockets in their working directory.
     with tempfile.TemporaryDirectory(prefix="suites-") as folder, log.open("wb") as output:
         place = Path(folder, "tests")
         place.mkdir()

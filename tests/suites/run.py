@@ -1,4 +1,4 @@
-"""Runs single tests of etcd's suites."""
+"""Lists the tests in etcd's suites, and runs them one at a time."""
 
 import re
 import subprocess
@@ -10,23 +10,23 @@ from tests.suites.exceptions import KNOWN, LEFT_OUT
 from tests.suites.programs import run
 
 _SECONDS: Final = 300
-"""Longest time for one test."""
+"""Timeout for one test."""
 _TRIES: Final = 2
-"""Some tests have time limits that a busy machine cannot keep."""
+"""Failed tests are retried, because some have timeouts that a busy machine can miss."""
 _SKIPPED: Final = "|".join(f"^{name.replace('/', '$/^')}$" for name in LEFT_OUT)
-"""As Go's `-test.skip` takes it: a slash is before the name of a part."""
+"""The excluded tests as a pattern for Go's `-test.skip`. A slash precedes a subtest."""
 
 
 @dataclass(frozen=True, slots=True)
 class Test:
-    """A test by its suite, `common` or `e2e`, and its name."""
+    """A test in etcd's `common` or `e2e` suite."""
 
     suite: str
     name: str
 
 
 def all_tests(suites: Path) -> list[Test]:
-    """The tests of both suites, in the order of their files."""
+    """Returns the tests of both suites, in source order."""
     return [
         Test(suite, name)
         for suite in ("common", "e2e")
@@ -37,8 +37,9 @@ def all_tests(suites: Path) -> list[Test]:
 
 
 def passes(test: Test, suites: Path, programs: Path, log: Path) -> bool:
-    """Whether the etcd, etcdctl and etcdutl in `programs` pass a test. A skipped test is not
-    passed. `log` gets the output of the test and of all that it starts.
+    """Runs a test against the executables in `programs`, and returns True if it passes.
+
+    A skipped test counts as not passed. The output of the test and its subprocesses goes to `log`.
     """
     for _ in range(1 if test.name in KNOWN else _TRIES):
         run(

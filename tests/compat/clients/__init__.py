@@ -1,4 +1,5 @@
-"""Programs like users', written with client libraries from PyPI; each runs in its own process.
+"""Sample applications that use etcd client libraries from PyPI.
 
-Each library registers etcd's messages under the same names, so no two can share a process.
+Each runs in a separate process, because every library registers etcd's protobuf messages under the
+same names.
 """

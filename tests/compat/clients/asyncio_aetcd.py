@@ -1,4 +1,4 @@
-"""aetcd (asyncio, grpcio): `python asyncio_aetcd.py PORT` ends with status 0 if all went well."""
+"""Exercises aetcd (asyncio, grpcio). `python asyncio_aetcd.py PORT` exits with 0 on success."""
 
 import asyncio
 import sys
@@ -7,7 +7,7 @@ import aetcd
 
 
 async def keys(client: aetcd.Client) -> None:
-    """Put, get, ranges, delete."""
+    """Checks put, get, ranges, delete."""
     await client.put(b"aetcd/a", b"1")
     replaced = await client.put(b"aetcd/a", b"2", prev_kv=True)
     assert replaced.prev_kv.value == b"1", replaced
@@ -22,7 +22,7 @@ async def keys(client: aetcd.Client) -> None:
 
 
 async def transactions(client: aetcd.Client) -> None:
-    """Both branches of a transaction, and compare-and-replace."""
+    """Checks both branches of a transaction, and compare-and-replace."""
     tx = client.transactions
     await client.put(b"aetcd/t", b"1")
     for expected, value in ((True, b"1"), (False, b"x")):
@@ -38,7 +38,7 @@ async def transactions(client: aetcd.Client) -> None:
 
 
 async def watches(client: aetcd.Client) -> None:
-    """History from a revision, then live events, then cancel."""
+    """Checks a watch from a past revision, live events, and cancellation."""
     first = await client.put(b"aetcd/w", b"0")
     watch = await client.watch(b"aetcd/w", start_revision=first.header.revision, prev_kv=True)
     await client.put(b"aetcd/w", b"1")
@@ -53,7 +53,7 @@ async def watches(client: aetcd.Client) -> None:
 
 
 async def leases(client: aetcd.Client) -> None:
-    """A key lives as long as its lease."""
+    """Checks that revoking a lease deletes its key, and that locks work."""
     lease = await client.lease(600)
     await client.put(b"aetcd/l", b"1", lease=lease)
     assert (await lease.refresh()).TTL == 600

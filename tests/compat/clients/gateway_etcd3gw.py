@@ -1,6 +1,4 @@
-"""etcd3gw (OpenStack's, over the JSON gateway): ends with status 0 if all went well; argument: the
-port.
-"""
+"""Exercises OpenStack's etcd3gw over the JSON gateway. Takes a port; exits with 0 on success."""
 
 import sys
 import threading
@@ -10,7 +8,7 @@ from etcd3gw.exceptions import InternalServerError
 
 
 def keys(client: etcd3gw.Etcd3Client) -> None:
-    """Put, get, prefixes, compare and replace, delete."""
+    """Checks put, get, prefixes, compare and replace, delete."""
     assert client.put("gw/a", "1")
     assert client.create("gw/b", "2")
     assert not client.create("gw/b", "3")
@@ -26,7 +24,7 @@ def keys(client: etcd3gw.Etcd3Client) -> None:
 
 
 def watches(client: etcd3gw.Etcd3Client) -> None:
-    """Live events, and one event with a deadline."""
+    """Checks a live watch, and `watch_once` with a timeout."""
     events, cancel = client.watch("gw/w")
     client.put("gw/w", "1")
     client.delete("gw/w")
@@ -39,7 +37,7 @@ def watches(client: etcd3gw.Etcd3Client) -> None:
 
 
 def leases(client: etcd3gw.Etcd3Client) -> None:
-    """A key lives as long as its lease; locks; an error of a method."""
+    """Checks leases, locks, and how a method error is reported."""
     lease = client.lease(ttl=600)
     client.put("gw/l", "1", lease=lease)
     assert 590 <= lease.ttl() <= 600

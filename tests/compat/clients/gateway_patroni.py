@@ -1,5 +1,6 @@
-"""Patroni's store of a PostgreSQL cluster's state, over the JSON gateway, with its cache that a
-watch fills: ends with status 0 if all went well; argument: the port.
+"""Exercises Patroni's etcd3 backend, including its watch-based cache, over the JSON gateway.
+
+Takes the port as its argument, and exits with 0 on success.
 """
 
 import sys
@@ -9,7 +10,7 @@ from patroni.dcs import Leader, get_dcs
 
 
 def until(what: str, done: bool) -> bool:
-    """Poll: False until it holds; raises after 20 seconds."""
+    """Returns `done`, after a short sleep if it is false. Fails once the deadline has passed."""
     if not done:
         assert time.monotonic() < DEADLINE, what
         time.sleep(0.05)

@@ -1,6 +1,6 @@
-"""etcd-client-py (Rust's, on tonic and hyper): status 0 if all went well; argument: the port.
+"""Exercises etcd-client-py (Rust, tonic and hyper). Takes a port; exits with 0 on success.
 
-Its HTTP/2 is neither grpcio's nor Go's, which is why it is here.
+It is included because its HTTP/2 implementation is neither grpcio's nor Go's.
 """
 
 import asyncio
@@ -10,7 +10,7 @@ from etcd_client import Client, Communicator, Compare, CompareOp, CondVar, Txn, 
 
 
 async def keys(client: Communicator) -> None:
-    """Put, get, prefixes, delete."""
+    """Checks put, get, prefixes, delete."""
     await client.put(b"rust/a", b"1")
     await client.put(b"rust/b", b"2")
     assert bytes(await client.get(b"rust/a")) == b"1"
@@ -22,7 +22,7 @@ async def keys(client: Communicator) -> None:
 
 
 async def transactions(client: Communicator) -> None:
-    """Both branches of a transaction."""
+    """Checks both branches of a transaction."""
     await client.put(b"rust/t", b"1")
     for expected in (True, False):
         txn = (
@@ -36,7 +36,7 @@ async def transactions(client: Communicator) -> None:
 
 
 async def watches(client: Communicator) -> None:
-    """Live events of a prefix."""
+    """Checks a live watch on a prefix."""
     ready = CondVar()
     seen: list[tuple[bytes, bytes]] = []
 
@@ -60,7 +60,7 @@ async def main() -> None:
         await keys(client)
         await transactions(client)
         await watches(client)
-        await client.lease_grant(600)  # it tells no id, so nothing can be done with the lease
+        await client.lease_grant(600)  # returns no ID, so the lease cannot be used
 
 
 asyncio.run(main())

@@ -1,4 +1,4 @@
-"""etcd-sdk-python (blocking, grpcio): ends with status 0 if all went well; argument: the port."""
+"""Exercises etcd-sdk-python (blocking, grpcio). Takes a port; exits with 0 on success."""
 
 import sys
 
@@ -6,7 +6,7 @@ import pyetcd
 
 
 def keys(client: pyetcd.Etcd3Client) -> None:
-    """Put, get, ranges, delete."""
+    """Checks put, get, ranges, delete."""
     client.put("sdk/a", "1")
     assert client.put("sdk/a", "2", prev_kv=True).prev_kv.value == b"1"
     value, meta = client.get("sdk/a")
@@ -20,7 +20,7 @@ def keys(client: pyetcd.Etcd3Client) -> None:
 
 
 def transactions(client: pyetcd.Etcd3Client) -> None:
-    """Both branches of a transaction, and compare-and-replace."""
+    """Checks both branches of a transaction, and compare-and-replace."""
     tx = client.transactions
     client.put("sdk/t", "1")
     for expected, value in ((True, "1"), (False, "x")):
@@ -36,7 +36,7 @@ def transactions(client: pyetcd.Etcd3Client) -> None:
 
 
 def watches(client: pyetcd.Etcd3Client) -> None:
-    """History from a revision, then live events, then cancel."""
+    """Checks a watch from a past revision, live events, and cancellation."""
     first = client.put("sdk/w", "0").header.revision
     events, cancel = client.watch("sdk/w", start_revision=first)
     client.put("sdk/w", "1")
@@ -47,7 +47,7 @@ def watches(client: pyetcd.Etcd3Client) -> None:
 
 
 def leases(client: pyetcd.Etcd3Client) -> None:
-    """A key lives as long as its lease."""
+    """Checks that revoking a lease deletes its key, and that locks work."""
     lease = client.lease(600)
     client.put("sdk/l", "1", lease=lease)
     assert lease.refresh()[0].TTL == 600

@@ -1,5 +1,5 @@
-// What a user's program does with npm's etcd3: `node etcd3.mjs PORT` ends with status 0 if all
-// went well. The working directory is the one where `npm ci` has put etcd3.
+// Exercises npm's etcd3 client. `node etcd3.mjs PORT` exits with 0 on success. Run it in the
+// directory where `npm ci` installed etcd3.
 import assert from 'node:assert/strict';
 import { createRequire } from 'node:module';
 import { join } from 'node:path';
@@ -21,12 +21,12 @@ async function keys() {
 async function transactions() {
   await client.put('npm/t').value('1');
   for (const expected of [true, false]) {
-    const answer = await client
+    const response = await client
       .if('npm/t', 'Value', '==', '1')
       .then(client.put('npm/t').value('2'))
       .else(client.get('npm/t'))
       .commit();
-    assert.equal(answer.succeeded, expected);
+    assert.equal(response.succeeded, expected);
   }
 }
 

@@ -82,7 +82,7 @@ async def test_a_converted_directory_is_what_rusd_would_have_restored(
     if version == "3.5":
         programs = request.getfixturevalue("etcd_programs")
     else:
-        programs = Path(request.getfixturevalue("newer_command")[0]).parent
+        programs = Path(request.getfixturevalue("etcd37_command")[0]).parent
     async with site(tmp_path / "before", SENDER) as before:
         fill(before, random.Random(1))
         backup = exported(before, tmp_path / "backup")
