@@ -94,7 +94,9 @@ def finite(seconds: float) -> float | None:
 
 
 def cluster_status(session: Session) -> ClusterStatus | None:
-    """Requests the members' reports. Returns None if they have no archive. Raises Failure."""
+    """Requests the members' reports. Returns None if they have no archive. Raises
+    `CtlRequestError`.
+    """
     view = session.client.call(MEMBERS, MembersRequest())
     archive = cluster_archive(view)
     return None if archive is None else ClusterStatus(archive, view)

@@ -80,7 +80,7 @@ def _call_each(clients: Mapping[K, Client], call: Callable[[Client], T]) -> dict
 
 
 def _members(client: Client, user: str, password: str) -> MembersResponse:
-    """Returns one endpoint's view of the cluster. Raises Failure."""
+    """Returns one endpoint's view of the cluster. Raises `CtlRequestError`."""
     if user and password:
         try:
             client.log_in(user, password)
@@ -132,7 +132,9 @@ def _hashes(
 
 
 def _hash(client: Client, revision: int) -> HashKVResponse:
-    """Waits briefly for a member to apply `revision`, and returns its hash. Raises Failure."""
+    """Waits briefly for a member to apply `revision`, and returns its hash. Raises
+    `CtlRequestError`.
+    """
     deadline = time.monotonic() + _CATCH_UP_TIMEOUT_S
     while client.call(STATUS, StatusRequest()).header.revision < revision:
         if time.monotonic() > deadline:
