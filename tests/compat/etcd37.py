@@ -58,7 +58,7 @@ _CHECKED_BY_TXN = (
 
 
 def _agreed(answer: Answer, request: Message) -> Answer:
-    """Removes the known differences listed in docs/decisions/0019-which-etcd.md."""
+    """Removes the known differences listed in docs/decisions/0019-etcd-version-differences.md."""
     if answer.response is None:
         # If a transaction has several errors, the servers may report different ones.
         faulty = isinstance(request, rpc.TxnRequest) and answer.details in _CHECKED_BY_TXN
