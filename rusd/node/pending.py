@@ -41,7 +41,7 @@ class PendingConfChange:
 class PendingProposals:
     """This member's in-flight batches and membership changes, keyed by sequence number.
 
-    Invariant: a batch is in `batches`, or is `current_batch`, or has left the table. Whoever
+    Invariant: a batch is in `batches`, or is `current_batch`, or has left the table. Code that
     removes a batch responds to its callers or requeues its requests, so no request gets two
     responses.
     """

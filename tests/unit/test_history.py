@@ -1,4 +1,4 @@
-"""The judge of a cluster's answers, simulated or not, tells good ones from bad ones."""
+"""Tests that the history checker accepts linearizable responses and rejects all others."""
 
 from typing import Any
 
@@ -34,7 +34,9 @@ WRITTEN, OLD = ResponseOp(response_put=PutResponse()), RangeResponse(kvs=[ONE])
 
 
 def judged(request: Any, response: Any, revision: int, known: int = 1) -> None:
-    """Judges an answer that names a revision, where others were told another one before."""
+    """Checks a response at `revision`, after another client has already seen the revision
+    `known`.
+    """
     history = History()
     for each in (ONE, TWO):
         history.add(each.mod_revision, [Event(kv=each)])
@@ -63,8 +65,8 @@ def test_what_happened_is_explained(request_: Any, response: Any, revision: int)
     ("request_", "response", "revision", "known"),
     [
         pytest.param(READ, OLD, 2, 3, id="a stale read"),
-        pytest.param(READ, OLD, 3, 1, id="a read of what was replaced"),
-        pytest.param(READ, RangeResponse(), 5, 1, id="a read of what is to come"),
+        pytest.param(READ, OLD, 3, 1, id="a read of an overwritten value"),
+        pytest.param(READ, RangeResponse(), 5, 1, id="a read of a future revision"),
         pytest.param(PutRequest(key=b"k", value=b"3"), PutResponse(), 4, 1, id="a lost write"),
         pytest.param(PutRequest(key=b"k", value=b"2"), PutResponse(), 3, 3, id="an early write"),
         pytest.param(DELETE, DeleteRangeResponse(), 3, 1, id="a delete that left the key"),

@@ -1,6 +1,4 @@
-"""rusd/node/divergence.py: a member whose disk, or whose cluster, has lost what was acknowledged
-takes no part, serves no clients and says why; also after a restart.
-"""
+"""Tests that a diverged member stops voting and serving, and reports why, even after a restart."""
 
 import json
 from pathlib import Path
@@ -30,13 +28,13 @@ async def put(member: Member, *keys: bytes) -> None:
 
 
 async def divergence_of(member: Member, leader: Member) -> Divergence:
-    """Waits until the leader has made the member find out, and has heard so."""
+    """Waits until the member has detected its divergence and reported it to the leader."""
 
     def found() -> bool:
         leader.tick()
         return member.id in leader.raw.diverged
 
-    await until(found, f"{member.id} takes no part, and {leader.id} knows")
+    await until(found, f"{member.id} reports its divergence to {leader.id}")
     divergence = leader.raw.diverged[member.id]
     assert member.replica.divergence == divergence
     status = await leader.ask(StatusRequest())
@@ -45,7 +43,9 @@ async def divergence_of(member: Member, leader: Member) -> Divergence:
 
 
 async def check_refuses(member: Member) -> None:
-    """No client is served, and each way to look at the member tells why."""
+    """Asserts that the member serves no client, and that its status, alarms and health
+    report why.
+    """
     assert isinstance(await member.read(), DivergedError)
     assert await member.propose(Kind.PUT, PutRequest(key=b"k")) == errors.DIVERGED
     gated = Gated(member)
@@ -76,7 +76,7 @@ async def test_member_with_an_old_copy_of_its_disk_serves_no_clients(tmp_path: P
         member = await trio.restart(2, copy)
         assert (await divergence_of(member, trio[1])).is_loss
         await check_refuses(member)
-        await put(trio[1], b"the others go on")
+        await put(trio[1], b"still writable")
 
         member = await trio.restart(2, copy)
         member.tick()
@@ -110,4 +110,4 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
         assert trio[1].replica.divergence == Divergence(1, ANY, trio[1].raw.commit, is_loss=False)
         assert watching.ended == [errors.STOPPED]
         await check_refuses(trio[1])
-        await put(trio[2], b"the others go on")
+        await put(trio[2], b"still writable")

@@ -1,12 +1,16 @@
-"""What members get from outside, where it does more than pass a call on."""
+"""Tests of the parts of the production environment that do more than delegate."""
 
 import threading
 from queue import SimpleQueue
 
+import pytest
+
+from rusd.node import environment
 from rusd.node.environment import REAL
 
 
-def test_a_thread_that_waits_takes_at_once_what_is_handed_over() -> None:
+def test_put_and_yield_returns_once_thread_has_taken_item(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(environment, "_TO_WAKE", 60.0)  # so that a busy CPU cannot fail the test
     queue: SimpleQueue[int] = SimpleQueue()
     taken: list[int] = []
 
@@ -16,11 +20,11 @@ def test_a_thread_that_waits_takes_at_once_what_is_handed_over() -> None:
 
     thread = threading.Thread(target=take)
     thread.start()
-    at_once = 0
+    taken_on_return = 0
     for number in range(200):
         REAL.hand_over(queue, number)
-        at_once += queue.empty()
+        taken_on_return += queue.empty()
     queue.put(-1)
     thread.join()
     assert taken == list(range(200))
-    assert at_once > 20  # all, but on busy cores
+    assert taken_on_return == 200

@@ -1,4 +1,4 @@
-"""Damaged data is logged with advice, and not for every read."""
+"""Tests that corruption is logged with advice, and rate-limited."""
 
 import errno
 import json
@@ -23,15 +23,15 @@ def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
         damage.report(DamagedTableError("another"))
     assert damage.found
 
-    def said() -> list[str]:
+    def logged_errors() -> list[str]:
         lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
         assert {line["advice"] for line in lines} == {ADVICE}
         return [line["error"] for line in lines]
 
-    assert said() == [DAMAGED, "another"]
+    assert logged_errors() == [DAMAGED, "another"]
     now += 61
     damage.report(DamagedTableError(DAMAGED))
-    assert said() == [DAMAGED, "another", DAMAGED]
+    assert logged_errors() == [DAMAGED, "another", DAMAGED]
 
 
 def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> None:

@@ -1,4 +1,4 @@
-"""A member that does not lead sends requests to the leader, and answers them."""
+"""Tests of writes that a follower forwards to the leader, including across leader changes."""
 
 import asyncio
 from pathlib import Path
@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.node import proposer as pipeline
+from rusd.node import proposer as proposer_module
 from rusd.node.proposer import ProposalLimits
 from rusd.raft.message import MessageKind
 from tests.unit.running import Recorder, until
@@ -16,17 +16,17 @@ from tests.unit.trio import Trio, revision, three
 async def test_batches_that_were_lost_hold_up_nobody_and_have_a_bound(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "_LOST", 0.1)
+    monkeypatch.setattr(proposer_module, "_LOST", 0.1)
 
     asked, before, caller = trio[2].pipeline, trio[2].pipeline.limits, Recorder()
     asked.limits = before._replace(batches=2, next_batch=0.0, waiting_bytes=2500)
     trio.lose(MessageKind.PROPOSE, 1)
     for tag in range(3):
         trio[2].put(caller, tag, b"lost", b"v" * 1000)
-        await until(lambda: not asked.waiting[0], "it is sent off")
+        await until(lambda: not asked.waiting[0], "the batch is proposed")
     trio.lose(0)
     trio[2].put(caller, 3, b"later")
-    await asyncio.sleep(2 * pipeline._LOST)
+    await asyncio.sleep(2 * proposer_module._LOST)
     asked.flush()
     assert asked.waiting[0] == 1, "their bytes count however old they are"
     asked.limits = before._replace(batches=2)

@@ -1,4 +1,4 @@
-"""When a transfer returns, the named member leads; otherwise it raises the reason."""
+"""Tests that a leader transfer either completes or raises the reason for its failure."""
 
 import asyncio
 
@@ -61,7 +61,7 @@ async def test_a_leader_that_stops_is_succeeded_by_who_has_most_of_the_log(trio:
     await trio[1].transfer.away()
     assert trio[2].replica.is_leader
     await trio[3].transfer.away()
-    assert trio[2].replica.is_leader, "only a leader passes it on"
+    assert trio[2].replica.is_leader, "a follower does not transfer leadership"
 
 
 async def test_a_leader_that_cannot_be_succeeded_stops_all_the_same(

@@ -1,4 +1,4 @@
-"""rusd/node/lease_expiry.py: revocations and checkpoints through a real log."""
+"""Tests of lease expiry and checkpoints on a member with a real WAL."""
 
 import asyncio
 import time
@@ -15,7 +15,7 @@ from tests.unit.trio import Disk
 
 
 async def granted(member: Running, lease: int, ttl: int, *keys: bytes) -> Lease:
-    """Grants a lease and hangs keys on it."""
+    """Grants a lease, attaches `keys` to it, and returns it."""
     await member.propose(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=ttl))
     for key in keys:
         await member.propose(Kind.PUT, PutRequest(key=key, value=b"v", lease=lease))
@@ -51,10 +51,12 @@ async def test_an_orderly_end_keeps_what_each_lease_has_left(tmp_path: Path) -> 
 
 
 async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_path: Path) -> None:
-    """A renewal waits for the log as long as a checkpoint may still reduce its lease."""
+    """A renewal waits for the log while a checkpoint is pending, so that checkpoint must not time
+    out.
+    """
     async with running(tmp_path) as member:
         pipeline, disk = member.pipeline, Disk(member.wal)
-        member.replica.inline_sync_bytes = -1  # the gate is the loop's to open
+        member.replica.inline_sync_bytes = -1  # the loop must not wait for the disk
         leases = member.leases
         lease = await granted(member, 1, 100)
         disk.stop()

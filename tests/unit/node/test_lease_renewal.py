@@ -1,4 +1,4 @@
-"""rusd/node/lease_renewal.py: under any leader, a lease lasts as long as its holder was told."""
+"""Tests that a lease lasts as long as its holder was told, across leader changes."""
 
 import asyncio
 from pathlib import Path

@@ -1,4 +1,4 @@
-"""A read sees all that was acknowledged before it arrived, or fails."""
+"""Tests that a linearizable read sees every write acknowledged before it arrived, or fails."""
 
 import asyncio
 from pathlib import Path
@@ -36,7 +36,7 @@ async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
         assert isinstance(await trio[1].read(), TimedOutReadError)
         await trio.depose(1)
         assert isinstance(await trio[1].read(), TimedOutReadError)
-        # So does a read that is confirmed, but not applied in time.
+        # A read also times out if it is confirmed but its index is not applied in time.
         trio.heal()
         await trio.elect(2)
         trio[3].hold_up()

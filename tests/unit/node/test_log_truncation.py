@@ -1,6 +1,4 @@
-"""rusd/node/log_truncation.py: a log of bounded length, with the entries that followers
-may need.
-"""
+"""Tests that log truncation bounds the log, and keeps the entries that followers may need."""
 
 import asyncio
 from collections.abc import Callable
@@ -25,8 +23,8 @@ MARK, KEPT, KEPT_AT_MOST = 5, 4, 20
 
 @pytest.fixture(autouse=True)
 def short(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Marks every 5 entries, of which 4 are kept; 20 for a member that gets a snapshot. The log's
-    files are small.
+    """Uses small WAL segments and a mark every 5 entries. 4 marks are kept, or 20 during a
+    snapshot.
     """
     monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
     monkeypatch.setattr(truncation, "_MARK_ENTRIES", MARK)
@@ -35,7 +33,7 @@ def short(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 class Truncated:
-    """A member whose log is truncated."""
+    """A member with a `LogTruncator` that the test configures."""
 
     def __init__(
         self,
@@ -68,11 +66,11 @@ class Truncated:
 
     @property
     def length(self) -> int:
-        """Of the log in memory."""
+        """The number of entries in the in-memory log."""
         return self.raw.last_index - self.raw.first_index + 1
 
     async def put(self, count: int, size: int = 1) -> None:
-        """Puts so many, each in an entry of its own."""
+        """Writes `count` values of `size` bytes, each in its own entry."""
         caller = Recorder()
         for tag in range(count):
             self.member.put(caller, tag, value=b"v" * size)
@@ -110,7 +108,7 @@ async def test_more_is_kept_for_who_is_being_sent_a_snapshot_but_not_all(tmp_pat
 
 
 async def segments_go(log: Truncated, wal: Wal) -> None:
-    """Puts until the log on disk is shortened."""
+    """Writes until a WAL segment has been deleted."""
     before = wal.first_index
     async with asyncio.timeout(SECONDS):
         while wal.first_index == before:

@@ -1,4 +1,4 @@
-"""No request is answered before it is on disk, and what waits meanwhile has bounds."""
+"""Tests of the write path on one member: batching, queue limits, timeouts and error isolation."""
 
 import asyncio
 from collections.abc import AsyncIterator
@@ -39,14 +39,14 @@ from tests.unit.trio import Disk, revision
 async def waiting(
     directory: Path, limits: ProposalLimits
 ) -> AsyncIterator[tuple[Running, Disk, Recorder]]:
-    """A member whose disk stands still with the put 0, which the caller waits for."""
+    """Yields a member whose disk is stalled while it writes the put with tag 0."""
     async with running(directory, limits=limits) as member:
         member.replica.inline_sync_bytes = -1  # the loop must not wait for the disk
         disk, caller = Disk(member.wal), Recorder()
         disk.stop()
         try:
             member.put(caller, 0)
-            await until(disk.waiting.is_set, "it is on its way to the disk")
+            await until(disk.waiting.is_set, "the WAL write starts")
             yield member, disk, caller
         finally:
             disk.go_on()
@@ -79,7 +79,7 @@ async def test_more_than_may_wait_is_refused_at_once(
         assert caller.answers == dict.fromkeys((4, 5), errors.REQUEST_TOO_MANY_REQUESTS)
         disk.go_on()
         await caller.answer(3)
-        assert member.put(caller, 6), "there is room again"
+        assert member.put(caller, 6), "the queue accepts requests again"
 
 
 async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
@@ -98,12 +98,12 @@ async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
 async def test_a_queue_that_never_gets_empty_is_not_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A request that has just arrived is not as old as the queue."""
+    """A request's age counts from its own arrival, not from when the queue was last empty."""
     monkeypatch.setattr(proposer, "_LOOK", 0.002)
     limits = ProposalLimits(request_timeout=0.4, entry_requests=2, next_batch=0)
     async with running(tmp_path, limits=limits) as member:
         caller, tag = Recorder(), 0
-        # Each response takes 5 ms on the pipeline's clock, so a request waits for 0.1 s.
+        # Each response takes 5 ms on the proposer's clock, so a request waits for 0.1 s.
         loop = Mock(wraps=member.replica.loop)
         start = loop.time()
         loop.time = lambda: start + 0.005 * len(caller.answers)
@@ -118,7 +118,7 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
 
 
 async def test_what_failed_leaves_nothing_to_the_garbage_collector(tmp_path: Path) -> None:
-    """An error's frames hold the entry with all its requests."""
+    """An error's traceback would keep the entry and all its requests alive."""
     async with running(tmp_path) as member:
         await member.propose(Kind.PUT, PutRequest(key=b"a"))
         caller = Recorder()
@@ -127,7 +127,7 @@ async def test_what_failed_leaves_nothing_to_the_garbage_collector(tmp_path: Pat
                 (
                     (Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=5)),
                     (Kind.PUT, PutRequest(key=b"b", lease=5)),
-                    (Kind.PUT, CompactionRequest(revision=1)),  # it has no key: a defect
+                    (Kind.PUT, CompactionRequest(revision=1)),  # no key field: an internal error
                     (Kind.COMPACT, CompactionRequest(revision=99)),
                 )
             ):
@@ -141,12 +141,12 @@ async def test_what_failed_leaves_nothing_to_the_garbage_collector(tmp_path: Pat
 
 
 async def test_an_answer_that_cannot_be_made_costs_nobody_else_anything(tmp_path: Path) -> None:
-    class Refusing(Recorder):
+    class FailingCaller(Recorder):
         def reply(self, _tag: int, _message: bytes, /) -> None:
-            raise ValueError("no room in the frame")
+            raise ValueError("the response does not fit into a frame")
 
     async with running(tmp_path) as member:
-        refusing, caller = Refusing(), Recorder()
+        refusing, caller = FailingCaller(), Recorder()
         member.put(refusing, 1)
         member.put(caller, 1)
         assert isinstance(await caller.answer(), bytes)
@@ -173,7 +173,7 @@ async def test_a_snapshot_in_place_of_a_long_entry_leaves_no_caller_without_an_a
 
 
 async def test_an_error_of_this_member_alone_stops_it(tmp_path: Path) -> None:
-    """It applies the entry anew when it is back."""
+    """The member applies the entry again after its restart."""
 
     def fail(_: object) -> None:
         raise MemoryError
@@ -191,7 +191,9 @@ async def test_an_error_of_this_member_alone_stops_it(tmp_path: Path) -> None:
 async def test_an_answer_that_is_too_large_undoes_its_transaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, large: int
 ) -> None:
-    """Each member makes the answer of a transaction that writes: without a bound all would end."""
+    """Every member builds the response of a write transaction, so without a limit all
+    would crash.
+    """
     for module in (ranges, txn, incremental_txn):
         monkeypatch.setattr(module, "MOST_BYTES", 5000)
     monkeypatch.setattr(incremental_txn, "LARGE", large)
@@ -233,7 +235,7 @@ async def test_rejected_request_does_not_fail_its_batch(tmp_path: Path) -> None:
 
 
 async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) -> None:
-    """It reads the tables, which are otherwise written only at the end of the batch."""
+    """It reads the backend, which is otherwise written only at the end of the batch."""
     async with running(tmp_path) as member:
         caller = Recorder()
         member.put(caller, 1, value=b"old")
@@ -250,7 +252,7 @@ async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) 
 
 
 async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -> None:
-    """A historical read writes the tables mid-batch; a crash may leave exactly that on disk."""
+    """A historical read writes the backend mid-batch; a crash may leave exactly that on disk."""
     async with running(tmp_path / "member") as member:
         keyspace, write = member.keyspace, member.keyspace.write
         flushed_mid_batch = []

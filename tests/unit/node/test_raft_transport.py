@@ -1,4 +1,4 @@
-"""What a member knows of its connections: a time-out names the lost one that caused it."""
+"""Tests of the connection history: timeout causes, and waiting for clients to reconnect."""
 
 import asyncio
 from functools import partial
@@ -36,13 +36,13 @@ async def test_a_time_out_tells_what_etcd_tells(tmp_path: Path) -> None:
 
 
 async def test_a_member_knows_when_clients_may_be_connected_to_it_alone(tmp_path: Path) -> None:
-    """As in a rolling restart, before its turn comes: it then stays for them."""
+    """The last member of a rolling restart keeps serving until clients have found the others."""
     async with three(tmp_path) as trio:
         connections, now = trio[1].connections, asyncio.get_running_loop().time
         # The wait counts from the return of the first member, however long the second one takes.
         begun = now()
         for member in (2, 3):
-            assert not connections.alone_with_clients, "another one was there all the time"
+            assert not connections.alone_with_clients, "another member stayed connected"
             await trio.restart(member, tmp_path / str(member))
             await until(partial(connections.is_reachable, member), "it is back")
         assert 0 < connections.alone_with_clients < SECONDS or now() - begun > 1

@@ -1,4 +1,4 @@
-"""The state with which a member starts, after a crash at any moment before."""
+"""Tests of the state that a member recovers at startup, after a crash at any point."""
 
 import contextlib
 import gc
@@ -36,7 +36,7 @@ JOINER = Identity(77, member(4, learner=True), (member(1), member(2), member(3))
 
 
 class Directory:
-    """A member's directory, opened for a moment at a time."""
+    """A member's data directory, which a test opens and closes repeatedly."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
@@ -93,7 +93,7 @@ def change(index: int, action: Action, changed: Member, term: int = 2) -> Entry:
 
 
 def apply(applier: Applier, entries: tuple[Entry, ...]) -> None:
-    """As the pipeline does, with a core that applies the configuration's changes."""
+    """Applies entries as `EntryApplier` does, simulating the Raft core's configuration changes."""
     membership = applier.membership
     for entry in entries:
         if entry.kind != EntryKind.CONF_CHANGE:
@@ -115,9 +115,9 @@ FIRST_STATE = HardState(1, 0, 1)
 FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_EPOCH,))
 
 
-@pytest.mark.parametrize("own", [FOUNDER, JOINER], ids=["founder", "joiner"])
+@pytest.mark.parametrize("own", [FOUNDER, JOINER], ids=["initial member", "joining member"])
 def test_a_member_begins_alike_however_often_it_starts(directory: Directory, own: Identity) -> None:
-    """A founder as if a snapshot had been installed, a joiner with nothing until it gets one."""
+    """An initial member starts at the bootstrap snapshot, and a joining member starts empty."""
     for identity in (own, JOINER, None):
         with directory.recovered(identity) as (applier, persisted):
             has_joined = own is JOINER
@@ -159,26 +159,26 @@ def test_a_commit_index_that_the_log_does_not_reach_is_of_a_snapshot_that_was_lo
 
 
 def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
-    """Also where the tables had more than the log on disk."""
+    """This holds even if the backend was legitimately ahead of the WAL."""
 
-    def refused(reason: str) -> None:
+    def assert_corrupt(reason: str) -> None:
         with pytest.raises(DamagedDataError, match=reason), directory.recovered():
             pass
 
-    refused("contain a member identity")
+    assert_corrupt("contain a member identity")
     with directory.recovered(FOUNDER):
         pass
     wal = Wal(directory.path / "wal")
     wal.reset(9, 2)
     wal.close()
-    refused("entries between them are missing")
+    assert_corrupt("entries between them are missing")
     shutil.rmtree(directory.path / "wal")
     directory.append([put(2), put(3)])
     with directory.recovered() as (applier, _):
         applier.keyspace.note_logged(Logged(3, 2))
         apply(applier, (put(2), put(3), put(4)))
     shutil.rmtree(directory.path / "wal")
-    refused("the end of the log is missing")
+    assert_corrupt("the end of the log is missing")
 
 
 def test_a_forced_learner_becomes_a_voter_unless_it_has_no_data(directory: Directory) -> None:
@@ -195,7 +195,7 @@ def test_a_forced_learner_becomes_a_voter_unless_it_has_no_data(directory: Direc
 
 
 def test_force_new_cluster_leaves_one_member_with_all_of_its_log(directory: Directory) -> None:
-    """Member changes in the log's tail count; the log keeps the forced ones for the next start."""
+    """Membership changes in the log's tail count, and the forced entries survive a restart."""
     with directory.recovered(FOUNDER):
         pass
     tail = [
@@ -228,7 +228,7 @@ def test_force_new_cluster_leaves_one_member_with_all_of_its_log(directory: Dire
 def test_a_member_that_is_forced_without_its_log_has_the_keys_of_its_tables(
     directory: Directory,
 ) -> None:
-    """Also those of an entry that was applied in part, whose other requests are lost."""
+    """That includes the keys of a partly applied entry, whose remaining requests are lost."""
     with directory.recovered(FOUNDER):
         pass
     with directory.recovered() as (applier, _):
@@ -262,7 +262,7 @@ def test_a_member_that_was_removed_cannot_be_forced(directory: Directory) -> Non
 
 @pytest.mark.parametrize("stale", [0, 2], ids=["a short log", "a log with entries that were lost"])
 def test_a_log_behind_the_tables_begins_after_them(directory: Directory, stale: int) -> None:
-    """The member applied what a majority had, and stopped before its own disk had it."""
+    """The member applied entries that a quorum had, and stopped before its own fsync."""
     with directory.recovered(FOUNDER):
         pass
     directory.append([put(2), put(3), *(put(index) for index in range(4, 4 + stale))])

@@ -1,4 +1,4 @@
-"""The replica orders disk, network and state machine, and stops if its Raft core fails."""
+"""Tests that the replica orders fsyncs, messages and applies safely, and stops if Raft fails."""
 
 import asyncio
 from pathlib import Path
@@ -6,8 +6,9 @@ from typing import Any
 
 import pytest
 
-from rusd.raft.message import Message, MessageKind, Snapshot
-from tests.unit.running import Recorder, until
+from rusd.node.after_entry import AfterEntryPhase
+from rusd.raft.message import Message, MessageKind, Ready, Snapshot
+from tests.unit.running import Recorder, running, until
 from tests.unit.trio import ELECTION, Trio, revision, three
 
 
@@ -24,7 +25,7 @@ async def test_a_core_that_fails_stops_the_member(
             if method == "advance" and not ready[0].entries:
                 return works(*ready)
             monkeypatch.undo()
-            raise AssertionError("a defect")
+            raise AssertionError("a bug")
 
         monkeypatch.setattr(raw, method, fail_once)
         if method == "tick":
@@ -36,7 +37,7 @@ async def test_a_core_that_fails_stops_the_member(
         term = raw.term
         trio[1].tick()
         await asyncio.sleep(0.05)  # long enough for a wrong event to show
-        assert [str(error) for error in broken.failures] == ["a defect"]
+        assert [str(error) for error in broken.failures] == ["a bug"]
         assert raw.term == term
         broken.failures.clear()
 
@@ -106,6 +107,34 @@ async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> No
     trio[2].tick()
     await election
     assert await read is None
+
+
+async def test_run_from_callback_does_not_process_ready_during_apply(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The nested call returns immediately, and the outer call does its work afterwards."""
+    async with running(tmp_path) as member:
+        raw, caller, events = member.replica.raw, Recorder(), list[str]()
+        ready = raw.ready
+
+        def recording_ready() -> Ready:
+            events.append("ready")
+            return ready()
+
+        def propose_from_callback() -> None:
+            if "callback starts" not in events:
+                events.append("callback starts")
+                raw.propose((b"",))
+                member.replica.run()
+                events.append("callback ends")
+
+        await member.pipeline.idle()
+        monkeypatch.setattr(raw, "ready", recording_ready)
+        member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, propose_from_callback)
+        member.put(caller, 1)
+        await caller.answer(1)
+        start = events.index("callback starts")
+        assert events[start : start + 3] == ["callback starts", "callback ends", "ready"]
 
 
 async def test_snapshot_message_without_content_is_ignored(trio: Trio) -> None:

@@ -1,8 +1,9 @@
-"""Jobs that wait for the log share one sync, and no job runs after a failure."""
+"""Tests of the WAL writer: group commit, inline writes, failures and a full disk."""
 
 import asyncio
 import errno
 import threading
+import time
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -19,7 +20,7 @@ from tests.unit.running import SECONDS, until
 
 
 class Log:
-    """A log whose syncs are counted, and wait for the test once its gate is shut."""
+    """A WAL with a writer. Its fsyncs are counted, and block while `gate` is cleared."""
 
     def __init__(self, directory: Path) -> None:
         self.wal = Wal(directory)
@@ -40,7 +41,7 @@ class Log:
         self._wal_put(descriptor, data, offset)
 
     def append(self, count: int = 1, *, is_inline: bool = False) -> None:
-        """Submits appends of one entry each; `done` gets their indexes."""
+        """Submits `count` appends of one entry each. `done` records their indexes on completion."""
         for _ in range(count):
             self._last += 1
             self.submit(self._write(self._last), self._last, is_inline)
@@ -92,7 +93,7 @@ async def test_after_a_failure_nothing_runs_and_nothing_is_done(tmp_path: Path, 
             log.failure = error
         is_inline = fails == "on the loop"
         log.append(3, is_inline=is_inline)
-        await until(lambda: log.failures, "the failure is told")
+        await until(lambda: log.failures, "the failure is reported")
         log.failure = None
         log.append(is_inline=is_inline)
         await asyncio.sleep(0.05)
@@ -104,11 +105,11 @@ async def test_what_was_submitted_is_on_disk_when_it_is_closed(tmp_path: Path) -
         log.append(100)
         log.writer.close()
         assert log.wal.last_index == 101
-        await until(lambda: len(log.done) == 101, "all are told")
+        await until(lambda: len(log.done) == 101, "all callbacks have run")
 
 
 async def test_a_little_job_is_done_at_once_unless_syncs_are_slow_or_under_way(
-    tmp_path: Path,
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path) as log:
         log.writer._thread_until = 0.0  # however long the first entry took
@@ -121,13 +122,13 @@ async def test_a_little_job_is_done_at_once_unless_syncs_are_slow_or_under_way(
         log.gate.set()
         await until(lambda: log.done == [1, 2, 3, 4], "both, in order")
         log.writer._thread_until = 0.0
-        log.gate.clear()
-        threading.Timer(0.05, log.gate.set).start()
+        # On this clock, every fsync takes a second.
+        monkeypatch.setattr(log.writer, "_now", lambda: time.monotonic() + log.syncs)
         log.append(is_inline=True)
         assert log.done[-1] == 5
         log.gate.clear()
         log.append(is_inline=True)
-        assert log.done[-1] == 5, "for a while the loop waits for no sync"
+        assert log.done[-1] == 5, "inline writes are disabled after a slow fsync"
         log.gate.set()
         await until(lambda: log.done[-1] == 6, "the last")
 
@@ -155,7 +156,7 @@ async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
             if on_loop.pop() != 0:
                 break
             now += 0.001
-        # Each sync of 3 ms counts for 150 ms, from a second earlier on: seven reach the present.
+        # Each 3 ms fsync costs 150 ms of the 1 s credit, so seven of them use it up.
         assert (index, log.wal.last_index) == (9, 8)
         await until(lambda: log.wal.last_index == 9, "the one on the thread")
         now += 2
@@ -166,9 +167,7 @@ async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
 async def test_what_finds_no_room_waits_for_it_and_is_done_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """On the loop and on the thread. Jobs that write nothing are done meanwhile, for they may make
-    room.
-    """
+    """This covers inline and threaded writes. Other jobs still run, because they may free space."""
     monkeypatch.setattr(wal_writer, "_RETRY", 0.02)
 
     async with opened(tmp_path) as log:
@@ -203,5 +202,5 @@ async def test_who_closes_the_log_without_room_is_told_that_it_has_failed(tmp_pa
 
 
 def no_room() -> None:
-    """A sync that has to wait."""
+    """Replaces `Wal.sync` to simulate a full disk."""
     raise NoRoomError(errno.ENOSPC, "No space left on device")

@@ -1,7 +1,7 @@
-"""A few cores in one process, and between them messages that a test delivers, holds or drops.
+"""A test harness of Raft cores in one process, whose messages a test delivers, holds or drops.
 
-Every member has a disk, of which only synced data survives a crash, and a state machine: the
-entries that it applied. Entries that two members apply at one index are compared.
+Each member has a disk, of which only synced data survives a crash, and a state machine that records
+its applied entries. The harness checks that all members apply the same entry at each index.
 """
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
@@ -24,11 +24,11 @@ from rusd.raft.message import (
 from rusd.raft.raw_node import RawNode
 
 ELECTION = 10
-"""Ticks of an election timeout; a member adds its id to it, unless a test says otherwise."""
+"""The election timeout in ticks. By default a member's jitter is derived from its ID."""
 
 
 class Member:
-    """A core, its disk and its state machine."""
+    """A Raft core with a simulated disk and state machine."""
 
     def __init__(self, member: int, disk: Persisted, network: "Network", **config: Any) -> None:
         self.id, self.disk, self.network = member, disk, network
@@ -36,9 +36,9 @@ class Member:
         self.applied: list[Entry] = network.history_to(disk.snapshot.index)
         self.reads: list[tuple[int, bytes]] = []
         self.disk_is_slow = False
-        """Nothing is synced until a test calls `sync`."""
+        """If set, nothing is synced until the test calls `sync`."""
         self.applies = True
-        """Whether committed entries are applied as they come."""
+        """Whether committed entries are applied automatically."""
         self.unsynced: list[Ready] = []
         self.unapplied: list[Entry] = []
         self.node = self._start()
@@ -48,7 +48,7 @@ class Member:
         return RawNode(Config(id=self.id, election_ticks=ELECTION, **settings), self.disk)
 
     def crash(self) -> None:
-        """Starts again from its disk."""
+        """Restarts the member from its disk, losing everything that was not synced."""
         self.unsynced.clear()
         self.unapplied.clear()
         self.reads.clear()
@@ -56,7 +56,7 @@ class Member:
         self.node = self._start()
 
     def run(self) -> None:
-        """Does the core's work until there is none left."""
+        """Processes `Ready` values until the core has none left."""
         while self.node.has_ready():
             ready = self.node.ready()
             self.network.send(ready.messages)
@@ -87,7 +87,7 @@ class Member:
         self.disk = Persisted(snapshot, ready.hard_state or hard_state, entries)
 
     def apply(self) -> None:
-        """Applies all that the core has handed out."""
+        """Applies all committed entries that the core has returned."""
         while self.unapplied:
             entry = self.unapplied.pop(0)
             self.network.remember(entry)
@@ -103,7 +103,9 @@ class Member:
         return self.disk.snapshot.index + len(self.disk.entries)
 
     def compact(self, index: int | None = None) -> None:
-        """Makes a snapshot of the state machine on disk, and forgets entries up to `index`."""
+        """Stores a snapshot at `index`, by default the applied index, and compacts the log up to
+        it.
+        """
         index = index or self.node.applied
         snapshot = Snapshot(index, self.node.log_term(index), self.node.conf_state)
         entries = tuple(entry for entry in self.disk.entries if entry.index > index)
@@ -122,7 +124,7 @@ class Member:
             self.run()
 
     def propose(self, *data: bytes) -> None:
-        """Proposes, and sends the resulting messages."""
+        """Proposes entries and sends the resulting messages."""
         self.node.propose(data)
         self.run()
 
@@ -135,8 +137,8 @@ class Member:
         self.run()
 
     def get(self, kind: MessageKind, sender: int, **fields: Any) -> list[Message]:
-        """Gets a message that no core made, of its own term unless another is given. Returns the
-        messages that it sends then.
+        """Delivers a handcrafted message, by default of this member's term. Returns the messages it
+        sends.
         """
         fields.setdefault("term", self.node.term)
         start = len(self.network.sent)
@@ -145,42 +147,42 @@ class Member:
 
     @property
     def log(self) -> list[int]:
-        """The terms of its entries, from the first to the last index."""
+        """The terms of the member's log entries, in order."""
         first, last = self.node.first_index, self.node.last_index
         return [self.node.log_term(index) for index in range(first, last + 1)]
 
     @property
     def values(self) -> list[bytes]:
-        """The proposed values that it has applied."""
+        """The non-empty data of the normal entries that the member has applied."""
         return [e.data for e in self.applied if e.data and e.kind == EntryKind.NORMAL]
 
     @property
     def is_leader(self) -> bool:
-        """By its own account."""
+        """Whether the member believes that it is the leader."""
         return self.node.role is Role.LEADER
 
     @property
     def is_candidate(self) -> bool:
-        """It asks for votes, not only for promises of some."""
+        """Whether the member is a candidate, as opposed to a pre-candidate."""
         return self.node.role is Role.CANDIDATE
 
     @property
     def is_follower(self) -> bool:
-        """It does not stand for election."""
+        """Whether the member is a follower."""
         return self.node.role is Role.FOLLOWER
 
 
 class Network:
-    """The members, by id, and the messages that are under way, oldest first."""
+    """A cluster of test members by ID, and the messages in flight between them, oldest first."""
 
     def __init__(
         self, voters: Iterable[int] = (1, 2, 3), learners: Iterable[int] = (), **config: Any
     ) -> None:
-        """All members begin with a snapshot of index 1, term 1."""
+        """All members start with a snapshot at index 1, term 1."""
         self.conf_state = ConfState(tuple(voters), tuple(learners))
         self.in_flight: list[Message] = []
         self.sent: list[Message] = []
-        """All that ever was."""
+        """Every message ever sent, including lost ones."""
         self.loses: Callable[[Message], bool] = lambda _: False
         self._history: dict[int, Entry] = {}
         self.members: dict[int, Member] = {}
@@ -195,8 +197,9 @@ class Network:
         term: int = 0,
         **config: Any,
     ) -> Member:
-        """Adds a member with its disk: entries of the terms `log` after a snapshot. By default the
-        disk is empty, like that of a joining member.
+        """Adds a member whose disk holds `snapshot`, followed by entries with the terms in `log`.
+
+        By default the disk is empty, like that of a joining member.
         """
         snapshot = snapshot or Snapshot()
         entries = entries_of(log, snapshot.index + 1)
@@ -207,7 +210,9 @@ class Network:
 
     @classmethod
     def with_logs(cls, logs: Mapping[int, Sequence[int]], **config: Any) -> "Network":
-        """Members with entries of these terms, from index 2 on, in their logs."""
+        """Creates a cluster whose members have entries with the given terms, starting at
+        index 2.
+        """
         network = cls(tuple(logs), **config)
         snapshot = Snapshot(1, 1, network.conf_state)
         for member, log in logs.items():
@@ -220,14 +225,14 @@ class Network:
     # Messages.
 
     def send(self, messages: Iterable[Message]) -> None:
-        """Puts messages under way, or loses them."""
+        """Queues messages for delivery, except those that `should_drop` selects."""
         for message in messages:
             self.sent.append(message)
             if not self.loses(message):
                 self.in_flight.append(message)
 
     def deliver(self, kind: MessageKind | None = None, to: int = 0, sender: int = 0) -> int:
-        """Delivers the messages under way of that kind, receiver and sender. Returns how many."""
+        """Delivers the in-flight messages that match the filters. Returns their number."""
         matching = self.drop(kind, to, sender)
         for message in matching:
             if message.to in self.members:
@@ -235,7 +240,7 @@ class Network:
         return len(matching)
 
     def drop(self, kind: MessageKind | None = None, to: int = 0, sender: int = 0) -> list[Message]:
-        """Loses the messages under way of that kind, receiver and sender. Returns them."""
+        """Removes and returns the in-flight messages that match the filters."""
         dropped = [
             message
             for message in self.in_flight
@@ -248,16 +253,16 @@ class Network:
         return dropped
 
     def settle(self) -> None:
-        """Runs members and delivers messages until nothing happens any more."""
+        """Runs the members and delivers messages until the cluster is quiescent."""
         for _ in range(1000):
             for member in list(self.members.values()):
                 member.run()
             if not self.deliver():
                 return
-        raise AssertionError("the members do not stop talking")
+        raise AssertionError("the cluster does not become quiescent")
 
     def isolate(self, *members: int) -> None:
-        """Loses messages between these members and the rest, from now on."""
+        """Partitions these members from the rest, replacing any earlier partition."""
         inside = frozenset(members)
         self.loses = lambda message: (message.sender in inside) != (message.to in inside)
         self.in_flight = [message for message in self.in_flight if not self.loses(message)]
@@ -268,14 +273,14 @@ class Network:
     # Shorthands.
 
     def elect(self, member: int) -> Member:
-        """Makes a member stand for election at once, and settles."""
+        """Makes a member campaign, settles the cluster, and asserts that the member won."""
         self[member].node.campaign()
         self.settle()
         assert self[member].is_leader
         return self[member]
 
     def tick(self, times: int = 1) -> None:
-        """Lets time pass at all members, in step, with messages faster than ticks."""
+        """Ticks all members in lockstep, delivering all messages after each tick."""
         for _ in range(times):
             for member in list(self.members.values()):
                 member.tick()
@@ -284,17 +289,19 @@ class Network:
     # The state machine that they share.
 
     def remember(self, entry: Entry) -> None:
-        """State machine safety (figure 3): no member applies another entry at an index."""
+        """Checks State Machine Safety (figure 3): all members apply the same entry at
+        each index.
+        """
         known = self._history.setdefault(entry.index, entry)
         assert known == entry, f"two entries were applied at index {entry.index}"
 
     def history_to(self, index: int) -> list[Entry]:
-        """The applied entries up to an index."""
+        """Returns the applied entries up to `index`."""
         return [self._history[i] for i in sorted(self._history) if i <= index]
 
 
 def entries_of(terms: Iterable[int], first: int = 2) -> tuple[Entry, ...]:
-    """Entries of these terms, from index `first` on."""
+    """Returns entries with these terms, starting at index `first`."""
     return tuple(Entry(term, index, b"%d" % term) for index, term in enumerate(terms, first))
 
 

@@ -1,4 +1,4 @@
-"""Changes of a configuration: encoding and effect (thesis, chapter 4)."""
+"""Tests of the encoding and effect of Raft configuration changes (thesis, chapter 4)."""
 
 import contextlib
 from itertools import combinations, pairwise
@@ -79,7 +79,7 @@ def test_truncated_changes_are_refused(change: ConfChange) -> None:
     ids=[
         *("new voter", "removed voter", "new learner", "promoted learner", "demoted voter"),
         *(
-            "explicit: not left by itself",
+            "explicit joint configuration",
             "the last of several counts",
             "nothing",
             "nothing, joint",
@@ -91,7 +91,7 @@ def test_a_change_takes_effect(before: ConfState, change: ConfChange, after: Con
 
 
 def test_several_changes_go_through_a_joint_configuration() -> None:
-    """A demoted voter learns only when that is left."""
+    """A demoted voter becomes a learner only when the joint configuration is left."""
     joint = changed(THREE, ConfChange((add_learner(1), add_voter(4))))
     assert joint == ConfState((2, 3, 4), (), (1, 2, 3), (1,), True)
     assert changed(joint, LEAVE_JOINT) == ConfState((2, 3, 4), (1,))
@@ -106,7 +106,7 @@ def test_several_changes_go_through_a_joint_configuration() -> None:
         (THREE, LEAVE_JOINT),
         (THREE, ConfChange((add_voter(0),))),
     ],
-    ids=["no voter left", "last voter demoted", "joint already", "not joint", "nobody"],
+    ids=["no voter left", "last voter demoted", "joint already", "not joint", "member ID zero"],
 )
 def test_impossible_changes_are_refused(state: ConfState, change: ConfChange) -> None:
     with pytest.raises(ConfChangeError):
@@ -114,7 +114,7 @@ def test_impossible_changes_are_refused(state: ConfState, change: ConfChange) ->
 
 
 def _quorums(state: ConfState) -> set[frozenset[int]]:
-    """The smallest ones, and some larger."""
+    """Returns all minimal quorums of a configuration, and some larger ones."""
 
     def majorities(half: tuple[int, ...]) -> list[frozenset[int]]:
         size = len(half) // 2 + 1

@@ -1,4 +1,6 @@
-"""Disks that lose what was synced: Raft rules them out, but members find out."""
+"""Tests that members detect divergence after a disk loses fsynced data, which Raft assumes never
+happens.
+"""
 
 from dataclasses import replace
 
@@ -11,15 +13,17 @@ OLD, NEW = (b"old-1", b"old-2", b"old-3"), (b"new-1", b"new-2")
 
 
 def replaced(net: Network, member: int, disk: Persisted) -> Member:
-    """The member starts again, with another disk."""
+    """Restarts a member with a different disk."""
     net[member].disk = disk
     net[member].crash()
     return net[member]
 
 
 def with_lost_writes(*, same_term: bool = False) -> Network:
-    """1 and 2 had committed OLD, then 2 lost its disk while 1 was down; 2 and 3 committed NEW. With
-    `same_term`, 2 has voted twice in it.
+    """Returns a cluster in which member 1 has committed entries that the others have lost.
+
+    1 and 2 committed OLD. Then 2 lost its disk while 1 was down, and 2 and 3 committed NEW. With
+    `same_term`, 2 voted twice in one term.
     """
     net = Network()
     empty = net[2].disk
@@ -35,7 +39,7 @@ def with_lost_writes(*, same_term: bool = False) -> Network:
         net[3].node.campaign()
         net[3].run()
         net.drop()
-    # The members compare what they apply, and 1 has applied another history.
+    # The harness compares applied entries, and 1 has applied a different history.
     net._history.clear()
     net[1].applies = False
     net[1].crash()
@@ -64,7 +68,7 @@ def test_member_with_another_committed_entry_than_the_leader_takes_no_part(
 
     net[3].propose(b"on")
     net.tick()
-    assert net[2].values == [*NEW, b"on"], "the others go on"
+    assert net[2].values == [*NEW, b"on"], "the other members keep committing"
 
     replaced(net, 1, replace(net[1].disk, divergence=found)).tick(5 * ELECTION)
     assert net[1].is_follower
@@ -115,7 +119,7 @@ def test_member_with_an_old_disk_takes_no_part(is_idle: bool) -> None:
 
 
 def test_member_that_may_forget_gets_again_what_it_has_lost() -> None:
-    """With --unsafe-no-fsync, a power failure does the same as an old disk."""
+    """With --unsafe-no-fsync, a power failure has the same effect as an outdated disk."""
     net = Network(may_forget=True)
     net.elect(1).propose(*OLD)
     net.tick()
@@ -131,7 +135,7 @@ def test_member_that_may_forget_gets_again_what_it_has_lost() -> None:
 
 
 def test_heartbeat_does_not_commit_what_an_old_disk_has_instead() -> None:
-    """The old disk ends with entries of a leader that was deposed; others had replaced them."""
+    """The outdated disk ends with a deposed leader's entries, which had since been replaced."""
     net = Network()
     net.elect(1)
     net.isolate(1, 2)
@@ -157,8 +161,8 @@ def test_heartbeat_does_not_commit_what_an_old_disk_has_instead() -> None:
 
 
 def test_late_message_of_a_deposed_leader_proves_nothing() -> None:
-    """1 has heard from a candidate of term 5 that its entry is committed, which the leader of term
-    3 did not know.
+    """Member 1 learns from a candidate of term 5 that its entry is committed. The leader of term 3
+    did not know that.
     """
     net = Network.with_logs({1: [2], 2: [], 3: []})
     member = net[1]
@@ -173,7 +177,7 @@ def test_late_message_of_a_deposed_leader_proves_nothing() -> None:
 
 
 def test_leader_that_hears_another_of_its_term_leaves_it_to_the_next_term() -> None:
-    """Of 1 and 2, both elected by 3, which lost its disk in between."""
+    """Member 3 elects both 1 and 2 in one term, because it loses its disk in between."""
     net = Network()
     empty = net[3].disk
     net.isolate(2)

@@ -1,5 +1,5 @@
-"""Elections beyond figure 2: pre-vote, check-quorum, and how soon there is a leader (thesis,
-sections 3.4, 4.2.3, 6.2 and 9.6).
+"""Tests of Raft elections: pre-vote, CheckQuorum and failover time (thesis, 3.4, 4.2.3,
+6.2, 9.6).
 """
 
 import pytest
@@ -70,7 +70,7 @@ def test_thesis_6_2_leader_steps_down_within_two_election_timeouts_without_a_quo
 
 
 def test_who_asked_for_pre_votes_a_moment_too_early_asks_again_soon() -> None:
-    """The other follower had heard of the leader for longer."""
+    """The first pre-vote fails because the other follower is still within its leader lease."""
     net = Network(random_ticks=lambda bound: bound - 1)
     net.elect(1)
     net.isolate(1)
@@ -147,7 +147,7 @@ def test_thesis_9_6_pre_vote_requires_up_to_date_log() -> None:
 
 
 def test_isolated_member_raises_term_without_pre_vote() -> None:
-    """So the test above can fail."""
+    """The control case for pre-vote: without it, an isolated member does disrupt the cluster."""
     net = Network(pre_vote=False)
     net.elect(1)
     net.isolate(3)
@@ -182,7 +182,7 @@ def test_pre_candidate_votes_for_another_candidate() -> None:
 
 
 def test_granted_vote_counts_despite_other_replies_from_voter() -> None:
-    """A refusal may be the answer to a request of an earlier term."""
+    """A rejection may be the response to a request from an earlier term."""
     net = Network(range(1, 6))
     net[1].node.campaign()
     net[1].run()
@@ -203,8 +203,8 @@ def test_thesis_6_2_learners_do_not_count_towards_quorum() -> None:
 
 @pytest.mark.parametrize("kind", [MessageKind.APPEND, MessageKind.HEARTBEAT, MessageKind.SNAPSHOT])
 def test_stale_leader_learns_newer_term(kind: MessageKind) -> None:
-    """Else a member with a higher term could neither join, for the leader's term is stale to it,
-    nor be elected, for the others hear of the leader.
+    """Otherwise a member with a higher term could neither follow the leader, whose term is stale,
+    nor be elected, because the others still hear from the leader.
     """
     net = Network()
     net.elect(1)

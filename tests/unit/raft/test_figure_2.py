@@ -1,7 +1,7 @@
-"""The answers to messages that figure 2 of the Raft paper demands, but for votes. `tests/sim/core`
-judges these, and what the members of a cluster make of all answers.
+"""Tests of the rules in figure 2 of the Raft paper.
 
-Every log begins with index 2; index 1, term 1 is the snapshot that all members begin with.
+`tests/sim/core` checks the voting rules and the behaviour of whole clusters. Every log here starts
+at index 2, after the initial snapshot at index 1, term 1.
 """
 
 import pytest
@@ -25,7 +25,7 @@ from tests.unit.raft.network import ELECTION, Network, entries_of
 def test_appendentries_deletes_what_conflicts_and_keeps_the_rest(
     term: int, index: int, log_term: int, entries: list[int], log: list[int], matches: int | None
 ) -> None:
-    """An old message, which comes late, deletes nothing."""
+    """A delayed old message must not delete any entry."""
     net = Network.with_logs({1: [1, 2, 2, 2], 2: [], 3: []})
     sent = entries_of(entries, index + 1)
     fields = {"term": term, "index": index, "log_term": log_term}

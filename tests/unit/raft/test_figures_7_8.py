@@ -1,4 +1,4 @@
-"""Figures 7 and 8 of the Raft paper, as transcripts. The paper's index 1 is index 2 here."""
+"""Replays figures 7 and 8 of the Raft paper. The paper's index 1 is index 2 here."""
 
 import pytest
 
@@ -17,11 +17,13 @@ FOLLOWERS = {
 
 
 def figure_7() -> Network:
-    """The leader of term 8 is elected by a, b, e and f."""
+    """Returns the cluster of figure 7, with member 1 campaigning in term 8. a, b, e and f can elect
+    it.
+    """
     logs = dict(enumerate([LEADER, *FOLLOWERS.values()], 1))
     net = Network.with_logs(logs)
     for member in net.members.values():
-        # All that have not voted in it know of term 7.
+        # Advance every member to term 7.
         member.get(MessageKind.HEARTBEAT_REPLY, member.id % 7 + 1, term=7)
     net[1].node.campaign()
     net[1].run()
@@ -52,7 +54,7 @@ def test_figure_7_leader_overwrites_conflicting_logs() -> None:
 def test_section_5_3_conflict_hints_find_the_match_with_few_messages(
     name: str, probes: int
 ) -> None:
-    """At most one for each term in conflict; most take one hint."""
+    """There is at most one rejection per conflicting term."""
     net = figure_7()
     net.settle()
     member = list("_abcdef").index(name) + 1
@@ -65,10 +67,12 @@ def test_section_5_3_conflict_hints_find_the_match_with_few_messages(
 
 
 def figure_8_c() -> Network:
-    """S1 led in term 2, and S5, which had not its entry, in term 3; S1 leads again, in term 4. Its
-    entry of term 2 is on a majority: S1, S2 and S3 now.
+    """Returns the cluster of figure 8 (c).
+
+    S1 led in term 2, and S5, which lacked its entry, in term 3. S1 leads again in term 4, and its
+    entry of term 2 is now on a majority: S1, S2 and S3.
     """
-    # A message takes one entry.
+    # Limit each message to one entry.
     net = Network.with_logs({1: [2], 2: [2], 3: [], 4: [], 5: [3]}, max_message_bytes=0)
     for member in (1, 2, 3, 4):
         net[member].get(MessageKind.HEARTBEAT_REPLY, 5, term=3)

@@ -1,4 +1,4 @@
-"""Epochs tell two histories apart whose terms and indexes are the same."""
+"""Tests that epochs distinguish two histories whose terms and indexes are the same."""
 
 import pytest
 

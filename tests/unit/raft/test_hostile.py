@@ -1,5 +1,7 @@
-"""Messages that make no sense: of any term, index and sender. A member ignores them, or takes them
-at face value; it never raises, and keeps all that it has committed and promised.
+"""Tests of arbitrary invalid Raft messages.
+
+A member ignores them or takes them at face value. It never raises, and never loses its committed
+entries or its vote.
 """
 
 from hypothesis import given, settings

@@ -1,4 +1,4 @@
-"""rusd/raft/log.py refuses a disk that does not fit together, and what a node must never ask."""
+"""Tests of the in-memory Raft log: its invariants, merging, persistence and compaction."""
 
 import pytest
 from hypothesis import given
@@ -45,7 +45,9 @@ def entries(first: int, *terms: int, kind: int = EntryKind.NORMAL) -> tuple[Entr
 
 
 def log_of(*terms: int, base: int = 1, commit: int = 0) -> Log:
-    """A log of these terms after a snapshot of index `base`, term 1, all on disk."""
+    """Returns a durable log with entries of these terms, after a snapshot at index `base`,
+    term 1.
+    """
     return Log(Persisted(Snapshot(base, 1), HardState(9, 0, commit), entries(base + 1, *terms)))
 
 
@@ -116,7 +118,9 @@ LOGS = st.lists(st.integers(0, 2), max_size=8).map(
 def test_conflict_hint_never_skips_common_prefix(
     ours: list[int], theirs: list[int], shared: int
 ) -> None:
-    """With the same term at an index, all before is the same (figure 3): so make it so."""
+    """The generated logs obey Log Matching (figure 3): equal terms at an index imply equal
+    prefixes.
+    """
     shared = min(shared, len(ours), len(theirs))
     theirs = ours[:shared] + [term + 20 for term in theirs[shared:]]
     follower, leader = log_of(*ours), log_of(*theirs)
@@ -184,8 +188,10 @@ def test_write_before_truncation_does_not_persist_replaced_entries() -> None:
 
 
 def test_stale_write_is_ignored_even_if_terms_match() -> None:
-    """Entries of term 2 are replaced by some of term 3, and these by the ones of term 2 again:
-    a write of the first does not say that the last are on disk, as the second may be over them.
+    """Entries of term 2 are replaced by term 3, and then by the same entries of term 2 again.
+
+    The first write does not make the last entries durable, because the second write may overwrite
+    it.
     """
     log = log_of(1)
     log.append(entries(3, 2, 2))

@@ -1,13 +1,13 @@
-"""A schedule in which an acknowledged write can be lost, and the library that loses it.
+"""A message schedule that loses an acknowledged write if a follower truncates its log too eagerly.
 
-Of A, F and G, A leads. F was away, and is sent the log in several messages; it acknowledges them,
-and some are under way twice, in order, as on one connection. A write is on A and F, a majority, and
-its client is told so. Then one more of the messages that are under way twice reaches F, and A is
-lost for good. F and G are a majority: they must still have the write.
+A is the leader of A, F and G. F was disconnected, and receives the log in several messages, some of
+them twice and in order, as on one connection. A write reaches A and F, a quorum, and is
+acknowledged to its client. Then one more duplicate reaches F, and A is lost permanently. F and G
+are a quorum, so they must still have the write.
 
-A follower loses the write if it deletes all entries that follow those of a message; only
-conflicting entries may go (figure 2, AppendEntries 3). PySyncObj 0.3.17 deletes them all. It was
-the other way to replicate rusd, and is why rusd has a Raft core of its own.
+A follower loses it if it deletes all entries after those of a message; it may delete only
+conflicting ones (figure 2, AppendEntries 3). PySyncObj 0.3.17 deletes them all. It was the
+alternative for rusd's replication, and this bug is why rusd has its own Raft core.
 """
 
 import collections
@@ -35,7 +35,7 @@ def test_write_that_was_acknowledged_survives() -> None:
     net.settle()
     assert leader.node.commit == leader.node.last_index
 
-    # G goes away, F comes back. A learns F's last index, and queues the rest, a message an entry.
+    # G disconnects and F reconnects. A learns F's last index, and queues one message per entry.
     net.isolate(G)
     leader.node.report_unreachable(F)
     leader.propose(b"precious")
@@ -43,14 +43,14 @@ def test_write_that_was_acknowledged_survives() -> None:
     net.deliver(MessageKind.APPEND_REPLY)
     first_copy = [m for m in net.in_flight if m.kind == MessageKind.APPEND]
     assert len(first_copy) >= 10
-    # A takes its messages for lost, and begins to send them once more.
+    # A presumes its messages lost, and starts to resend them.
     leader.node.report_unreachable(F)
     leader.propose(b"later")
     second_copy = [m for m in net.in_flight if m.kind == MessageKind.APPEND][len(first_copy) :]
     assert second_copy
     assert second_copy[0].entries == first_copy[0].entries
 
-    # F takes all of the first copy, A hears so, commits, and answers the client.
+    # F accepts the whole first copy. A commits and responds to the client.
     net.in_flight.clear()
     for message in first_copy:
         net[F].step(message)
@@ -68,7 +68,7 @@ def test_write_that_was_acknowledged_survives() -> None:
 
 
 class InOrder(Transport):
-    """Delivers messages when the test says so, in the order in which they were sent."""
+    """A PySyncObj transport that delivers messages in order, when the test requests it."""
 
     network: dict[str, "InOrder"] = {}
     ready = True
@@ -139,7 +139,7 @@ def until(condition: Callable[[], bool], step: Callable[[], None]) -> None:
         if condition():
             return
         step()
-    raise AssertionError("the schedule did not get there")
+    raise AssertionError("the condition was never reached")
 
 
 def test_pysyncobj_loses_it(clock: Clock) -> None:
@@ -180,7 +180,7 @@ def test_pysyncobj_loses_it(clock: Clock) -> None:
     clock.now += 0.06
     a.doTick(0)
 
-    # F takes all of the first copy, A hears so, commits, and answers the client.
+    # F accepts the whole first copy. A commits and responds to the client.
     net["F"].deliver(node_a, first_copy - 1)
     net["A"].deliver(node_f)
     until(lambda: bool(results), lambda: a.doTick(0))

@@ -1,5 +1,6 @@
-"""Changes of the membership (thesis, chapter 4) that make no sense, and members that are not known.
-`tests/sim/core` judges the others, while members crash and messages are lost.
+"""Tests of Raft configuration changes (thesis, chapter 4), including invalid ones.
+
+`tests/sim/core` also checks them under crashes and message loss.
 """
 
 import pytest
@@ -178,14 +179,14 @@ def test_thesis_4_2_2_leader_that_removes_itself_does_not_count_itself_after() -
     assert net[1].is_leader
     with pytest.raises(ProposalDroppedError):
         net[1].propose(b"a")
-    # It leads on even without a word of the others: maybe none of them can lead.
+    # It stays the leader even without responses, because perhaps no other member can lead.
     net[1].tick(3 * ELECTION)
     assert net[1].is_leader
 
 
 def test_removed_leader_steps_down_once_quorum_knows_of_removal() -> None:
-    """With two members, the other needs the vote of the removed one as long as it does not know;
-    it would not get it for a log that is shorter.
+    """Until it knows of the removal, the other member needs the removed leader's vote, which it
+    would not get with a shorter log.
     """
     net = Network((1, 2))
     net.elect(1)
@@ -208,7 +209,7 @@ def test_removed_leader_steps_down_once_quorum_knows_of_removal() -> None:
 def test_removed_leader_reports_removal_in_vote_reply_after_crash(
     change: Change, pre_vote: bool
 ) -> None:
-    """2 does not know that the change is committed, and 1 has more in its log."""
+    """Member 2 does not know that the change is committed, and member 1 has the longer log."""
     net = Network((1, 2), pre_vote=pre_vote)
     net.elect(1)
     net.loses = lambda message: message.sender == 1 and max(message.commit, message.index) >= 3
@@ -228,7 +229,7 @@ def test_removed_leader_reports_removal_in_vote_reply_after_crash(
 
 
 def test_removed_leader_with_stale_term_reports_committed_removal() -> None:
-    """2 was a candidate of a later term when 1 could not hear it."""
+    """Member 2 became a candidate of a later term while member 1 was partitioned."""
     net = Network((1, 2))
     net.elect(1)
     net.loses = lambda message: message.sender == 1 and max(message.commit, message.index) >= 3
@@ -251,9 +252,10 @@ def test_removed_leader_with_stale_term_reports_committed_removal() -> None:
 def test_members_learn_of_removal_during_election(
     pre_vote: bool,
 ) -> None:
-    """Of four members, the leader removed itself and is gone, and 3 is down. 1 needs three votes as
-    long as it does not know the removal. 2 knows it, but does not get the vote of 1, whose log is
-    longer.
+    """The leader of four members has removed itself and is gone, and member 3 is down.
+
+    Member 1 needs three votes until it learns of the removal. Member 2 knows of it, but does not
+    get the vote of member 1, whose log is longer.
     """
     net = Network((1, 2, 3, 4), pre_vote=pre_vote)
     net.elect(4)
@@ -307,9 +309,7 @@ def test_leader_that_becomes_a_learner_steps_down() -> None:
 
 
 def test_removal_survives_crash() -> None:
-    """A member that has applied the removal, and crashes, must not wait for the vote of one that
-    may be gone for good.
-    """
+    """A member that applied a removal and crashed must not wait for the removed member's vote."""
     net = Network((1, 2))
     net.elect(1).change(remove(2))
     net.settle()
@@ -343,7 +343,7 @@ def test_thesis_4_3_joint_configuration_needs_both_majorities_and_is_left_by_its
     net[1].change(add_voter(4), add_voter(5), remove(2), remove(3))
     net.settle()
     assert net[1].node.conf_state == ConfState((1, 4, 5), (), (1, 2, 3), (), True)
-    # The majority of the outgoing has it, but not that of the incoming.
+    # A majority of the outgoing voters has the entry, but not of the incoming voters.
     commit = net[1].node.commit
     net[1].propose(b"a")
     net.tick()

@@ -1,4 +1,4 @@
-"""A leader's knowledge of a member's log, and the member's window."""
+"""Tests of the leader's per-follower `Progress` and its `Inflights` window."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""Quorums: of one majority, and of two that must agree."""
+"""Tests of quorum calculations for simple and joint configurations."""
 
 from hypothesis import given
 from hypothesis import strategies as st

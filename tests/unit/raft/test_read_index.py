@@ -1,4 +1,4 @@
-"""Linearizable reads (thesis, section 6.4)."""
+"""Tests of ReadIndex in the Raft core (thesis, 6.4)."""
 
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,4 +1,4 @@
-"""The work that a `Ready` gives to the node, and when."""
+"""Tests of what `RawNode.ready` returns, and when."""
 
 import pytest
 

@@ -1,5 +1,6 @@
-"""Replication beyond figure 2: pipelining, the window, batches, and the leader's own disk (thesis,
-sections 10.2.1 and 10.2.2).
+"""Tests of log replication: pipelining, flow control, batching and the leader's own fsync.
+
+See the thesis, 10.2.1 and 10.2.2.
 """
 
 import pytest
@@ -51,7 +52,7 @@ def test_window_bounds_bytes_under_way() -> None:
 
 
 def test_full_window_of_lost_messages_stays_closed_until_a_heartbeat_is_answered() -> None:
-    """No news of commitment are sent either."""
+    """Commit index updates are held back too."""
     net = Network(max_inflight_messages=1)
     net.elect(1)
     net.isolate(3)
@@ -110,7 +111,7 @@ def test_follower_drops_what_it_is_asked_to_propose() -> None:
 
 
 def test_a_proposal_for_an_earlier_term_is_not_taken() -> None:
-    """Its member may have sent it to the leader of a later term meanwhile."""
+    """The follower may have proposed it again to the leader of a later term."""
     net = Network()
     net.elect(1)
     net[3].node.propose([b"a"])
@@ -143,7 +144,7 @@ def test_too_much_that_is_not_committed_is_refused_but_one_proposal_always_fits(
 
 
 def test_a_member_whose_disk_stands_still_hears_of_each_commit_at_once() -> None:
-    """Also from a leader to which it can acknowledge nothing yet."""
+    """This holds even under a new leader, to which it has not acknowledged anything yet."""
     net, leader = Network(), 2
     net.elect(1)
     net[3].disk_is_slow = True
@@ -175,7 +176,7 @@ def test_thesis_10_2_1_followers_may_commit_before_leader_fsync() -> None:
     net.settle()
     assert net[1].node.commit == 3
     assert net[2].values == [b"a"]
-    # The state machine is never ahead of the log on the same disk.
+    # Without `apply_unwritten`, the state machine is never ahead of the local disk.
     assert net[1].values == []
     net[1].sync()
     net[1].run()

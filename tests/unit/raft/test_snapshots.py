@@ -1,4 +1,4 @@
-"""Compaction and snapshots (paper, section 7; thesis, chapter 5)."""
+"""Tests of log compaction and snapshots in the Raft core (paper, 7; thesis, 5)."""
 
 import pytest
 
@@ -10,7 +10,7 @@ VALUES = [b"a", b"b", b"c"]
 
 
 def with_one_behind(member: int = 3) -> Network:
-    """A cluster whose leader, 1, has compacted entries that this member needs."""
+    """Returns a cluster whose leader, member 1, has compacted entries that `member` still needs."""
     net = Network()
     net.elect(1)
     net.isolate(member)
@@ -102,7 +102,7 @@ def test_nothing_is_applied_until_the_snapshot_is_installed() -> None:
     net.settle()
     assert net[3].values == []
     assert not any(m.kind == MessageKind.APPEND_REPLY and m.index == 5 for m in net.in_flight)
-    # Without a state machine, it cannot lead either.
+    # It cannot campaign during the installation either.
     net[3].node.campaign()
     assert net[3].is_follower
     net[3].sync()
@@ -191,7 +191,7 @@ def test_joining_learner_begins_with_a_snapshot() -> None:
 
 
 def test_snapshot_newer_than_requested_is_accepted() -> None:
-    """The node sets the message's index to that of the content, which may be higher."""
+    """The node sets the message's index to that of the snapshot's data, which may be higher."""
     net = with_one_behind()
     net.loses = lambda message: message.kind == MessageKind.SNAPSHOT
     net.tick(2)

@@ -1,4 +1,4 @@
-"""Transfer of leadership (thesis, section 3.10)."""
+"""Tests of leader transfer in the Raft core (thesis, 3.10)."""
 
 import pytest
 
@@ -87,7 +87,7 @@ def test_later_transfer_request_replaces_earlier_one() -> None:
     assert net[2].is_leader
 
 
-@pytest.mark.parametrize("to", [1, 4, 9], ids=["itself", "learner", "stranger"])
+@pytest.mark.parametrize("to", [1, 4, 9], ids=["itself", "learner", "non-member"])
 def test_transferee_must_be_another_voter(to: int) -> None:
     net = Network(learners=(4,))
     net.elect(1)

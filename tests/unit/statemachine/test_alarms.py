@@ -1,4 +1,4 @@
-"""rusd/statemachine/alarms.py and quota.py: requests that alarms refuse, and the quota's alarm."""
+"""Tests of the requests that alarms reject, and of the quota's NOSPACE alarm."""
 
 import sys
 from pathlib import Path
@@ -28,7 +28,7 @@ ACTIVATE, DEACTIVATE = AlarmRequest.ACTIVATE, AlarmRequest.DEACTIVATE
 
 
 def apply(alarms: Alarms, action: int, member: int, alarm: int) -> list[tuple[int, int]]:
-    """The alarms that the answer lists."""
+    """Applies an alarm request, and returns the alarms in its response."""
     request = AlarmRequest()
     request.ParseFromString(bytes((8, action, 16, member, 24, alarm)))
     response = AlarmResponse.FromString(alarms.apply(request))
@@ -36,13 +36,13 @@ def apply(alarms: Alarms, action: int, member: int, alarm: int) -> list[tuple[in
 
 
 def listed(alarms: Alarms, alarm: int = 0) -> list[tuple[int, int]]:
-    """The alarms that a GET lists."""
+    """Returns the alarms that a GET request lists."""
     response = AlarmResponse.FromString(alarms.listing(alarm))
     return [(each.memberID, each.alarm) for each in response.alarms]
 
 
 def test_passes_over_what_it_does_not_know() -> None:
-    """Real etcd panics, and does so again after every restart."""
+    """Etcd panics on these requests, and again after every restart."""
     alarms = Alarms(None)
     assert apply(alarms, ACTIVATE, 5, 7) == []
     assert apply(alarms, 9, 5, NOSPACE) == []
@@ -50,7 +50,7 @@ def test_passes_over_what_it_does_not_know() -> None:
 
 
 def test_one_alarm_of_a_kind_is_enough_to_refuse() -> None:
-    """Real etcd takes writes again as soon as any alarm is cleared."""
+    """Etcd accepts writes again as soon as any one alarm is cleared."""
     alarms = Alarms(None)
     assert alarms.refusal is None
     apply(alarms, ACTIVATE, 1, NOSPACE)
@@ -68,7 +68,7 @@ def test_one_alarm_of_a_kind_is_enough_to_refuse() -> None:
 
 
 def alarm(action: "AlarmRequest.AlarmAction", kind: int) -> AlarmRequest:
-    """A request about this member."""
+    """Returns an alarm request for the test member."""
     request = AlarmRequest(action=action, memberID=MEMBER_ID)
     request.MergeFrom(AlarmRequest.FromString(bytes((24, kind))))
     return request
@@ -77,17 +77,17 @@ def alarm(action: "AlarmRequest.AlarmAction", kind: int) -> AlarmRequest:
 async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_was_cleared(
     tmp_path: Path,
 ) -> None:
-    """Requests that free space may come between the two; they raise no alarm."""
+    """Requests that free space may come in between, and raise no alarm."""
     async with running(tmp_path) as member:
         size = 100
 
-        def of(most: int) -> Quota:
+        def quota_of(most: int) -> Quota:
             parts = member.pipeline, member.replica, member.keyspace, member.alarms
             return Quota(*parts, lambda: size, most, member.log)
 
-        assert [of(most).most for most in (-1, 0)] == [sys.maxsize, 2 << 30]
+        assert [quota_of(most).most for most in (-1, 0)] == [sys.maxsize, 2 << 30]
         member.entry_applier.after_entry.unsubscribe(member.quota.check)
-        member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, of(1000).check)
+        member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, quota_of(1000).check)
         alarms = member.applier.alarms
 
         async def put(size: int = 1 << 20) -> bytes | Status:
@@ -117,7 +117,9 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
 
 @pytest.mark.parametrize("most", [50_000, 1 << 20])
 async def test_a_small_quota_is_held_to(tmp_path: Path, most: int) -> None:
-    """Of 4 KB each, etcd takes 4 to 30 puts with a quota of 50 KB: more when they come quickly."""
+    """With a 50 KB quota, etcd accepts 4 to 30 puts of 4 KB, depending on how quickly they
+    arrive.
+    """
     async with running(tmp_path, f"--quota-backend-bytes={most}") as member:
         value, taken = Random(1).randbytes(4096), 0
         while isinstance(await member.propose(Kind.PUT, PutRequest(key=b"k", value=value)), bytes):

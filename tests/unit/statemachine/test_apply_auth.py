@@ -1,4 +1,4 @@
-"""rusd/statemachine/apply_auth.py: logins from the log, and the changes that end them."""
+"""Tests of applying logins, and of the auth changes that invalidate tokens."""
 
 from hashlib import sha256
 from pathlib import Path
@@ -26,7 +26,7 @@ LETTERS = "AbcdefghIjklmnoP"
 
 
 def serve(member: Running) -> Tokens:
-    """Lets logins make tokens known."""
+    """Activates simple tokens on a member, and returns the token provider."""
     authority, replica = member.applier.authority, member.replica
     authority.activate_tokens(
         SimpleTokens(authority.store, lambda: replica.applied_index, member.clock)
@@ -35,7 +35,9 @@ def serve(member: Running) -> Tokens:
 
 
 async def log_in(member: Running, user: str, password: str = "none") -> str | Status:
-    """The token, or why there is none. `Users` gives each user the hash `none`."""
+    """Returns a new token, or the status of the failure. `Users` gives each user the hash
+    `none`.
+    """
     login = Login(user, digest(LETTERS), sha256(password.encode()).digest())
     caller = Recorder()
     member.pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, caller, 1)
@@ -58,7 +60,7 @@ async def test_a_login_by_a_password_that_is_no_longer_the_users_fails(tmp_path:
         await users.set_up()
         assert await log_in(member, "unknown") == errors.AUTH_FAILED
         assert await log_in(member, "both", "another") == errors.AUTH_FAILED
-        # A change that is none of the password takes nothing from a login.
+        # An auth change that leaves the password alone does not affect a login.
         await users.ask("root", Kind.ROLE_ADD, AuthRoleAddRequest(name="more"))
         await logged_in(member, "both")
 

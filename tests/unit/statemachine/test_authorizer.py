@@ -1,4 +1,4 @@
-"""rusd/statemachine/authorizer.py: rights are judged where a request is applied, on all members."""
+"""Tests that permissions are checked when a request is applied, identically on all members."""
 
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
@@ -62,7 +62,7 @@ def compares(key: bytes, end: bytes = b"") -> tuple[Compare, ...]:
 
 
 def update(put: PutRequest, guard: bytes = b"a", read: bytes = b"a") -> Any:
-    """A transaction as Kubernetes sends it: applied in a way of its own."""
+    """Returns a Kubernetes-style update transaction, which takes a fast path."""
     compare = Compare(key=guard, target=Compare.MOD, mod_revision=0)
     request = txn(put, failure=(RangeRequest(key=read),), compare=(compare,))
     assert isinstance(parse_txn(request.SerializeToString()), GuardedPut)
@@ -71,7 +71,7 @@ def update(put: PutRequest, guard: bytes = b"a", read: bytes = b"a") -> Any:
 
 PUT_A, PUT_Z, READ_Z = PutRequest(key=b"a"), PutRequest(key=b"z"), RangeRequest(key=b"z")
 FREE, OF_A, OF_Z = 1, 2, 3
-"""Leases: without keys, with the key a, with the key z."""
+"""Lease IDs: one without keys, one with the key `a`, and one with the key `z`."""
 
 ROOT_ALONE = {"root"}
 WRITERS = {"writer", "both", "root"}
@@ -96,7 +96,7 @@ MAY: dict[str, tuple[int, Any, set[str]]] = {
         BOTHS,
     ),
 }
-"""What tests/compat/auth_matrix.py, which has a row for every method, does not ask for."""
+"""The permitted users for each request that tests/compat/auth_matrix.py does not cover."""
 
 
 @asynccontextmanager
@@ -131,7 +131,7 @@ async def test_who_may_ask_for_what(tmp_path: Path) -> None:
                 found = refusal(await users.ask(user, kind, request))
                 assert found == expected(user, may), (name, user)
                 if found is not None:
-                    assert keyspace.revision == before, "what is refused changes nothing"
+                    assert keyspace.revision == before, "a rejected request changes nothing"
 
 
 async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it_does_by_itself(
@@ -174,7 +174,9 @@ async def test_a_right_is_that_of_the_moment_when_a_request_is_applied(tmp_path:
 
 
 async def test_an_entry_of_a_member_that_did_not_know_of_auth_is_refused(tmp_path: Path) -> None:
-    """Its clients were asked for no token. An identity holds for one entry alone."""
+    """The proposing member required no token, since auth was still disabled there. An identity
+    applies to one entry only.
+    """
     async with acting(tmp_path) as users:
         applier = users.member.applier
         keyspace = applier.keyspace
@@ -214,7 +216,7 @@ async def test_an_entry_says_who_asks_only_where_that_changes_and_only_while_aut
 async def test_what_is_left_of_an_entry_is_judged_by_who_asked_at_its_beginning(
     tmp_path: Path,
 ) -> None:
-    """When the tables were written within it, and then the member stopped."""
+    """The backend was written in the middle of the entry, and then the member stopped."""
     async with acting(tmp_path) as users:
         applier = users.member.applier
         keyspace = applier.keyspace
@@ -230,7 +232,7 @@ async def test_what_is_left_of_an_entry_is_judged_by_who_asked_at_its_beginning(
 
 @pytest.mark.parametrize("alarm", [NOSPACE, CORRUPT])
 async def test_an_alarm_takes_no_check_away(tmp_path: Path, alarm: AlarmType) -> None:
-    """In etcd 3.5 one forgets all checks while an alarm is raised (fixed in 3.6)."""
+    """Etcd 3.5 skips all permission checks while an alarm is active (fixed in 3.6)."""
     async with acting(tmp_path) as users:
         raised = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=1, alarm=alarm)
         assert refusal(await users.ask("root", Kind.ALARM, raised)) is None
@@ -243,7 +245,7 @@ async def test_an_alarm_takes_no_check_away(tmp_path: Path, alarm: AlarmType) ->
         assert await users.ask("root", Kind.PUT, PUT_A) == no
         deleting = txn(DeleteRangeRequest(key=b"z"))
         assert await users.ask("both", Kind.TXN, deleting) == refused
-        await users.revoke("both", b"a")  # the guard is put up anew
+        await users.revoke("both", b"a")  # an auth change must not lift the alarm's rejection
         assert await users.ask("root", Kind.PUT, PUT_A) == no
         assert refusal(await users.ask("root", Kind.ALARM, cleared)) is None
         assert refusal(await users.ask("root", Kind.PUT, PUT_A)) is None
@@ -263,7 +265,9 @@ STEPS = st.lists(
 
 
 def of_users(**ends: bytes) -> tuple[AuthStore, Lessor, Rights]:
-    """Users who may write the keys from `a` to their end, and the lease 7."""
+    """Returns a store with users who may write from key `a` to their given end, and a lessor with
+    lease 7.
+    """
     store, lessor = AuthStore(), Lessor(lambda: 0.0)
     for user, end in ends.items():
         store.add_user(user, b"", UserAddOptions())
@@ -280,7 +284,7 @@ def of_users(**ends: bytes) -> tuple[AuthStore, Lessor, Rights]:
 def test_what_is_known_of_a_lease_is_what_a_look_at_all_of_its_keys_says(
     steps: list[tuple[str, str, bytes]],
 ) -> None:
-    """A put that passes may fail all the same; others attach and detach keys meanwhile."""
+    """A permitted put may still fail, and other users attach and detach keys in between."""
     store, lessor, rights = of_users(one=b"c", two=b"e")
     for what, user, key in steps:
         if what == "detach":
@@ -320,11 +324,11 @@ def test_the_keys_of_a_large_lease_are_not_looked_at_for_each_that_is_added(
     assert looks == 1000
     store.grant_permission("one", Permission(permType=Permission.READ, key=b"x"))
     rights.lease(store.identity("one"), 7)
-    assert looks == 2000, "what has changed is looked at again"
+    assert looks == 2000, "an auth change invalidates the cache"
 
 
 def test_an_old_identity_is_refused_also_where_its_user_is_known_to_have_the_right() -> None:
-    """A member that has restarted knows nothing, and has to judge alike."""
+    """A restarted member has an empty cache, and must reach the same decision."""
     store, lessor, rights = of_users(one=b"")
     lessor.attach(7, b"a")
     old = store.identity("one")
@@ -358,7 +362,7 @@ async def test_no_user_is_taken_for_the_member(tmp_path: Path) -> None:
 
 
 def test_an_identity_of_an_earlier_revision_has_the_rights_that_it_has_in_etcd() -> None:
-    """The random runs with web tokens (`python -m tests.compat --kind jwt`) compare all of them."""
+    """The randomized JWT runs (`python -m tests.compat --kind jwt`) compare all cases with etcd."""
     store, lessor, rights = of_users(one=b"", root=b"")
     lessor.attach(7, b"a")
     one, root = store.identity("one"), store.identity("root")

@@ -1,4 +1,4 @@
-"""rusd/statemachine/entry.py: the form of a batch in the log."""
+"""Tests of the encoding of a batch of requests in a log entry."""
 
 import pytest
 from hypothesis import given
@@ -35,7 +35,7 @@ def test_requests_come_back_in_order(batch: list[tuple[int, bytes]]) -> None:
 def test_data_that_is_not_whole_is_refused(
     batch: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
-    """Unless it was cut between requests: that is another, shorter batch."""
+    """Data that is cut between two requests is a valid, shorter batch."""
     whole = encode_pairs(batch)
     cut = data.draw(st.integers(0, len(whole) - 1))
     boundaries = {len(encode_pairs(batch[:count])) for count in range(len(batch))}
@@ -85,7 +85,9 @@ def test_the_numbers_on_disk_do_not_change() -> None:
 def test_an_entry_says_whose_batch_it_is() -> None:
     assert batch_of(encode([EntryRequest(Kind.PUT, b"ab")], 2**64 - 1, 2**63)) == (2**64 - 1, 2**63)
     assert batch_of(b"") == (0, 0)
-    assert batch_of(b"\x01\x02\x00\x00\x00ab" + bytes(30)) == (0, 0), "of a cluster of one member"
+    assert batch_of(b"\x01\x02\x00\x00\x00ab" + bytes(30)) == (0, 0), (
+        "an entry without a batch header"
+    )
 
 
 @given(st.builds(Identity, st.text(), st.integers(0, 2**63)) | st.sampled_from([None, MEMBER]))

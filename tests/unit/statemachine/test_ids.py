@@ -1,11 +1,11 @@
-"""rusd/statemachine/ids.py against ids that real etcd gave."""
+"""Tests of member and cluster IDs against values that etcd generated."""
 
 import pytest
 
 from rusd.statemachine.ids import cluster_id, member_id
 
 THREE = (0xEDB0277624D6BA4F, 0xD6EC61671709C39B, 0x8A51962776471D9A)
-"""Members of a cluster with the token `my-token`."""
+"""The member IDs of a cluster with the token `my-token`."""
 
 
 @pytest.mark.parametrize(

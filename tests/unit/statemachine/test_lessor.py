@@ -1,4 +1,4 @@
-"""rusd/statemachine/lessor.py against a plain model, on a clock that the test sets."""
+"""Tests of the lessor with a manual clock, including a comparison with a simple model."""
 
 from dataclasses import dataclass, field
 
@@ -45,11 +45,11 @@ def test_looks_at_no_more_than_it_may() -> None:
         (60, 20.0, False),  # a client that renews after a third never causes a checkpoint
         (60, 29.9, False),
         (60, 30.0, True),
-        (8, 4.9, False),  # so short a lease is not worth the entry
+        (8, 4.9, False),  # such a short interval does not justify an entry
         (8, 5.0, True),
         (86_400, 299.0, False),
         (86_400, 300.0, True),
-        (60, 60.0, False),  # it has run out: its revocation comes
+        (60, 60.0, False),  # expired, so it is about to be revoked
     ],
 )
 def test_a_checkpoint_is_worth_it_when_half_is_lost_or_five_minutes(
@@ -84,7 +84,7 @@ def test_the_log_promises_the_full_ttl_only_when_no_reduction_is_on_its_way() ->
     assert lease.logged_in_full
     lease.reductions += 1  # proposed
     assert not lease.logged_in_full
-    lessor.checkpoint(1, 0)  # a renewal's, which was proposed before
+    lessor.checkpoint(1, 0)  # an earlier renewal's checkpoint
     assert not lease.logged_in_full
     lessor.checkpoint(1, 30)
     assert not lease.logged_in_full
@@ -280,7 +280,9 @@ class LessorModel(RuleBasedStateMachine):
 
     @rule(more=st.sampled_from([0.0, 1.5]))
     def restart(self, more: float) -> None:
-        """Keeps the granted leases and the promises in the log; TTLs restart."""
+        """Simulates a restart, which keeps leases and their checkpoints, and restarts
+        their TTLs.
+        """
         rows = []
         for lease in self.model:
             row = self.lessor.row(lease)
@@ -299,8 +301,9 @@ class LessorModel(RuleBasedStateMachine):
 
     @rule(ended=st.sets(IDS), regranted=st.sets(IDS), ttl=st.integers(1, 12))
     def take(self, ended: set[int], regranted: set[int], ttl: int) -> None:
-        """A snapshot: some leases have ended, some are others of the same id; those that stay have
-        no less time than they had.
+        """Installs a snapshot in which some leases are gone and some IDs were granted again.
+
+        The other leases must not lose any time.
         """
         taken = Lessor(lambda: 0.0)
         for lease in ended & self.model.keys():

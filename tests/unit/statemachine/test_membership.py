@@ -1,4 +1,4 @@
-"""rusd/statemachine/membership.py. Refusals come in the order in which etcd 3.5.30 has them."""
+"""Tests of the replicated membership. Errors have the same precedence as in etcd 3.5.30."""
 
 import pytest
 from hypothesis import given
@@ -127,7 +127,9 @@ changes = st.builds(
 
 @given(st.lists(changes, max_size=20))
 def test_rows_say_all_that_changes_did(script: list[MemberChange]) -> None:
-    """Also in place, and in another member's tables; and an encoded change does the same."""
+    """This also holds for `reload` on another member, and for changes that were encoded and
+    decoded.
+    """
     with fresh_directory() as directory:
         engine = Engine(directory)
         state = engine.tables.state

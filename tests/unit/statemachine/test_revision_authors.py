@@ -1,4 +1,4 @@
-"""rusd/statemachine/revision_authors.py: who wrote which revision, in a member's state table."""
+"""Tests of recording the author of each revision in the state table."""
 
 from pathlib import Path
 
@@ -18,7 +18,7 @@ PUT = PutRequest(key=b"a", value=b"1")
 
 
 def known(member: Running, first: int) -> list[str]:
-    """The writers of all revisions from one on."""
+    """Returns the authors of all revisions from `first` on."""
     state = member.engine.tables.state
     return [writer_of(state, each) for each in range(first, member.keyspace.revision + 1)]
 
@@ -30,7 +30,7 @@ async def test_the_writer_of_each_revision_is_known_while_auth_is_on(tmp_path: P
         first = member.keyspace.revision
         await users.set_up()
         await users.ask("root", Kind.LEASE_GRANT, LeaseGrantRequest(ID=7, TTL=60))
-        # Refused requests make no revision: the user before them goes on.
+        # Rejected requests create no revision, so they record no author.
         for user in ("root", "both", "both", "nobody", None, "both", "root"):
             await users.ask(user, Kind.PUT, PUT)
         together = [

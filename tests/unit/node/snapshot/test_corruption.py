@@ -1,4 +1,4 @@
-"""A corrupt snapshot replaces nothing, and its sender learns why."""
+"""Tests that a corrupt snapshot is never installed, and that its sender learns why."""
 
 from pathlib import Path
 

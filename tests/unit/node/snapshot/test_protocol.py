@@ -1,4 +1,4 @@
-"""Frames of a snapshot's connection decode to the encoded values; others are refused."""
+"""Tests that snapshot frames round-trip, and that malformed ones are rejected."""
 
 import asyncio
 from contextlib import suppress
@@ -100,7 +100,7 @@ async def test_a_frame_with_any_bit_flipped_is_refused() -> None:
     assert await read(whole) == (SnapshotFrame.PIECE, b"payload")
     for bit in range(8 * len(whole)):
         if bit // 8 == HEAD.size - 1:
-            continue  # a kind that is not expected is refused where it comes
+            continue  # the frame kind has no checksum; its reader rejects an unexpected one
         flipped = bytearray(whole)
         flipped[bit // 8] ^= 1 << bit % 8
         with pytest.raises((PeerProtocolError, EOFError)):

@@ -1,4 +1,4 @@
-"""Snapshots between two members, on real databases, logs and sockets."""
+"""Tests of snapshot transfer between two members, with real databases, WALs and sockets."""
 
 import asyncio
 import os
@@ -35,7 +35,7 @@ from tests.unit.running import SECONDS, until
 
 
 async def transferred(sender: Site, receiver: Site) -> Staged:
-    """Sends a snapshot, and returns it at the receiver."""
+    """Sends a snapshot, and returns it as staged at the receiver."""
     sender.sending.send(sender.message())
     assert await sender.reported()
     message, staged = receiver.arrived.pop()
@@ -79,14 +79,14 @@ async def test_what_arrived_whole_is_not_sent_again(
         once = {number for number, offset in written if written.count((number, offset)) == 1}
         again = {number for number, offset in written if written.count((number, offset)) > 1}
         assert once - again, "files"
-        assert len(again) <= 2, "at most those that were on their way"
+        assert len(again) <= 2, "only the files in flight are resent"
         staged.install(receiver.wal)
         staged.swap()
         assert receiver.content() == sender.content()
 
 
 async def test_what_was_kept_is_checked_against_the_sender(tmp_path: Path) -> None:
-    """Files of another sender may have the names and sizes of this one's."""
+    """Files from another sender may have the same names and sizes."""
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(50)
         staging = Staging(receiver.directory, 3)
@@ -148,7 +148,7 @@ async def test_content_that_is_not_what_it_is_called_is_refused(
 
 
 async def test_a_snapshot_that_cannot_be_sent_leaves_nothing(tmp_path: Path) -> None:
-    """Not in memory either: the garbage collector hardly ever runs."""
+    """It leaves no reference cycles either, because the garbage collector rarely runs."""
     async with pair(tmp_path) as (sender, receiver):
         for refusing in (None, receiver.receiving, sender.sending):
             port, receiver.port = receiver.port, receiver.port if refusing else 1
@@ -162,7 +162,9 @@ async def test_a_snapshot_that_cannot_be_sent_leaves_nothing(tmp_path: Path) -> 
             receiver.port = port
             for each in (sender, receiver):
                 await until(lambda each=each: each.folders() == {"keyspace"}, "no files are left")
-        assert len(receiver.connections) == 1, "the sender does not even ask"
+        assert len(receiver.connections) == 1, (
+            "the sender does not connect for an unneeded snapshot"
+        )
 
 
 async def test_without_space_for_it_a_snapshot_is_refused(
@@ -200,7 +202,7 @@ async def test_a_receiver_that_says_nothing_is_given_up(tmp_path: Path) -> None:
 async def test_a_later_connection_takes_the_place_of_an_earlier_one(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The earlier one may hang, without anyone having noticed."""
+    """The earlier connection may be hanging without either side having noticed."""
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(50)
         send, hanging, over = Channel.send, threading.Event(), threading.Event()
@@ -217,7 +219,7 @@ async def test_a_later_connection_takes_the_place_of_an_earlier_one(
         async with site(tmp_path / "other", SENDER, receiver) as other:
             other.fill(20)
             other.sending.send(other.message(term=2))
-            assert not await other.reported(), "a leader of the past"
+            assert not await other.reported(), "a leader of an earlier term is rejected"
             other.sending.send(other.message(term=4))
             assert await other.reported()
             assert len(receiver.arrived) == 1
@@ -265,24 +267,24 @@ def test_a_busy_member_sends_slowly() -> None:
             now += pace.sent(8000)
         return now - start
 
-    assert took(160_000) > 0.2, "until more is known"
+    assert took(160_000) > 0.2, "the member counts as busy until the first sample"
     assert took(16_000_000) < 0.02
-    now += 0.3  # it looks again
+    now += 0.3  # the load is sampled again
     served += 10_000
     assert took(96_000) > 0.2
     now += 0.2
     served += 10
     assert took(16_000_000) < 0.02
     now += 1.0
-    assert took(96_000) > 0.2, "after a pause it is not known"
+    assert took(96_000) > 0.2, "the member counts as busy after a pause"
 
 
 Content = tuple[dict[bytes, bytes | None], int, int, int]
-"""Keys and values, how far it is applied, and the ends of the log."""
+"""A member's keys and values, its applied index, and the first and last index of its WAL."""
 
 
 def opened_after_a_crash(directory: Path) -> Content:
-    """The content that a starting member finds."""
+    """Recovers a member from `directory`, and returns its state."""
     engine, wal, log = Engine(directory), Wal(directory / "wal"), Logger(outputs=())
     applier, persisted = recover(engine, wal, Lessor(lambda: 0.0), None, log)
     keyspace = applier.keyspace
@@ -301,7 +303,7 @@ def opened_after_a_crash(directory: Path) -> Content:
 async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
     tmp_path: Path, behind: bool
 ) -> None:
-    """Also where the replaced log goes beyond the snapshot's index."""
+    """This holds even if the replaced log extends beyond the snapshot's index."""
     steps = [
         (syscalls, "sync"),
         (os, "pwritev"),
@@ -320,9 +322,9 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
         async with pair(tmp_path) as (sender, receiver):
             sender.fill(8)
             await installed(sender, receiver)
-            await until(lambda: len(receiver.folders()) == 2, "tidy")
+            await until(lambda: len(receiver.folders()) == 2, "the old keyspace is deleted")
             receiver.engine.flush()
-            # It has something in its log, and not applied: of a leader that is gone.
+            # Give it unapplied entries from an earlier leader.
             since, more = receiver.position + 1, 2 if behind else 9
             receiver.wal.append([Entry(1, since + number, b"") for number in range(more)])
             before = (receiver.content(), since - 1, since, since + more - 1)
@@ -353,7 +355,7 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
 
 
 async def test_the_applier_does_as_the_alarms_of_the_snapshot_say(tmp_path: Path) -> None:
-    """No effect of earlier alarms is left."""
+    """Alarms from before the snapshot no longer reject requests."""
     async with pair(tmp_path) as (sender, receiver):
         raised = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=SENDER, alarm=NOSPACE)
         receiver.apply((Kind.ALARM, raised.SerializeToString()))

@@ -1,4 +1,4 @@
-"""A receiver takes only the files of a snapshot that were offered, whole and unchanged."""
+"""Tests that staging accepts only complete, unmodified files from the snapshot's manifest."""
 
 from pathlib import Path
 from zlib import crc32
@@ -16,7 +16,7 @@ CHECKSUMS = {number: crc32(content) for number, content in enumerate(CONTENT)}
 
 @pytest.fixture
 def staging(tmp_path: Path) -> Staging:
-    """One that waits for all files."""
+    """Returns a staging directory that expects all of `FILES`."""
     made = Staging(tmp_path, 77)
     made.begin(FILES)
     return made
@@ -28,7 +28,7 @@ def piece(staging: Staging, number: int, offset: int, data: bytes) -> None:
 
 @pytest.mark.parametrize("number", [0, 1, 2])
 def test_a_file_that_is_missing_or_not_as_it_was_is_noticed(staging: Staging, number: int) -> None:
-    """The right files are kept; the wrong one is sent again."""
+    """The intact files are kept, and only the bad one is sent again."""
     for each, content in enumerate(CONTENT):
         piece(staging, each, 0, content[:3])
         if content[3:]:

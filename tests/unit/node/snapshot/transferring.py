@@ -1,4 +1,4 @@
-"""Two members for tests of snapshots: one with content, one that is to get it."""
+"""A sender and a receiver without Raft cores, for tests of snapshot transfer."""
 
 import asyncio
 from collections.abc import AsyncIterator, Callable
@@ -30,7 +30,7 @@ QUICK = SnapshotLimits(retry=0.01, stall=5.0)
 
 @dataclass
 class Site:
-    """A member's state, with its snapshots, and without its core."""
+    """A member's storage and state machine, with its snapshot sender and receiver."""
 
     directory: Path
     engine: Engine
@@ -45,7 +45,7 @@ class Site:
     connections: list[asyncio.StreamWriter] = field(default_factory=list)
     port: int = 0
     term: int = 1
-    """Of the entries that it appends."""
+    """The term of the entries that it appends."""
 
     @property
     def position(self) -> int:
@@ -75,7 +75,7 @@ class Site:
         return {key: keyspace.get(key) for key in keyspace.live(b"", None)}
 
     def message(self, term: int = 3) -> Message:
-        """The message that a core asks to send."""
+        """Returns the SNAPSHOT message that a Raft core would emit."""
         snapshot = Snapshot(self.position, 1)
         return Message(MessageKind.SNAPSHOT, RECEIVER, SENDER, term, snapshot=snapshot)
 
@@ -86,7 +86,7 @@ class Site:
         return self.reports.pop(0)[1]
 
     def folders(self) -> set[str]:
-        """The names in the member's directory, except the log's."""
+        """Returns the names in the member's directory, except the WAL's."""
         return {path.name for path in self.directory.iterdir()} - {"wal"}
 
 
@@ -94,7 +94,7 @@ class Site:
 async def site(
     directory: Path, local: int, other: "Site | None" = None, limits: SnapshotLimits = QUICK
 ) -> AsyncIterator[Site]:
-    """A member that sends snapshots to `other`; or, without one, that listens."""
+    """Yields a member that listens for snapshots, and sends its own to `other`."""
     clock, log = Clock(), Logger(outputs=())
     engine, wal = Engine(directory), Wal(directory / "wal")
     here = next(member for member in MEMBERS if local == member.ID)
@@ -150,7 +150,8 @@ async def site(
         wal.sync()
         wal.close()
         engine.close()
-        # The database's lock goes with the last reference to a column family; tests hold members.
+        # The database is unlocked only when the last reference to a column family is dropped, and
+        # tests keep references to members.
         vars(applier.keyspace).clear()
         vars(engine).clear()
         log.close()
