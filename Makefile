@@ -96,7 +96,7 @@ UNITS_3 := tests/unit $(patsubst %,--ignore %,$(UNITS_2))
 # Differential tests, which send the same requests to real etcd and to rusd.
 COMPARED := $(patsubst %,tests/compat/test_%.py,auth_matrix gateway limits locks side_by_side)
 # Tests of whole servers that run on the compiled build.
-COMPILED := $(patsubst %,tests/compat/test_%.py,busy_client replaced side_by_side)
+COMPILED := $(patsubst %,tests/compat/test_%.py,busy_client in_place_upgrade side_by_side)
 CLUSTERS := tests/cluster tests/upgrade
 PAGES := tests/console tests/bench tests/fuzz
 # The interpreted unit tests run with only the system calls that macOS has.

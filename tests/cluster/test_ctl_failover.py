@@ -10,7 +10,7 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import ask, ask_until
-from tests.compat.test_ctl_running import SECONDS, Running, ctl_of, started
+from tests.compat.test_ctl_commands import SECONDS, Running, ctl_of, started
 from tests.conftest import StartMember
 from tests.members import Member, running_cluster, rusd_command, wait_for
 

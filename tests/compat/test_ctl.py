@@ -15,7 +15,7 @@ from typing import NamedTuple
 import pytest
 
 from rusd.cli.ctl import ctl
-from tests.lines import run_line
+from tests.cli_runner import run_line
 from tests.members import Member, free_ports, rusd_command
 
 SECONDS = 30.0

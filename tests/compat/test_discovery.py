@@ -17,8 +17,8 @@ from rusd.node.identity import founder
 from rusd.runtime.log import SILENT
 from rusd.testing import Gateway
 from tests.certificates import Certificates
+from tests.cli_runner import run_line
 from tests.conftest import StartMember
-from tests.lines import run_line
 from tests.members import Cluster, Member, free_ports, running_cluster, rusd_command, wait_for
 
 SECONDS = 20.0

@@ -25,7 +25,7 @@ from rusd.cli.ctl.printers import printer
 from rusd.cli.server import serve
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.lines import run_line
+from tests.cli_runner import run_line
 from tests.unit.backup.fake_server import TOKEN, in_blocks, served
 from tests.unit.backup.files import made, record
 

@@ -15,7 +15,7 @@ from rusd.cli.ctl.adapter import Client
 from rusd.cli.ctl.global_flags import Settings
 from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
-from tests.lines import run_line
+from tests.cli_runner import run_line
 from tests.members import Member, running, rusd_command
 
 SECONDS = 30.0

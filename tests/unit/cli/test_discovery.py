@@ -10,7 +10,7 @@ from rusd.cli.ctl import ctl
 from rusd.cli.ctl.discovery import discovered
 from rusd.cli.ctl.errors import Exit
 from rusd.cli.ctl.global_flags import Settings
-from tests.lines import run_line
+from tests.cli_runner import run_line
 from tests.unit.backup.fake_server import TOKEN, in_blocks, served
 from tests.unit.cli.test_ctl import BACKUP
 from tests.unit.dns_server import Zone

@@ -9,7 +9,7 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl.snapshot import snapshot
-from tests.lines import run_line
+from tests.cli_runner import run_line
 from tests.unit.backup.files import made, record
 
 

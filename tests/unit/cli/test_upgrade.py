@@ -9,7 +9,7 @@ from rusd.cli.ctl.upgrade import upgrade
 from rusd.console.upgrade_status import UnsafeVersionError, check_target, steps
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import MemberState, Report
-from tests.lines import run_line
+from tests.cli_runner import run_line
 from tests.members import Member, running, rusd_command
 
 MAJOR, MINOR = map(int, rusd.__version__.split(".")[:2])

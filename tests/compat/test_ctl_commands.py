@@ -14,8 +14,8 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl import ctl
+from tests.cli_runner import run_line
 from tests.conftest import StartMember
-from tests.lines import run_line
 from tests.members import Member, free_ports, running, rusd_command
 
 SECONDS = 30.0
