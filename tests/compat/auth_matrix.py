@@ -1,6 +1,6 @@
 """The expected result of every gRPC method for each kind of caller, with auth enabled.
 
-`user` has read-write permission on [k, l), which most requests need. `stranger` has it on [x, y)
+`user` has read-write permission on [k, l), which most requests need. `other_user` has it on [x, y)
 only. `root` has the root role. A user gets the same results with a certificate as with a token. An
 expired token is treated like an invalid one.
 
@@ -25,7 +25,7 @@ NOBODY = "INVALID_ARGUMENT etcdserver: user name is empty"
 UNKNOWN_TOKEN = "UNAUTHENTICATED etcdserver: invalid auth token"
 DENIED = "PERMISSION_DENIED etcdserver: permission denied"
 
-CALLERS = ("anonymous", "bad_token", "expired_token", "stranger", "user", "root", "certificate")
+CALLERS = ("anonymous", "bad_token", "expired_token", "other_user", "user", "root", "certificate")
 
 Step = tuple[str, Message]
 
@@ -37,7 +37,7 @@ class Row:
     path: str
     what: str
     request: Message
-    stranger: str = DENIED
+    other_user: str = DENIED
     user: str = OK
     root: str = OK
     anonymous: str = NOBODY
@@ -72,7 +72,7 @@ class _Expected(TypedDict, total=False):
     """The optional fields of a row."""
 
     path: str
-    stranger: str
+    other_user: str
     user: str
     root: str
     anonymous: str
@@ -87,14 +87,14 @@ class _Expected(TypedDict, total=False):
 _BARE = {
     "anonymous": "UNKNOWN auth: user name is empty",
     "bad_token": "UNKNOWN auth: invalid auth token",
-    "stranger": "UNKNOWN auth: permission denied",
+    "other_user": "UNKNOWN auth: permission denied",
     "user": "UNKNOWN auth: permission denied",
 }
 # Lock and Election call KV and Lease on the client's behalf, and report their errors as UNKNOWN.
 _THROUGH: _Expected = {
     "anonymous": "UNKNOWN etcdserver: user name is empty",
     "bad_token": "UNKNOWN etcdserver: invalid auth token",
-    "stranger": "UNKNOWN etcdserver: permission denied",
+    "other_user": "UNKNOWN etcdserver: permission denied",
 }
 
 
@@ -117,7 +117,7 @@ def _root(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
 
 def _any(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
     """Returns a row for a call that any authenticated user may make."""
-    return replace(_row(what, request, stranger=OK), **expected)
+    return replace(_row(what, request, other_user=OK), **expected)
 
 
 def _through(what: str, request: Message, **expected: Unpack[_Expected]) -> Row:
@@ -180,7 +180,7 @@ ROWS: tuple[Row, ...] = (
         "no key",
         rpc.RangeRequest(),
         anonymous=_NO_KEY,
-        stranger=_NO_KEY,
+        other_user=_NO_KEY,
         user=_NO_KEY,
         root=_NO_KEY,
         etcd={"bad_token": _NO_KEY},
@@ -219,7 +219,7 @@ ROWS: tuple[Row, ...] = (
     ),
     _row("from-key", rpc.DeleteRangeRequest(key=b"zz", range_end=b"\0"), user=DENIED),
     # An empty transaction needs no permission.
-    _row("empty", rpc.TxnRequest(), anonymous=OK, stranger=OK),
+    _row("empty", rpc.TxnRequest(), anonymous=OK, other_user=OK),
     _row("compare", _compare(b"k1")),
     _row("compare other key", _compare(b"z"), user=DENIED),
     _row("compare from-key", _compare(b"k", b"\0"), user=DENIED),
@@ -255,7 +255,7 @@ ROWS: tuple[Row, ...] = (
     _any(
         "id in use",
         rpc.LeaseGrantRequest(TTL=9, ID=10),
-        stranger=_LEASE_EXISTS,
+        other_user=_LEASE_EXISTS,
         user=_LEASE_EXISTS,
         root=_LEASE_EXISTS,
     ),
@@ -278,7 +278,7 @@ ROWS: tuple[Row, ...] = (
     _row(
         "none",
         rpc.LeaseRevokeRequest(ID=99),
-        stranger=_NO_SUCH_LEASE,
+        other_user=_NO_SUCH_LEASE,
         user=_NO_SUCH_LEASE,
         root=_NO_SUCH_LEASE,
     ),
@@ -316,7 +316,7 @@ ROWS: tuple[Row, ...] = (
         "no URL",
         rpc.MemberAddRequest(),
         root=_BAD_URLS,
-        etcd=dict.fromkeys(("anonymous", "bad_token", "stranger", "user"), _BAD_URLS),
+        etcd=dict.fromkeys(("anonymous", "bad_token", "other_user", "user"), _BAD_URLS),
     ),
     _root("none", rpc.MemberRemoveRequest(ID=5), root=_NO_SUCH_MEMBER),
     _root(
@@ -336,7 +336,7 @@ ROWS: tuple[Row, ...] = (
         ),
     ),
     # Open to any user since etcd 3.5.32 and 3.6.13 (etcd's pull request 21666).
-    _any("plain", rpc.StatusRequest(), etcd={"stranger": DENIED, "user": DENIED}),
+    _any("plain", rpc.StatusRequest(), etcd={"other_user": DENIED, "user": DENIED}),
     _root("plain", rpc.DefragmentRequest(), etcd=_BARE),
     _root("plain", rpc.HashRequest(), etcd=_BARE),
     _root("plain", rpc.HashKVRequest(), etcd=_BARE),
@@ -357,15 +357,15 @@ ROWS: tuple[Row, ...] = (
         "plain",
         rpc.AuthStatusRequest(),
         anonymous=OK,
-        stranger=OK,
-        etcd={"anonymous": NOBODY, "stranger": DENIED, "user": DENIED},
+        other_user=OK,
+        etcd={"anonymous": NOBODY, "other_user": DENIED, "user": DENIED},
     ),
     _row(
         "right password",
         rpc.AuthenticateRequest(name="user", password="password of user"),
         anonymous=OK,
         bad_token=OK,
-        stranger=OK,
+        other_user=OK,
     ),
     _root(
         "exists",
@@ -403,7 +403,7 @@ ROWS: tuple[Row, ...] = (
     _through(
         "other",
         lock.LockRequest(name=b"z-lock", lease=14),
-        user=_THROUGH["stranger"],
+        user=_THROUGH["other_user"],
         before=(("LeaseGrant", rpc.LeaseGrantRequest(ID=14, TTL=9000)),),
         after=(("LeaseRevoke", rpc.LeaseRevokeRequest(ID=14)),),
     ),
@@ -423,6 +423,6 @@ ROWS: tuple[Row, ...] = (
         election.LeaderRequest(name=b"k-election"),
         path="/v3electionpb.Election/Observe",
         before=_LEADS,
-        etcd=dict.fromkeys(("anonymous", "bad_token", "stranger"), "END"),
+        etcd=dict.fromkeys(("anonymous", "bad_token", "other_user"), "END"),
     ),
 )

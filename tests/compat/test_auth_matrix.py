@@ -37,7 +37,7 @@ class Site:
     def prepare(self) -> None:
         """Creates the users, keys and leases, and enables authentication."""
         grants = (("own", b"k", b"l"), ("others", b"x", b"y"))
-        for name, role in (("root", "root"), ("user", "own"), ("stranger", "others")):
+        for name, role in (("root", "root"), ("user", "own"), ("other_user", "others")):
             self.do(
                 ("UserAdd", rpc.AuthUserAddRequest(name=name, password=f"password of {name}")),
                 ("RoleAdd", rpc.AuthRoleAddRequest(name=role)),

@@ -1,4 +1,4 @@
-"""`rusd ctl` where it runs on: watches, locks, elections, mirrors, loads; and where members go."""
+"""`rusd ctl` against rusd: long-running commands, endpoint failover, and newer flags."""
 
 import json
 import os
@@ -28,18 +28,18 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
 
 
 def ctl_of(member: Member, *words: str, stdin: str = "") -> Result:
-    """Run a command to its end, in this process."""
+    """Runs `rusd ctl` against the member in this process, and returns the result."""
     return run_line(ctl, ["--endpoints", member.endpoint, *words], input=stdin)
 
 
 class Running:
-    """A command that runs on, line by line."""
+    """A long-running `rusd ctl` process, whose output is read line by line."""
 
     def __init__(self, process: subprocess.Popen[str]) -> None:
         self.process = process
 
     def read(self, count: int = 1) -> list[str]:
-        """Return the next lines; AssertionError if they do not come in time."""
+        """Returns the next `count` lines. Raises AssertionError on timeout or end of output."""
         assert self.process.stdout is not None
         stop = threading.Timer(SECONDS, self.process.kill)
         stop.start()
@@ -51,7 +51,7 @@ class Running:
         return [each.rstrip("\n") for each in lines]
 
     def end(self, number: int) -> int:
-        """Send a signal; return the exit code."""
+        """Sends a signal, waits for the process, and returns its exit code."""
         self.process.send_signal(number)
         return self.process.wait(SECONDS)
 
@@ -60,7 +60,7 @@ class Running:
 def started(
     member: Member, *words: str, environment: Mapping[str, str] | None = None
 ) -> Iterator[Running]:
-    """Start a command in a process of its own; nothing is left of it."""
+    """Runs `rusd ctl` against the member in a subprocess, and kills it on exit."""
     with subprocess.Popen(
         [*rusd_command(), "ctl", "--endpoints", member.endpoint, *words],
         stdout=subprocess.PIPE,
@@ -75,7 +75,7 @@ def started(
 
 
 def test_a_watch_prints_events_with_what_was_before(member: Member) -> None:
-    """From a past revision on, and then new events."""
+    """The watch starts at a past revision, and continues with live events."""
     first = json.loads(ctl_of(member, "put", "w1", "a", "-w", "json").output)
     revision = first["header"]["revision"]
     ctl_of(member, "put", "w1", "b")
@@ -87,7 +87,7 @@ def test_a_watch_prints_events_with_what_was_before(member: Member) -> None:
 
 
 def test_a_watch_runs_a_command_for_each_event(member: Member) -> None:
-    """It finds the event in its environment; where it fails the watch ends."""
+    """The command gets the event in environment variables. If it fails, the watch exits."""
     put = json.loads(ctl_of(member, "put", "x1", 'q"\t', "-w", "json").output)
     revision = put["header"]["revision"]
     script = "env | grep ^ETCD_WATCH_ | sort; exit 3"
@@ -109,7 +109,6 @@ def test_a_watch_runs_a_command_for_each_event(member: Member) -> None:
 
 
 def test_a_watch_of_what_is_compacted_ends_as_with_etcdctl(member: Member) -> None:
-    """With the reason, and etcdctl's code for it."""
     ctl_of(member, "put", "y", "1")
     put = json.loads(ctl_of(member, "put", "y", "2", "-w", "json").output)
     ctl_of(member, "compaction", str(put["header"]["revision"]))
@@ -123,7 +122,7 @@ def test_a_watch_of_what_is_compacted_ends_as_with_etcdctl(member: Member) -> No
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
 def test_a_lock_is_held_until_its_holder_is_told_to_end(member: Member, number: int) -> None:
-    """A second one waits, and has it then; nothing is left in the end."""
+    """A second process waits and then gets the lock. No key or lease is left behind."""
     with started(member, "lock", "l") as first:
         (key,) = first.read()
         assert key.startswith("l/")
@@ -139,7 +138,7 @@ def test_a_lock_is_held_until_its_holder_is_told_to_end(member: Member, number: 
 
 @pytest.mark.parametrize("line", ["put few 1", "get few", "del few", "endpoint health"])
 def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> None:
-    """Most of its time is imports. `python -X importtime` has the time of each."""
+    """Imports dominate the run time. `python -X importtime` shows the cost of each."""
     program = "import sys; from rusd.cli import main\ntry: main()\nfinally: print(*sys.modules)"
     words = ["ctl", "--endpoints", member.endpoint, *line.split()]
     done = subprocess.run([sys.executable, "-c", program, *words], capture_output=True, text=True)
@@ -160,7 +159,6 @@ def test_a_short_command_loads_only_what_it_needs(member: Member, line: str) -> 
 
 
 def test_an_endpoint_that_nobody_is_at_is_passed_over(member: Member) -> None:
-    """Every command goes to one that answers."""
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     endpoints = f"--endpoints={nobody},{member.client_url}"
     put = run_line(ctl, [endpoints, "put", "over", "1"])
@@ -174,14 +172,14 @@ def test_an_endpoint_that_nobody_is_at_is_passed_over(member: Member) -> None:
 def test_a_read_and_a_watch_go_on_at_another_endpoint(
     member: Member, start_member: StartMember
 ) -> None:
-    """A watch that loses its member is the other one's, from where it was."""
+    """A watch that loses its member resumes on another one from the next revision."""
     lost = start_member(rusd_command())
     put = json.loads(ctl_of(member, "put", "on", "1", "-w", "json").output)
     revision = put["header"]["revision"]
     with started(
         lost, "watch", "on", f"--rev={revision}", f"--endpoints={lost.endpoint},{member.endpoint}"
     ) as watch:
-        for each in range(1, revision):  # the last one is the revision that is watched from
+        for each in range(1, revision):  # the last put has the watch's start revision
             ctl_of(lost, "put", "on", str(each))
         assert watch.read(2) == ["PUT", "on"]
         lost.kill()
@@ -191,7 +189,7 @@ def test_a_read_and_a_watch_go_on_at_another_endpoint(
 
 
 def test_nobody_at_all_is_said_at_once_and_is_an_error_in_time() -> None:
-    """After the command's timeout, as etcdctl says it, with the reason."""
+    """The reason is printed immediately, and again with etcdctl's error after the timeout."""
     nobody = f"127.0.0.1:{free_ports(1)[0]}"
     ended = run_line(ctl, ["get", "a", "--endpoints", nobody, "--command-timeout", "300ms"])
     reason = f"{nobody}: connection refused"
@@ -200,7 +198,7 @@ def test_nobody_at_all_is_said_at_once_and_is_an_error_in_time() -> None:
 
 
 def test_a_read_may_be_of_what_changed_in_some_revisions(member: Member) -> None:
-    """The flags that etcdctl has since 3.6, and 3.7's answer in parts."""
+    """The revision filters are in etcdctl since 3.6, and --stream since 3.7."""
     made = json.loads(ctl_of(member, "put", "r1", "a", "-w", "json").output)
     first = made["header"]["revision"]
     ctl_of(member, "put", "r2", "b")
@@ -224,7 +222,6 @@ def test_a_read_may_be_of_what_changed_in_some_revisions(member: Member) -> None
 
 
 def test_messages_have_the_limits_that_are_given(member: Member) -> None:
-    """In bytes, for requests and for answers."""
     ctl_of(member, "put", "large", "x" * 1000)
     for words in (
         ("put", "large", "x" * 1000, "--max-request-bytes=100"),
@@ -237,12 +234,12 @@ def test_messages_have_the_limits_that_are_given(member: Member) -> None:
 
 @pytest.mark.parametrize(("consistency", "code"), [("l", 0), ("s", 0), ("x", 4)])
 def test_members_are_listed_by_one_or_by_all(member: Member, consistency: str, code: int) -> None:
-    """The consistency works as for `get`."""
+    """--consistency takes the same values as for `get`."""
     assert ctl_of(member, "member", "list", f"--consistency={consistency}").exit_code == code
 
 
 def test_a_mirror_has_the_keys_and_follows(member: Member, start_member: StartMember) -> None:
-    """The copy has another prefix; deleted keys are deleted there, too."""
+    """The destination uses a different prefix. Deletions are mirrored too."""
     other = start_member(rusd_command())
     for each in range(5):
         ctl_of(member, "put", f"m/{each}", str(each))
@@ -259,7 +256,7 @@ def test_a_mirror_has_the_keys_and_follows(member: Member, start_member: StartMe
 
 
 def test_perf_loads_the_cluster_judges_it_and_cleans_up(member: Member) -> None:
-    """Some seconds of the small load, which any machine carries."""
+    """Runs the small load, which any machine should sustain, for two seconds."""
     ended = ctl_of(member, "check", "perf", "--seconds=2", "--auto-compact")
     lines = ended.output.splitlines()
     assert any(each.startswith("PASS: Throughput is 1") for each in lines), ended.output
@@ -268,7 +265,7 @@ def test_perf_loads_the_cluster_judges_it_and_cleans_up(member: Member) -> None:
 
 
 def test_perf_touches_no_keys_that_are_there(member: Member) -> None:
-    """It would delete them in the end."""
+    """The check would delete the existing keys when it cleans up."""
     ctl_of(member, "put", "mine/1", "1")
     ended = ctl_of(member, "check", "perf", "--prefix=mine/")
     assert ended.exit_code == 3
@@ -279,7 +276,7 @@ def test_perf_touches_no_keys_that_are_there(member: Member) -> None:
 def test_data_is_defragmented_when_no_member_has_it(
     start_member: StartMember, tmp_path: Path
 ) -> None:
-    """No member is asked; the killed member's data are all there afterwards."""
+    """It fails while the member runs. After a SIGKILL it succeeds, and keeps all data."""
     member = start_member(rusd_command())
     for each in range(20):
         ctl_of(member, "put", f"k{each % 2}", str(each) * 1000)
@@ -300,7 +297,7 @@ def test_data_is_defragmented_when_no_member_has_it(
 
 
 def test_any_certificate_is_trusted_where_that_is_asked_for(tmp_path: Path) -> None:
-    """One that the member made for itself is not, else."""
+    """Without the flag, the member's self-signed certificate is rejected."""
     (port,) = free_ports(1)
     url = f"https://127.0.0.1:{port}"
     flags = ("--auto-tls", "--listen-client-urls", url, "--advertise-client-urls", url)

@@ -29,18 +29,18 @@ from tests.unit.auth.keys import private_key, write_private, write_public
 SECONDS: Final = 30.0
 LEASE: Final = Path(__file__).parents[1] / "unit" / "console" / "kubernetes" / "objects" / "lease"
 LATE: Final = ("rusd", "google", "prometheus_client", "yaml")
-"""Packages of which some modules are imported late."""
+"""Packages with modules that a member might import after startup."""
 PAGES: Final = {
     "/console": b"<!doctype html>",
     "/debug/vars": b"{",
     "/metrics": b"# HELP",
     "/metrics/recent": b"{",
 }
-"""What a member serves over HTTP, and how it begins."""
+"""The expected start of the response body, by HTTP path."""
 
 
 class Installation:
-    """rusd with the packages of the tests' environment, at paths that nothing else uses."""
+    """A private installation of rusd and its dependencies, made of symbolic links."""
 
     def __init__(self, folder: Path) -> None:
         self._folder = folder
@@ -138,7 +138,7 @@ def test_member_runs_no_code_of_a_version_installed_over_it(tmp_path: Path) -> N
 
 
 def fetch(member: Member, path: str, body: bytes | None = None) -> bytes:
-    """The answer to a GET request, or to a POST request with a body."""
+    """Sends a GET request, or a POST if there is a body, and returns the response body."""
     assert member.certificates is not None
     context = member.certificates.context()
     connection = HTTPSConnection(member.host, member.port, timeout=SECONDS, context=context)
