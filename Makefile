@@ -202,7 +202,7 @@ soak: $(READY)  ## run simulations and fault injection (MINUTES=10 each), fuzzin
 	$(BIN)/python -m tests.sim.disasters --compiled --minutes $(MINUTES)
 	$(BIN)/python -m tests.sim.restores --minutes $(MINUTES)
 	$(BIN)/python -m tests.fuzz --calls $(CALLS) --seed $(SEED)
-	$(BIN)/python -m tests.cluster.week --minutes $(MINUTES) --seed $(SEED)
+	$(BIN)/python -m tests.cluster.chaos --minutes $(MINUTES) --seed $(SEED)
 	$(BIN)/python -m tests.client.faults --minutes $(MINUTES) --seed $(SEED)
 	PATH="$$(tests/fetch-etcd):$$PATH" $(BIN)/pytest -m soak
 	$(BIN)/pytest $(MUTATION_TESTS)
@@ -220,7 +220,7 @@ soak: $(READY)  ## run simulations and fault injection (MINUTES=10 each), fuzzin
 	! command -v traefik >/dev/null || tests/cluster/programs
 	! command -v go >/dev/null || $(BIN)/python -m tests.robustness --minutes $(MINUTES)
 	! command -v go >/dev/null || $(MAKE) kubernetes
-	! command -v debootstrap >/dev/null || $(BIN)/python -m tests.containers.first_steps
+	! command -v debootstrap >/dev/null || $(BIN)/python -m tests.containers.quick_start
 	! command -v systemd-nspawn >/dev/null || $(BIN)/python -m tests.containers.unit
 	! command -v dockerd >/dev/null || $(BIN)/python -m tests.containers.image $(VENV)/image.tar
 	! command -v kubelet >/dev/null || tests/containers/kubeadm $(VENV)/image.tar

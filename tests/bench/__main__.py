@@ -20,16 +20,16 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from tests.bench import large, millions, three, workloads
-from tests.bench.figures import SECTIONS, Figures, Run, load_runs, save_runs
+from tests.bench import large, millions, three_members, workloads
 from tests.bench.goals import BY_NAME, LARGE_STORE, MILLIONS, ROWS
 from tests.bench.load import Generators
 from tests.bench.machine import Others, Work, description, filesystem
 from tests.bench.report import notes, shown, table, write_documentation
-from tests.bench.site import SHORT, Group, Site, Sizes, Workload, members_of
+from tests.bench.results import SECTIONS, Figures, Run, load_runs, save_runs
+from tests.bench.testbed import SHORT, Group, Site, Sizes, Workload, members_of
 from tests.members import rusd_command
 
-GROUPS = (*workloads.GROUPS, *three.GROUPS, *millions.GROUPS, *large.GROUPS)
+GROUPS = (*workloads.GROUPS, *three_members.GROUPS, *millions.GROUPS, *large.GROUPS)
 
 _ROOT = Path(__file__).parents[2]
 _RUNS = _ROOT / "docs" / "benchmarks.json"

@@ -26,7 +26,7 @@ from typing import Final
 from tests.bench import requests
 from tests.bench.load import Generators, LoadError, durations
 from tests.bench.machine import threads
-from tests.bench.site import STREAMS, Site, Sizes, members_of
+from tests.bench.testbed import STREAMS, Site, Sizes, members_of
 from tests.members import rusd_command, wait_for
 
 _PACE: Final = 15_000

@@ -4,8 +4,8 @@ from collections.abc import Callable
 from html import escape
 from typing import Final
 
-from tests.bench.figures import Run
 from tests.bench.goals import BY_NAME
+from tests.bench.results import Run
 
 _GROUPS: Final = {
     "Throughput, one member (longer is better)": {

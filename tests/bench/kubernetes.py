@@ -9,7 +9,7 @@ from statistics import quantiles
 from rusd.pb import rpc_pb2 as rpc
 from tests.bench import requests
 from tests.bench.load import Kind, durations
-from tests.bench.site import Site, Workload
+from tests.bench.testbed import Site, Workload
 
 _RANGE = "/etcdserverpb.KV/Range"
 _TXN = "/etcdserverpb.KV/Txn"

@@ -14,9 +14,9 @@ from pathlib import Path
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.bench import requests
-from tests.bench.joining import catch_up, promote
+from tests.bench.catch_up import catch_up, promote
 from tests.bench.load import LoadError
-from tests.bench.site import STREAMS, Group, Site, Sizes, Workload, call, one, status_of
+from tests.bench.testbed import STREAMS, Group, Site, Sizes, Workload, call, one, status_of
 from tests.bench.workloads import resident, worst_put
 from tests.members import Member
 from tests.methods import METHODS, UNARY

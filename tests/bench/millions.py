@@ -12,7 +12,7 @@ from pathlib import Path
 from tests.bench import requests
 from tests.bench.large import received
 from tests.bench.load import LoadError
-from tests.bench.site import STREAMS, Group, Site, Workload, one
+from tests.bench.testbed import STREAMS, Group, Site, Workload, one
 from tests.bench.workloads import restart, worst_compaction, worst_defrag, worst_put
 
 _PUT = "/etcdserverpb.KV/Put"

@@ -7,7 +7,6 @@ from collections.abc import Mapping, Sequence
 from pathlib import Path
 
 from tests.bench.chart import render_chart
-from tests.bench.figures import Figures, Run, load_runs
 from tests.bench.goals import (
     LARGE_STORE,
     LOOP_GOALS,
@@ -18,6 +17,7 @@ from tests.bench.goals import (
     TRIED,
     Row,
 )
+from tests.bench.results import Figures, Run, load_runs
 
 _HEADINGS = ("workload", "etcd", "rusd", "ratio", "goal", "met?", "CPU µs per request")
 _UNEXPLAINED = "No optimization was attempted."

@@ -27,7 +27,7 @@ from tests.bench.__main__ import fresh_site
 from tests.bench.large import received
 from tests.bench.load import Generators
 from tests.bench.machine import threads
-from tests.bench.site import Group, Site, Sizes, nothing, status_of
+from tests.bench.testbed import Group, Site, Sizes, nothing, status_of
 from tests.members import rusd_command
 
 _SLOWEST: Final = 100

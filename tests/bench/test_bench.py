@@ -11,11 +11,11 @@ from rusd.pb import rpc_pb2 as rpc
 from tests.bench import __main__ as bench
 from tests.bench import requests
 from tests.bench.__main__ import GROUPS
-from tests.bench.figures import SECTIONS, Figures, Run
 from tests.bench.goals import BY_NAME, ROWS, Bound, Ratio, Row
 from tests.bench.load import Generators, LoadError
 from tests.bench.report import page, write_documentation
-from tests.bench.site import SHORT, Group, Site, call, one
+from tests.bench.results import SECTIONS, Figures, Run
+from tests.bench.testbed import SHORT, Group, Site, call, one
 from tests.members import Member
 
 

@@ -21,7 +21,7 @@ from typing import Final
 from tests.bench import requests
 from tests.bench.load import Generators
 from tests.bench.machine import threads
-from tests.bench.site import STREAMS
+from tests.bench.testbed import STREAMS
 from tests.members import Member
 
 _KV: Final = "/etcdserverpb.KV/"

@@ -17,7 +17,7 @@ from tests.bench import requests
 from tests.bench.kubernetes import heartbeats, largest_cluster, mixed
 from tests.bench.load import LoadError, durations
 from tests.bench.machine import descendants
-from tests.bench.site import STREAMS, Group, Site, Workload, nothing, one
+from tests.bench.testbed import STREAMS, Group, Site, Workload, nothing, one
 
 _PUT = "/etcdserverpb.KV/Put"
 _TXN = "/etcdserverpb.KV/Txn"

@@ -6,8 +6,8 @@ load served again. The run checks the answers that the load got.
 
 from contextlib import suppress
 
+from tests.cluster.checked_run import Run
 from tests.cluster.machines import Machines
-from tests.cluster.run import Run
 from tests.members import Member, wait_for
 
 SERVED_SECONDS = 60.0

@@ -1,7 +1,7 @@
 """Three members under load, and what can happen to them: nothing that was promised breaks.
 
 The simulation has most faults, in thousands of orders. Here, one of each kind happens to real
-processes, disks and networks. `python -m tests.cluster.week` draws from such accidents at random,
+processes, disks and networks. `python -m tests.cluster.chaos` draws from such accidents at random,
 for as long as one likes.
 """
 
@@ -15,10 +15,10 @@ import pytest
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import turn_auth_on
+from tests.cluster.checked_run import Run
 from tests.cluster.child import ChildError
 from tests.cluster.faults import SERVED_SECONDS, WRITES, Faults
 from tests.cluster.machines import Machines
-from tests.cluster.run import Run
 from tests.members import Member
 from tests.methods import UNARY, WATCH
 

@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.cluster.calls import hash_kv
-from tests.cluster.run import Run
+from tests.cluster.checked_run import Run
 from tests.members import running_cluster
 
 KILLS = 8

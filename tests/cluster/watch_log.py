@@ -11,7 +11,7 @@ import grpc
 
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
-from tests.cluster.load import Change
+from tests.cluster.write_ledger import Change
 from tests.members import Member, wait_for
 from tests.methods import WATCH
 

@@ -18,7 +18,7 @@ from google.protobuf.message import Message
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import Connection
-from tests.cluster.load import Change, Record
+from tests.cluster.write_ledger import Change, Record
 from tests.members import Cluster, wait_for
 from tests.methods import UNARY
 from tests.sim.history import History

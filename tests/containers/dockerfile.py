@@ -2,7 +2,7 @@
 
 import re
 
-from tests.containers.bare import ROOT
+from tests.containers.debian_root import ROOT
 
 Instruction = tuple[str, str]
 

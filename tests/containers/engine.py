@@ -7,7 +7,7 @@ import time
 from pathlib import Path
 from typing import Self
 
-from tests.containers.bare import ROOT
+from tests.containers.debian_root import ROOT
 
 _START_SECONDS = 30.0
 

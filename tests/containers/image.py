@@ -16,7 +16,7 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from tests.containers.bare import bare_root
+from tests.containers.debian_root import bare_root
 from tests.containers.dockerfile import stages
 from tests.containers.engine import Engine
 from tests.suites.programs import printed

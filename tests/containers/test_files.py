@@ -17,7 +17,7 @@ import yaml
 
 from rusd.cli.ctl.healthcheck import healthcheck
 from rusd.config import Config, load
-from tests.containers.bare import ROOT
+from tests.containers.debian_root import ROOT
 from tests.containers.dockerfile import Instruction, stages
 
 _LOCK = ROOT / "cluster" / "image.lock"

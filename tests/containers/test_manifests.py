@@ -15,7 +15,7 @@ import yaml
 
 from rusd.config import Config, load
 from rusd.config.validate import check_bootstrap
-from tests.containers.bare import ROOT
+from tests.containers.debian_root import ROOT
 from tests.containers.dockerfile import stages
 from tests.members import Member, free_ports, rusd_command, wait_for
 

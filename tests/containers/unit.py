@@ -11,7 +11,7 @@ import sys
 import tempfile
 from pathlib import Path
 
-from tests.containers.bare import ROOT, bare_root, run_in
+from tests.containers.debian_root import ROOT, bare_root, run_in
 from tests.members import wait_for
 
 _SECONDS = 30.0

@@ -14,8 +14,8 @@ from pathlib import Path
 from tests.certificates import Certificates
 from tests.kubernetes import objects
 from tests.kubernetes.control_plane import ControlPlane, built_programs
+from tests.kubernetes.namespace import TIMEOUT, Site
 from tests.kubernetes.nodes import Nodes
-from tests.kubernetes.site import TIMEOUT, Site
 from tests.members import Member, running, rusd_command, wait_for
 
 _KINDS = {

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from tests.kubernetes import objects
-from tests.kubernetes.site import Site
+from tests.kubernetes.namespace import Site
 from tests.members import Cluster, wait_for
 
 _SECONDS = 300.0

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 from tests.kubernetes import objects
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.load import Load
-from tests.kubernetes.site import Site
+from tests.kubernetes.namespace import Site
 from tests.members import Cluster, wait_for
 
 _CALM_SECONDS = 3.0

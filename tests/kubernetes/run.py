@@ -10,12 +10,12 @@ from functools import partial
 from tests.kubernetes.access import Access
 from tests.kubernetes.bulk import BULK, costing
 from tests.kubernetes.checks import CHECKS
-from tests.kubernetes.complaints import complaints
 from tests.kubernetes.control_plane import ControlPlane
 from tests.kubernetes.faults import FAULTS
+from tests.kubernetes.namespace import Site
 from tests.kubernetes.nodes import Nodes
 from tests.kubernetes.report import Outcome
-from tests.kubernetes.site import Site
+from tests.kubernetes.store_warnings import complaints
 from tests.members import Cluster
 
 Check = Callable[[Site], str | None]

@@ -13,7 +13,7 @@ import pytest
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
 from tests.cluster.calls import ask_until, await_agreement, status
-from tests.cluster.week import whole
+from tests.cluster.chaos import whole
 from tests.members import Cluster, Member, running_cluster, rusd_command, wait_for
 from tests.upgrade.releases import Release
 from tests.upgrade.workload import run

@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import await_agreement
-from tests.cluster.load import Change, Record, check, history
+from tests.cluster.write_ledger import Change, Record, check, history
 from tests.members import Cluster, wait_for
 from tests.timing import time_limit
 from tests.upgrade.known_errors import KnownErrors

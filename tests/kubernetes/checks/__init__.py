@@ -3,7 +3,7 @@
 from collections.abc import Callable
 
 from tests.kubernetes.checks import containers, reading, resources, workloads
-from tests.kubernetes.site import Site
+from tests.kubernetes.namespace import Site
 
 CHECKS: tuple[Callable[[Site], None], ...] = (
     resources.config_maps_and_secrets,

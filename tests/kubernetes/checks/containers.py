@@ -5,7 +5,7 @@ The images `one` and `two`, which tests/containers/kubeadm makes, answer with th
 
 from tests.kubernetes import objects
 from tests.kubernetes.api import Object
-from tests.kubernetes.site import SECONDS, TIMEOUT, Site
+from tests.kubernetes.namespace import SECONDS, TIMEOUT, Site
 from tests.members import wait_for
 
 

@@ -7,7 +7,7 @@ from contextlib import closing
 from tests.kubernetes import objects
 from tests.kubernetes.api import MERGE, ApiError
 from tests.kubernetes.control_plane import COMPACTION_SECONDS, EVENT_SECONDS
-from tests.kubernetes.site import Site
+from tests.kubernetes.namespace import Site
 from tests.members import wait_for
 
 

@@ -5,7 +5,7 @@ from contextlib import closing
 
 from tests.kubernetes import objects
 from tests.kubernetes.api import Object
-from tests.kubernetes.site import SECONDS, TIMEOUT, Site, is_refused, refused
+from tests.kubernetes.namespace import SECONDS, TIMEOUT, Site, is_refused, refused
 from tests.members import wait_for
 
 

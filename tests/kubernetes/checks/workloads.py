@@ -3,8 +3,8 @@
 from pathlib import Path
 
 from tests.kubernetes import objects
+from tests.kubernetes.namespace import SECONDS, TIMEOUT, Site
 from tests.kubernetes.nodes import NODES
-from tests.kubernetes.site import SECONDS, TIMEOUT, Site
 from tests.members import wait_for
 
 _MANIFESTS = Path(__file__).parents[3] / "cluster" / "kubernetes"

@@ -10,7 +10,7 @@ import grpc
 from rusd.pb import rpc_pb2 as rpc
 from rusd.testing.member_process import initial_cluster
 from tests.bench.load import LoadError
-from tests.bench.site import Site, call, not_ready, status_of
+from tests.bench.testbed import Site, call, not_ready, status_of
 from tests.members import Member, wait_for
 from tests.methods import UNARY
 

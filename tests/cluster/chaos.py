@@ -1,7 +1,7 @@
 """A cluster that nobody looks after: accidents befall one machine at a time, and nobody helps.
 
-    python -m tests.cluster.week --minutes 30 --seed 1
-    python -m tests.cluster.week --minutes 30 --seed 1 --command etcd   # the same, for comparison
+    python -m tests.cluster.chaos --minutes 30 --seed 1
+    python -m tests.cluster.chaos --minutes 30 --seed 1 --command etcd   # the same, for comparison
 
 Three members with TLS have a client load like that of Kubernetes: objects that are read and
 replaced, and leases that are renewed. Machines lose power, disks are slow, stand still, fill up or

@@ -9,10 +9,10 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.bench import requests
-from tests.bench.joining import catch_up, leave
+from tests.bench.catch_up import catch_up, leave
 from tests.bench.kubernetes import heartbeats
 from tests.bench.load import LoadError
-from tests.bench.site import STREAMS, Group, Site, Workload, nothing, one
+from tests.bench.testbed import STREAMS, Group, Site, Workload, nothing, one
 from tests.bench.workloads import one_key, updates
 from tests.members import Member, wait_for
 from tests.methods import UNARY

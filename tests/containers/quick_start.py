@@ -1,6 +1,6 @@
 """Takes a newcomer's first steps in bare Debian systems, and prints their times.
 
-`python -m tests.containers.first_steps [PYTHON ...]`, as root, with debootstrap. The steps are the
+`python -m tests.containers.quick_start [PYTHON ...]`, as root, with debootstrap. The steps are the
 README's; they install from the network. PYTHON is the folder of an installed Python, such as one of
 conda-forge or pyenv: the steps are taken with these instead, on a Debian that has none.
 """
@@ -14,7 +14,7 @@ import time
 from pathlib import Path
 from typing import Final
 
-from tests.containers.bare import ROOT, bare_root, run_in
+from tests.containers.debian_root import ROOT, bare_root, run_in
 
 _README: Final = (ROOT / "README.md").read_text()
 

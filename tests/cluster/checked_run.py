@@ -12,9 +12,9 @@ import grpc
 
 from rusd.pb import rpc_pb2 as rpc
 from tests.cluster.calls import ask, ask_until, await_agreement
-from tests.cluster.load import check
 from tests.cluster.watch_log import WatchLog, check_logs
 from tests.cluster.workload import PREFIX, Workload
+from tests.cluster.write_ledger import check
 from tests.members import Cluster, Member
 
 CATCH_UP_SECONDS = 60.0
