@@ -372,7 +372,7 @@ class Cluster:
             if text.startswith(_UNLISTED) and self._is_removed(member):
                 return  # correct: the member was partitioned when it was removed
             if level in ("error", "panic", "fatal") and not text.startswith(_EXPECTED):
-                is_told = text.startswith("a member's") or (self._lost and self._lost.name == name)
+                is_told = text.startswith("a member ") or (self._lost and self._lost.name == name)
                 is_excluded = self._is_unidentified and text.startswith(_EXCLUDED)
                 if not (self._lost and ((_DIVERGED in text and is_told) or is_excluded)):
                     raise ViolationError(f"{name} logs: {text}")
