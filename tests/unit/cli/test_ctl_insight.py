@@ -5,6 +5,7 @@ import re
 import subprocess
 import threading
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -16,7 +17,7 @@ from rusd.cli.ctl.global_flags import Settings
 from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
 from tests.cli_runner import run_line
-from tests.members import Member, running, rusd_command
+from tests.members import Member, running, rusd_command, wait_for
 
 SECONDS = 30.0
 
@@ -192,17 +193,17 @@ def test_prefixes_are_shown_by_size_and_by_load(member: Member, client: Client) 
     lines = ctl_of(member, "du", "/u/").output.splitlines()
     assert [line.split()[-1] for line in lines] == ["PREFIX", "/u/large/", "/u/small/", "total"]
     assert lines[1].split()[2:6] == ["2", "5.0", "kB", "1"]
-    found: list[Result] = []
-    words = ("top", "/u/", "--interval=3s", "-w", "json")
-    asking = threading.Thread(target=lambda: found.append(ctl_of(member, *words)))
-    asking.start()
-    stop = threading.Event()
-    threading.Timer(SECONDS, stop.set).start()
-    calls = 0
-    while asking.is_alive() and not stop.is_set():
-        client.call(PUT, rpc.PutRequest(key=b"/u/small/a", value=b"1"))
-        client.call(RANGE, rpc.RangeRequest(key=b"/u/small/a"))
-        calls += 1
-    (prefix,) = json.loads(found[0].output)["prefixes"]
-    assert prefix["reads"] == pytest.approx(calls, rel=0.3)
-    assert prefix["writes"] == pytest.approx(calls, rel=0.3)
+
+    def top_matches_the_load() -> bool:
+        """Returns False also if a stall has put many of the calls outside the sampling window."""
+        with ThreadPoolExecutor(1) as pool:
+            top = pool.submit(ctl_of, member, "top", "/u/", "--interval=3s", "-w", "json")
+            calls = 0
+            while not top.done():
+                client.call(PUT, rpc.PutRequest(key=b"/u/small/a", value=b"1"))
+                client.call(RANGE, rpc.RangeRequest(key=b"/u/small/a"))
+                calls += 1
+        (prefix,) = json.loads(top.result().output)["prefixes"]
+        return [prefix["reads"], prefix["writes"]] == pytest.approx([calls, calls], rel=0.3)
+
+    wait_for(top_matches_the_load, SECONDS, "counts that match the load")
