@@ -61,7 +61,7 @@ KV = Kind(Pair, lambda seed, pair: Generator(seed, pair).step)
 AUTH = Kind(AuthPair, lambda seed, pair: AuthGenerator(seed, pair).auth_step, lambda _: _CHEAP)
 JWT = replace(AUTH, sides=partial(AuthPair, web_tokens=True), flags=_web_tokens)
 NEWER = Kind(NewerPair, lambda seed, pair: NewerGenerator(seed, pair).step, version="3.7")
-ANY = Kind(Beside, lambda seed, pair: pair.draws(seed), lambda _: _CHEAP)
+ANY = Kind(Beside, lambda seed, pair: Beside.draws(pair, seed), lambda _: _CHEAP)
 KINDS = {"kv": KV, "auth": AUTH, "jwt": JWT, "any": ANY, "newer": NEWER}
 
 
