@@ -1,7 +1,7 @@
 """Snapshots are interchangeable: etcd restores rusd's, and rusd restores etcd's.
 
-All client-visible state is compared: every key at every uncompacted revision, every watch event,
-leases with their keys, users, roles and alarms.
+The tests compare every key at every uncompacted revision, every watch event, leases with their
+keys, and alarms. test_backup_versions.py covers users and roles.
 """
 
 import json

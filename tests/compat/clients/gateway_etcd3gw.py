@@ -32,8 +32,18 @@ def watches(client: etcd3gw.Etcd3Client) -> None:
     cancel()
     assert first["kv"]["value"] == b"1", first
     assert second["type"] == "DELETE", second
-    threading.Timer(0.5, client.put, ("gw/once", "2")).start()
+    # watch_once does not signal when its watcher exists, so repeat the put until it is seen.
+    seen = threading.Event()
+
+    def put_until_seen() -> None:
+        while not seen.wait(0.1):
+            client.put("gw/once", "2")
+
+    writer = threading.Thread(target=put_until_seen, daemon=True)
+    writer.start()
     assert client.watch_once("gw/once", timeout=20)["kv"]["value"] == b"2"
+    seen.set()
+    writer.join()
 
 
 def leases(client: etcd3gw.Etcd3Client) -> None:
