@@ -1,4 +1,4 @@
-"""Writes the site's reference from the code: `python docs/site/reference.py FOLDER`.
+"""Generates the site's reference pages: `python docs/site/reference.py DIRECTORY`.
 
 The flags come from their table, the metrics from three running members, and the API from protos/.
 """
@@ -25,7 +25,7 @@ _METHOD: Final = re.compile(r"  rpc (\w+)\((.+?)\) returns \((.+?)\);")
 
 
 def table(head: str, rows: Iterable[Iterable[str]]) -> str:
-    """A table in Markdown; `head` has the titles of its columns between bars."""
+    """Returns a Markdown table. `head` holds the column titles, separated by `|`."""
     lines = [" | ".join(cell.replace("|", "\\|") for cell in row) for row in rows]
     return "\n".join(
         [f"| {head} |", re.sub("[^|]+", " --- ", f"|{head}|")] + [f"| {line} |" for line in lines]
@@ -33,13 +33,13 @@ def table(head: str, rows: Iterable[Iterable[str]]) -> str:
 
 
 def code(text: str) -> str:
-    """The text in the type of code; nothing for no text."""
+    """Returns `text` as inline Markdown code, or an empty string if it is empty."""
     return f"`{text}`" if text else ""
 
 
 def flags() -> Iterator[str]:
-    """The page of the server's flags, in the order of `rusd --help`."""
-    yield "# Flags of the server"
+    """Yields the blocks of the server flags page, in the order of `rusd --help`."""
+    yield "# Server flags"
     yield table("given as | meaning", ([code(form), text] for form, text in SECTIONS[_FORMS]))
     served = [flag for flag in FLAGS.values() if flag.support is not IGNORED]
     for group, members in groupby(served, key=lambda flag: flag.group):
@@ -60,10 +60,10 @@ def _flags(shown: Iterable[Flag]) -> str:
 
 
 def metrics() -> Iterator[str]:
-    """The page of the metrics, as a member of three serves them."""
-    yield "# List of metrics"
+    """Yields the blocks of the metrics page, from a scrape of a three-member cluster's leader."""
+    yield "# Metrics reference"
     yield (
-        "What `/metrics` has with `--metrics extensive`, here at the leader of three members. "
+        "The metrics that the leader of three members serves with `--metrics extensive`. "
         "[Metrics](../docs/metrics.md) explains them."
     )
     with rusd.testing.cluster(3, "--metrics=extensive") as cluster:
@@ -79,17 +79,17 @@ def metrics() -> Iterator[str]:
 
 
 def _labels(name: str, text: str) -> str:
-    """The labels of the metric's first sample."""
+    """Returns the label names of the metric's first sample in the scraped `text`."""
     sample = re.search(rf"^{name}(_bucket)?\{{(.+)\}} ", text, re.MULTILINE)
     labels = re.findall(r'(\w+)="', sample[2]) if sample else []
     return " ".join(code(label) for label in labels if label != "le")
 
 
 def api() -> Iterator[str]:
-    """The page of the services that the client port has, with their messages."""
-    yield "# API"
+    """Yields the blocks of the API page: each service's methods, then the protobuf definitions."""
+    yield "# API reference"
     yield (
-        "These services answer on the client URLs, over gRPC. A method with a path is also a POST "
+        "The client URLs serve these gRPC services. A method with a path also accepts a POST "
         "of JSON to that path."
     )
     paths: dict[str, list[str]] = {}
@@ -122,8 +122,8 @@ def api() -> Iterator[str]:
 
 
 def python() -> Iterator[str]:
-    """The page of `rusd.client`, from its signatures and docstrings."""
-    yield "# Python client"
+    """Yields the blocks of the `rusd.client` page, from its signatures and docstrings."""
+    yield "# Python API reference"
     yield (
         "The classes of `rusd.client`; [the guide](../docs/python.md) introduces them. "
         "`AsyncClient` and its `Async...` classes have the same members, with `await`."
@@ -144,7 +144,7 @@ def python() -> Iterator[str]:
 
 
 def _documented(name: str, member: Any) -> str:
-    """A block with the signature, if users call the member, and its docstring."""
+    """Returns a text block with the member's docstring, and its signature if users call it."""
     signature = ""
     is_constructed = name in ("Client", "Compare", "Get", "Put", "Delete", "Txn", "Alarm")
     if inspect.isroutine(member) or is_constructed:
@@ -157,7 +157,7 @@ def _documented(name: str, member: Any) -> str:
 
 
 def main(folder: Path) -> None:
-    """Write all pages into the folder."""
+    """Writes all reference pages into the directory."""
     pages = {"flags": flags(), "metrics": metrics(), "api": api(), "python": python()}
     for name, page in pages.items():
         (folder / f"{name}.md").write_text("\n\n".join(page) + "\n")
