@@ -166,7 +166,7 @@ $(SITE)/ready: docs/site/requirements.lock | $(BIN)/pip
 docs: $(INSTALLED) $(SITE)/ready  ## build the documentation website into site/
 	rm -rf site $(SITE)/source
 	mkdir -p $(SITE)/source/reference
-	cp -r CHANGELOG.md docs $(SITE)/source
+	cp -r CHANGELOG.md CONTRIBUTING.md SECURITY.md docs $(SITE)/source
 	cat README.md docs/site/navigation.md > $(SITE)/source/README.md
 	ln -s $(CURDIR)/rusd $(SITE)/source  # a decision links to it
 	$(BIN)/python docs/site/reference.py $(SITE)/source/reference

@@ -1,4 +1,4 @@
-"""How Sphinx builds the site: see `make docs`."""
+"""Sphinx configuration of the site that `make docs` builds."""
 
 project = "rusd"
 html_title = "rusd"
@@ -9,5 +9,5 @@ html_show_copyright = False
 root_doc = "README"
 exclude_patterns = ["docs/site/navigation.md"]  # `make docs` adds it to README.md
 extensions = ["myst_parser"]
-smartquotes = False  # it makes a dash of the `--` of flags
+smartquotes = False  # they would turn the `--` of flags into a dash
 myst_heading_anchors = 4  # so that links to headings work as on GitHub

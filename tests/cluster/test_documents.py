@@ -1,69 +1,166 @@
-"""The commands of the README and of docs/, run as a reader would, on a machine of their own.
+"""Runs the commands in the README and docs/ in isolated namespaces, and checks the pages' links.
 
-A block that cannot run there has a comment before it: `<!-- not run: REASON -->`.
+A code block that cannot run there is preceded by `<!-- not run: REASON -->`.
 """
 
 import os
 import re
 import subprocess
 import sys
+import textwrap
 from pathlib import Path
+from typing import Final
 
 import pytest
+import yaml
 
 from tests.members import ISOLATED
 
-_ROOT = Path(__file__).parents[2]
-_DOCUMENTS = [_ROOT / "README.md", *sorted((_ROOT / "docs").glob("*.md"))]
-_ALWAYS = ("README", "tutorial")
-"""What a new user types. `make soak` has all documents."""
-_BLOCK = re.compile(
-    r"(?:<!-- (not run: [^\n]+) -->\n)?```(sh|python)\n(.*?)^```$", re.DOTALL | re.MULTILINE
+_ROOT: Final = Path(__file__).parents[2]
+_DOCS: Final = _ROOT / "docs"
+_PAGES: Final = [_ROOT / "README.md", *sorted(_DOCS.glob("*.md"))]
+_ALWAYS_RUN: Final = ("README", "tutorial", "authentication")
+"""The pages that a new user follows first. `make soak` runs all pages."""
+_CODE_BLOCK: Final = re.compile(
+    r"(?:<!-- (not run: [^\n]+) -->\n)? *```(sh|python)\n(.*?)^ *```$", re.DOTALL | re.MULTILINE
 )
+_SETUP: Final = {
+    "backup": "rusd ctl put greeting hello",
+    "migrate": """
+        make certs CERTS_ARGS="--host 10.0.0.11 --host 10.0.0.12 --host 10.0.0.13"
+        url=https://10.0.0.11:2379
+        serve_alone 1 etcd --listen-client-urls $url --advertise-client-urls $url \
+            --cert-file certs/server.crt --key-file certs/server.key
+        etcdctl --endpoints $url --cacert certs/ca.crt put greeting hello
+    """,
+}
+"""Commands that create the state that a page assumes."""
+_POSTCONDITIONS: Final = {
+    "authentication": """
+        rusd ctl --user alice:alice-secret get /shop/apple | grep -x 3
+        fails_with 'permission denied' rusd ctl --user alice:alice-secret put /other 1
+        fails_with 'user name is empty' rusd ctl get /shop/apple
+        fails_with 'curl: ' curl --cacert certs/ca.crt https://127.0.0.1:2379/health
+    """,
+    "backup": "rusd ctl --endpoints 10.0.0.13:2379 get greeting | grep -x hello",
+    "ctl": "rusd ctl get /shop/price | grep -x 4",
+    "migrate": "rusd ctl --endpoints https://10.0.0.13:2379 get greeting | grep -x hello",
+    "tls": """
+        fails_with 'curl: ' curl --cacert certs/ca.crt https://10.0.0.11:2379/health
+        openssl s_client -connect 10.0.0.11:2379 -cert certs/client.crt -key certs/client.key |
+            openssl x509 | cmp - certs/server.crt
+    """,
+}
+"""Commands that check that following a page had the promised effect."""
 
 
-def commands(document: Path) -> str:
-    """The document's blocks that run, one after the other."""
-    blocks = [
-        f"python - <<'END'\n{text}END\n" if kind == "python" else re.sub(r"\bID\b", "$(ID)", text)
-        for excuse, kind, text in _BLOCK.findall(document.read_text())
-        if not excuse
-    ]
+def _extract_commands(markdown: str) -> str:
+    """Returns a shell script of the runnable code blocks, in order."""
+    blocks = []
+    for skip_reason, language, indented in _CODE_BLOCK.findall(markdown):
+        code = textwrap.dedent(indented)
+        if not skip_reason:
+            is_python = language == "python"
+            blocks.append(
+                f"python - <<'END'\n{code}END\n" if is_python else re.sub(r"\bID\b", "$(ID)", code)
+            )
     return "\n".join(blocks)
 
 
-@pytest.mark.parametrize(
-    "document",
-    [
-        pytest.param(each, id=each.stem, marks=[] if each.stem in _ALWAYS else [pytest.mark.soak])
-        for each in filter(commands, _DOCUMENTS)
-    ],
-)
-def test_each_command_of_a_document_runs(
-    document: Path, etcd_programs: Path, tmp_path: Path
-) -> None:
+def _run_isolated(script: str, etcd_programs: Path, directory: Path) -> None:
+    """Runs `script` in its own network, mount and PID namespaces, and asserts that it succeeds."""
     if subprocess.run([*ISOLATED, "true"], capture_output=True, check=False).returncode:
-        pytest.skip("no namespaces for a machine of its own")
-    for each in ("Makefile", "cluster", "pyproject.toml", "requirements.lock", "tests"):
-        (tmp_path / each).symlink_to(_ROOT / each)
-    (tmp_path / ".venv").symlink_to(sys.prefix)
-    (tmp_path / "machine").mkdir()
-    clean = {name: text for name, text in os.environ.items() if not name.startswith("ETCD")}
-    ended = subprocess.run(
-        [*ISOLATED, "bash", "-c", f"source tests/cluster/documents.sh\n{commands(document)}"],
-        cwd=tmp_path,
-        env={**clean, "PATH": f"{sys.prefix}/bin:{etcd_programs}:{os.environ['PATH']}"},
+        pytest.skip("cannot create namespaces")
+    for name in ("Makefile", "cluster", "pyproject.toml", "requirements.lock", "tests"):
+        (directory / name).symlink_to(_ROOT / name)
+    (directory / ".venv").symlink_to(sys.prefix)
+    (directory / "machine").mkdir()
+    environment = {name: text for name, text in os.environ.items() if not name.startswith("ETCD")}
+    environment["PATH"] = f"{sys.prefix}/bin:{etcd_programs}:{os.environ['PATH']}"
+    # The default timeouts are too short for a busy machine.
+    environment["ETCDCTL_DIAL_TIMEOUT"] = "1m"
+    if "--command-timeout" not in script:
+        environment["ETCDCTL_COMMAND_TIMEOUT"] = "1m"
+    result = subprocess.run(
+        [*ISOLATED, "bash", "-c", f"source tests/cluster/documents.sh\n{script}"],
+        cwd=directory,
+        env=environment,
         stdin=subprocess.DEVNULL,
         stdout=subprocess.PIPE,
         stderr=subprocess.STDOUT,
         text=True,
-        timeout=100,
+        timeout=280,
         check=False,
     )
-    assert ended.returncode == 0, ended.stdout[-5000:]
+    assert result.returncode == 0, result.stdout[-5000:]
 
 
-def test_no_document_installs_from_an_index() -> None:
-    """There is no rusd on PyPI yet: `pip install rusd` fails, or installs a stranger's package."""
-    for document in [*_DOCUMENTS, _ROOT / "cluster" / "rusd.service"]:
-        assert not re.search(r"pip install (-\S+ )*'?rusd(?!-)", document.read_text()), document
+@pytest.mark.parametrize(
+    "page",
+    [
+        pytest.param(page, id=page.stem, marks=[] if page.stem in _ALWAYS_RUN else pytest.mark.soak)
+        for page in _PAGES
+        if _extract_commands(page.read_text())
+    ],
+)
+def test_documented_commands_succeed(page: Path, etcd_programs: Path, tmp_path: Path) -> None:
+    commands = _extract_commands(page.read_text())
+    script = [_SETUP.get(page.stem, ""), commands, _POSTCONDITIONS.get(page.stem, "")]
+    _run_isolated("\n".join(script), etcd_programs, tmp_path)
+
+
+@pytest.mark.soak
+def test_authentication_steps_work_on_the_cluster_from_the_tls_page(
+    etcd_programs: Path, tmp_path: Path
+) -> None:
+    steps = (_DOCS / "authentication.md").read_text().partition("## Enable authentication")[2]
+    (issue_certificate,) = re.findall(r"`(issue user-bob .+?)`", steps)
+    tls = _extract_commands((_DOCS / "tls.md").read_text())
+    _run_isolated(f"{tls}{issue_certificate}\n{_extract_commands(steps)}", etcd_programs, tmp_path)
+
+
+def test_no_page_installs_rusd_from_an_index() -> None:
+    """Rusd is not on PyPI yet, so `pip install rusd` fails or installs someone else's package."""
+    for page in [*_PAGES, _ROOT / "cluster" / "rusd.service"]:
+        assert not re.search(r"pip install (-\S+ )*'?rusd(?!-)", page.read_text()), page
+
+
+def _link_resolves(link: str, source: Path) -> bool:
+    """Returns whether a relative link in the file `source` names an existing file and heading."""
+    path, _, anchor = link.partition("#")
+    target = source.parent / path if path else source
+    if not target.exists() or not anchor:
+        return target.exists()
+    headings = re.findall(r"^#+ (.+)", target.read_text(), re.MULTILINE)
+    return anchor in (re.sub(r"[^\w -]", "", text.lower()).replace(" ", "-") for text in headings)
+
+
+def test_relative_links_resolve() -> None:
+    broken = [
+        f"{page.name}: {link}"
+        for page in [*_PAGES, _ROOT / "CHANGELOG.md"]
+        for link in re.findall(r"\]\((?!https?:)([^)\s]+)\)", page.read_text())
+        if not _link_resolves(link, page)
+    ]
+    assert broken == []
+
+
+def test_index_and_site_navigation_list_every_page() -> None:
+    index = (_DOCS / "README.md").read_text()
+    navigation = re.findall(r"docs/([\w-]+)", (_DOCS / "site" / "navigation.md").read_text())
+    for page in _DOCS.glob("*.md"):
+        assert page.stem in navigation
+        assert page.stem == "README" or f"]({page.name})" in index
+
+
+def test_every_alert_links_to_its_runbook() -> None:
+    groups = yaml.safe_load((_ROOT / "cluster" / "monitoring" / "rules.yml").read_text())["groups"]
+    rules = [rule for group in groups for rule in group["rules"]]
+    sections = re.findall(
+        r"^## (\w+)\n\n\*\*(\w+)\.\*\*", (_DOCS / "runbooks.md").read_text(), re.MULTILINE
+    )
+    assert sorted(sections) == sorted(
+        (rule["alert"], rule["labels"]["severity"].capitalize()) for rule in rules
+    )
+    for rule in rules:
+        assert rule["annotations"]["runbook"] == f"docs/runbooks.md#{rule['alert'].lower()}"

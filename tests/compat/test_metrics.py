@@ -58,7 +58,10 @@ def provoke(member: Member, channel: grpc.Channel) -> None:
 def hold_to_the_document(etcds: Sequence[Scrape], served: Scrape) -> None:
     """Asserts that rusd exports each etcd metric alike, or documents its omission."""
     names = {name for etcd in etcds for name in etcd.types}
-    left_out = {pattern: fnmatch.filter(names, pattern) for pattern in listed("Left out")}
+    left_out = {
+        pattern: fnmatch.filter(names, pattern)
+        for pattern in listed("etcd metrics that rusd omits")
+    }
     assert not [pattern for pattern, found in left_out.items() if not found], "not an etcd metric"
     missing = names - served.types.keys()
     assert missing == {*chain(*left_out.values())}, "export it, or document why it is omitted"
@@ -67,7 +70,10 @@ def hold_to_the_document(etcds: Sequence[Scrape], served: Scrape) -> None:
             assert served.types[name] == etcd.types[name], name
             labels = etcd.labels(name)
             assert not labels or not served.labels(name) or served.labels(name) == labels, name
-    own = {pattern: fnmatch.filter(served.types, pattern) for pattern in listed("rusd's own")}
+    own = {
+        pattern: fnmatch.filter(served.types, pattern)
+        for pattern in listed("Metrics specific to rusd")
+    }
     assert not [pattern for pattern, found in own.items() if not found], "not exported"
     beside = {name for name in served.types if not name.startswith("etcd_network_")} - names
     assert beside == {*chain(*own.values())}, "exported but not documented"
