@@ -1,9 +1,9 @@
-# Three members: docker compose up --build. From this machine:
+# Three members: docker compose up --build. From the host:
 #
 #   etcdctl --endpoints=127.0.0.1:2379,127.0.0.1:22379,127.0.0.1:32379 endpoint status -w table
 #
-# They advertise the names that other containers of the network know them by, so a command that
-# follows what is advertised (endpoint status --cluster) works there and not from outside.
+# The members advertise their container host names, so a command that uses the advertised URLs
+# (endpoint status --cluster) works only inside the Compose network.
 name: rusd
 
 x-member: &member

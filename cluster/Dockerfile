@@ -3,19 +3,19 @@
 #   docker run --name rusd -p 2379:2379 -v rusd:/var/lib/rusd rusd
 #   docker exec rusd rusd ctl put greeting hello
 #
-# It takes etcd's flags or ETCD_* variables. Flags of your own replace those of CMD below. Those conflict
-# with variables of the same name, as in etcd: --entrypoint=rusd leaves them out.
+# Configure it with etcd's flags or ETCD_* variables. Flags that you pass replace the defaults in CMD below.
+# As in etcd, a flag conflicts with the variable of the same name: --entrypoint=rusd drops the default flags.
 ARG PYTHON=3.11-slim-bookworm
 
 FROM python:${PYTHON} AS build
 RUN apt-get update && apt-get install --yes --no-install-recommends gcc libc6-dev
 WORKDIR /source
 COPY cluster/image.lock cluster/compile.lock cluster/
-# rusd's own packages are there for their types: the modules that each request passes are compiled.
+# mypyc needs the types of rusd's runtime dependencies to compile the hot-path modules.
 RUN python -m venv /tools \
     && /tools/bin/pip install --no-cache-dir --require-hashes \
         -r cluster/compile.lock -r cluster/image.lock
-# What rusd needs to run, and nothing that is not hashed there.
+# The runtime environment contains only the hash-pinned dependencies.
 RUN python -m venv --without-pip /opt/rusd \
     && /tools/bin/pip --python /opt/rusd/bin/python install --no-cache-dir --only-binary :all: \
         --require-hashes -r cluster/image.lock
@@ -36,7 +36,7 @@ WORKDIR /var/lib/rusd
 VOLUME /var/lib/rusd
 EXPOSE 2379 2380
 HEALTHCHECK --interval=5s --timeout=6s --start-period=60s CMD ["rusd", "healthcheck"]
-# Exec form: rusd itself gets the SIGTERM, at which it stops in order.
+# Exec form, so that rusd itself receives SIGTERM and shuts down gracefully.
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["rusd"]
 CMD ["--data-dir=/var/lib/rusd", \

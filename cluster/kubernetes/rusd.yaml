@@ -1,5 +1,5 @@
 # Three members in pods, without TLS: docs/kubernetes.md has the commands.
-# Programs in the cluster reach them at http://rusd.NAMESPACE.svc:2379.
+# In-cluster clients reach them at http://rusd.NAMESPACE.svc:2379.
 apiVersion: v1
 kind: Service
 metadata:
@@ -10,7 +10,7 @@ spec:
   ports:
     - {name: client, port: 2379, targetPort: client}
 ---
-# Gives each member a name in DNS: rusd-0.rusd-members, and so on.
+# Headless Service that gives each member a DNS name: rusd-0.rusd-members, and so on.
 apiVersion: v1
 kind: Service
 metadata:
@@ -30,7 +30,7 @@ metadata:
   name: rusd
   labels: {app.kubernetes.io/name: rusd}
 spec:
-  maxUnavailable: 1  # the other two are a majority
+  maxUnavailable: 1  # the other two are a quorum
   selector:
     matchLabels: {app.kubernetes.io/name: rusd}
 ---
@@ -43,7 +43,7 @@ spec:
   serviceName: rusd-members
   replicas: 3  # a new pod is not a member yet: docs/kubernetes.md says how to add one
   podManagementPolicy: Parallel  # the first member is ready only when all three have started
-  minReadySeconds: 10  # clients need some seconds to find a member again, before the next one stops
+  minReadySeconds: 10  # lets clients reconnect before a rolling update stops the next member
   selector:
     matchLabels: {app.kubernetes.io/name: rusd}
   template:
@@ -52,7 +52,7 @@ spec:
     spec:
       automountServiceAccountToken: false
       enableServiceLinks: false  # a Service named etcd would set variables that look like flags
-      # A leader hands over within a second. Calls under way then have up to ten.
+      # Leader transfer takes up to a second. In-flight requests then get up to ten.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true
@@ -75,7 +75,7 @@ spec:
             matchLabels: {app.kubernetes.io/name: rusd}
       containers:
         - name: rusd
-          image: rusd:local  # yours: docker build -f cluster/Dockerfile -t rusd:local .
+          image: rusd:local  # build your own: docker build -f cluster/Dockerfile -t rusd:local .
           args:
             - --name=$(NAME)
             - --data-dir=/var/lib/rusd/data  # the volume's root may have a lost+found
@@ -99,8 +99,8 @@ spec:
             - {name: client, containerPort: 2379}
             - {name: peer, containerPort: 2380}
             - {name: metrics, containerPort: 2381}
-          # This port answers before there is a leader. So a member that waits for the others is
-          # alive but not ready, and is not restarted.
+          # The metrics port responds before a leader is elected, so a member that waits for its
+          # peers is live but not ready, and is not restarted.
           startupProbe:
             httpGet: {path: /livez, port: metrics}
             periodSeconds: 2
@@ -113,8 +113,8 @@ spec:
             httpGet: {path: /readyz, port: metrics}
             periodSeconds: 5
             timeoutSeconds: 5
-          # Memory: 100 MB, and 430 MB for each million keys. No limit on the processor: a member
-          # that must pause sends its heartbeats late.
+          # Memory: 100 MB, and 430 MB for each million keys. There is no CPU limit, because a
+          # throttled member sends its heartbeats late.
           resources:
             requests: {cpu: "1", memory: 1Gi}
             limits: {memory: 2Gi}
@@ -131,4 +131,4 @@ spec:
         accessModes: [ReadWriteOnce]
         resources:
           requests:
-            storage: 10Gi  # four times the quota (--quota-backend-bytes, 2 GiB), and the log
+            storage: 10Gi  # four times the quota (--quota-backend-bytes, 2 GiB), plus the WAL

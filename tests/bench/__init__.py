@@ -1,1 +1,1 @@
-"""Benchmarks beside real etcd: `python -m tests.bench`."""
+"""Benchmarks that compare rusd with etcd: `python -m tests.bench`."""

@@ -1,8 +1,8 @@
-"""Measure rusd beside etcd 3.7, which is built with Go: `python -m tests.bench --help`.
+"""Benchmarks rusd against etcd 3.7, which is built with Go: `python -m tests.bench --help`.
 
-Both run in turn, round by round, each time as fresh members on empty directories. A complete run
-writes docs/benchmarks.md; the rows of large stores, which take long, only run when they are
-asked for, and stay in it when the others are run again.
+The two servers alternate in each round, each time as new members with empty data directories. A
+complete run writes docs/benchmarks.md. The slow large-store rows run only on request, and keep
+their previous results on the page otherwise.
 """
 
 import argparse
@@ -35,6 +35,7 @@ _ROOT = Path(__file__).parents[2]
 _RUNS = _ROOT / "docs" / "benchmarks.json"
 _FLAGS = ("--quota-backend-bytes", str(8 << 30))
 _BUSY = 0.9
+"""The fraction of a core above which a load generator may be the bottleneck."""
 
 
 def _arguments(given: Sequence[str] | None) -> argparse.Namespace:
@@ -44,15 +45,22 @@ def _arguments(given: Sequence[str] | None) -> argparse.Namespace:
         "--only", metavar="ROW,...", help="these rows, or patterns such as 'three-*'; see --list"
     )
     parser.add_argument("--list", action="store_true", help="print the rows and their goals")
-    parser.add_argument("--json", type=Path, metavar="FILE", help="write every round's figures")
     parser.add_argument(
-        "--store-gb", type=float, metavar="GB", help="how large the large store is (default: 10)"
+        "--json", type=Path, metavar="FILE", help="write the results of every round"
     )
-    parser.add_argument("--seconds", type=float, help="how long a rate is measured, each time")
-    parser.add_argument("--rounds", type=int, help="rounds per row (default: 3)")
-    parser.add_argument("--folder", type=Path, help="where the members keep data (default: temp)")
     parser.add_argument(
-        "--subject", choices=("rusd", "etcd"), default="rusd", help="what runs as rusd"
+        "--store-gb", type=float, metavar="GB", help="size of the large store (default: 10)"
+    )
+    parser.add_argument("--seconds", type=float, help="duration of each throughput measurement")
+    parser.add_argument("--rounds", type=int, help="rounds per row (default: 3)")
+    parser.add_argument(
+        "--folder", type=Path, help="directory for the members' data (default: temp)"
+    )
+    parser.add_argument(
+        "--subject",
+        choices=("rusd", "etcd"),
+        default="rusd",
+        help="the server to measure in rusd's column",
     )
     one = parser.add_mutually_exclusive_group()
     one.add_argument("--rusd-only", action="store_true")
@@ -90,10 +98,10 @@ def _subjects(arguments: argparse.Namespace) -> dict[str, tuple[str, ...]]:
 def fresh_site(
     group: Group, command: Sequence[str], generators: Generators, sizes: Sizes
 ) -> Iterator[Site]:
-    """Fresh members with the data of the group; they and it are gone afterwards."""
+    """Starts new members and loads the group's data. Both are removed on exit."""
     with ExitStack() as stack:
         scratch = stack.enter_context(tempfile.TemporaryDirectory(dir=generators.folder))
-        flags = (*_FLAGS, *group.flags)  # the last of equal flags counts
+        flags = (*_FLAGS, *group.flags)  # the last occurrence of a flag wins
         site = Site(members_of(command, Path(scratch), flags, group.members), generators, sizes)
         stack.callback(site.close)
         if group.tls:
@@ -113,21 +121,21 @@ def measure_group(
     names: Sequence[str],
     figures: Figures,
 ) -> None:
-    """One round of a group; a failed workload is kept as a failure, and the others go on.
+    """Runs one round of a group. A failed workload is recorded, and the others continue.
 
-    They go on with the same members, or with fresh ones if not all of them run any more.
+    They continue on the same members, or on new ones if a member has exited.
     """
     left = [work for work in group.workloads if not set(work.rows).isdisjoint(names)]
     while left:
         begun = len(left)
         try:
             with fresh() as site:
-                figures.disturb(f"the filling for {group.name} of {subject}", site.prepare_others)
+                figures.disturb(f"the data load for {group.name} of {subject}", site.prepare_others)
                 while left and (len(left) == begun or len(site.running) >= group.members):
                     _measure_workload(left.pop(0), subject, site, figures)
-        except Exception as error:  # not even a mistake of the benchmark's may lose other rows
+        except Exception as error:  # even a bug in the benchmark must not lose other rows
             rows = [name for work in left for name in work.rows]
-            _fail(figures, ", ".join(rows) or f"the end of {group.name}", subject, error)
+            _fail(figures, ", ".join(rows) or f"the teardown of {group.name}", subject, error)
             return
 
 
@@ -152,7 +160,7 @@ def _measure_workload(work: Workload, subject: str, site: Site, figures: Figures
 
 
 def _fail(figures: Figures, label: str, subject: str, error: BaseException) -> None:
-    # The end of a server's log says why it ended.
+    # The tail of a server's log says why it exited.
     reason = " ".join(str(error).split())[-300:] or type(error).__name__
     text = f"{label} of {subject}: {reason}"
     print(text, file=sys.stderr)
@@ -166,7 +174,7 @@ def measure(
     sizes: Sizes,
     folder: Path,
 ) -> None:
-    """All rounds of all groups that hold a wanted row, the subjects in turn in each round."""
+    """Runs all rounds of the groups that have a selected row, alternating the servers."""
     generators = Generators(folder)
     for group in GROUPS:
         for _ in range(group.rounds(sizes)):
@@ -176,7 +184,7 @@ def measure(
 
 
 def main(given: Sequence[str] | None = None) -> int:
-    """Run as the arguments say; 1 when something could not be measured."""
+    """Runs the benchmark. Returns 1 if a row could not be measured, otherwise 0."""
     arguments = _arguments(given)
     if arguments.list:
         for row in ROWS:
@@ -186,7 +194,7 @@ def main(given: Sequence[str] | None = None) -> int:
     sections = _sections(arguments)
     whole = _whole(arguments, sections)
     if whole and filesystem(folder) == "tmpfs":
-        raise SystemExit(f"{folder} is in memory, where fsync costs nothing: give --folder")
+        raise SystemExit(f"{folder} is in memory, where fsync costs nothing: use --folder")
     if whole and shutil.which("h2load") is None:
         raise SystemExit("h2load is missing: install nghttp2-client")
     begin = time.monotonic()
@@ -208,8 +216,8 @@ def main(given: Sequence[str] | None = None) -> int:
                 measure(figures, subjects, names, sizes, Path(scratch))
         except KeyboardInterrupt:
             ended = True
-            figures.failures.append("all that is missing: the run was ended early")
-            if section != "large":  # which takes so long that a part of it is worth keeping
+            figures.failures.append("the remaining rows: the run was interrupted")
+            if section != "large":  # that section is so slow that partial results are kept
                 whole -= {section}
         runs[section] = Run(day, [*machine, *conditions], figures)
         print(table(figures, [BY_NAME[name] for name in names]))
@@ -221,14 +229,14 @@ def main(given: Sequence[str] | None = None) -> int:
             write_documentation(_RUNS.parent)
     print(f"{time.monotonic() - begin:.0f} s", file=sys.stderr)
     if arguments.short:
-        print("A short run: sizes are smaller than the rows say.")
+        print("Short run: the sizes are smaller than the row titles state.")
     if arguments.json:
         save_runs(arguments.json, runs)
     return 1 if any(run.figures.failures for run in runs.values()) else 0
 
 
 def _sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
-    """The sections of the page and which rows of them are wanted."""
+    """Returns the names of the selected rows, by section of the page."""
     wanted = {
         section: [row.name for row in rows if row.name in arguments.names]
         for section, rows in SECTIONS.items()
@@ -237,7 +245,7 @@ def _sections(arguments: argparse.Namespace) -> dict[str, list[str]]:
 
 
 def _whole(arguments: argparse.Namespace, sections: Mapping[str, Sequence[str]]) -> set[str]:
-    """The sections that are measured as they stand in the page."""
+    """Returns the sections that are measured completely and under the published conditions."""
     if arguments.short or arguments.seconds or arguments.subject == "etcd":
         return set()
     if arguments.rusd_only or arguments.etcd_only:

@@ -1,6 +1,6 @@
-"""What an archive costs, and how fast it is restored: `python -m tests.bench.archive`.
+"""Measures the overhead of archiving and the restore time: `python -m tests.bench.archive`.
 
-The same load meets members with an archive and without, in turn. A restoration is compared with
+Members with and without an archive alternately receive the same load. The restore is compared with
 `etcdutl snapshot restore` of the same keys.
 """
 
@@ -32,20 +32,24 @@ from tests.members import rusd_command, wait_for
 _PACE: Final = 15_000
 _HOUR: Final = 3600
 _FIRST_SECONDS: Final = 4.0
-"""After a base come a hash of all keys, as once an hour, and a look for old objects."""
+"""Wait for the work that follows a base snapshot: a hash of all keys (as once an hour), and a
+retention scan.
+"""
 _TURNS: Final = 12
-"""Of each member with each load. A turn is short: a shared machine's speed changes in seconds."""
+"""Time slices per member and load. They are short because a shared machine's speed changes within
+seconds.
+"""
 _CALLS: Final = 20_000
-"""In one turn."""
+"""Requests per time slice."""
 _PACED_TURNS: Final = 5
-"""Each takes a second, in which the archive writes an object."""
+"""Fixed-rate time slices per member. Each takes a second, in which the archive writes an object."""
 _RATE: Final = 100
-"""Changes a second of the hour that is restored."""
+"""Changes per second during the hour that is restored."""
 _DRAWS: Final = 1000
 
 
 def _processor_seconds(site: Site) -> float:
-    """Of the member's threads, but those of RocksDB: their work comes at any time."""
+    """Returns the member's CPU time, excluding RocksDB's threads, which run at arbitrary times."""
     (pid,) = site.pids
     return sum(spent for _, name, spent in threads(pid) if not name.startswith("rocksdb"))
 
@@ -63,8 +67,10 @@ def _site(generators: Generators, folder: Path, flags: Sequence[str]) -> Iterato
 def _turns(
     sites: Sequence[Site], name: str, turns: int
 ) -> Iterator[tuple[int, bytes | Sequence[bytes]]]:
-    """The place of the member whose turn it is, and its requests. The other member's process is
-    stopped meanwhile, so that work in the background delays only the member that it belongs to.
+    """Yields the index of the member to load next, and its requests.
+
+    The other member is paused meanwhile, so that background work delays only the member that it
+    belongs to.
     """
     try:
         for _ in range(turns):
@@ -79,7 +85,7 @@ def _turns(
 
 
 def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
-    """Each member's figures with as many calls as it can answer."""
+    """Returns each member's throughput, p99 latency and CPU time under saturating load."""
     before = list(map(_processor_seconds, sites))
     file = sites[0].generators.folder / "records"
     rates: list[list[float]] = [[], []]
@@ -91,15 +97,16 @@ def _load(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[st
         delays[at] += durations(file)
     took = map(sub, map(_processor_seconds, sites), before)
     return {
-        f"{name}s a second": list(map(harmonic_mean, rates)),
-        f"their p99, of {name}s, ms": list(map(_p99, delays)),
-        f"processor time of a {name}, µs": [1e6 * each / _TURNS / _CALLS for each in took],
+        f"{name}s per second": list(map(harmonic_mean, rates)),
+        f"{name} p99 latency, ms": list(map(_p99, delays)),
+        f"CPU time per {name}, µs": [1e6 * each / _TURNS / _CALLS for each in took],
     }
 
 
 def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[str, list[float]]:
-    """Each member's p99 in its median turn, at a pace that does not keep it busy. The p99 of all
-    turns would be that of the one in which the disk stood still.
+    """Returns each member's median p99 latency over its time slices, at a non-saturating rate.
+
+    The p99 over all slices would be dominated by the one in which the disk stalled.
     """
     file = sites[0].generators.folder / "records"
     took: list[list[float]] = [[], []]
@@ -112,12 +119,12 @@ def _delay(sites: Sequence[Site], name: str, path: str, *options: str) -> dict[s
         except LoadError as error:
             if "more calls at a time than messages" not in str(error):
                 raise
-            # All keys wait for their answers: this is the member's worst turn.
-            print(f"the member {('without', 'with')[at]} an archive stood still for a turn")
+            # Every key has a request in flight: this is the member's worst time slice.
+            print(f"the member {('without', 'with')[at]} an archive stalled for a time slice")
             took[at].append(inf)
         else:
             took[at].append(_p99(durations(file)[100:]))  # the first ones wait for connections
-    return {f"p99 of {_PACE} {name}s a second, ms": list(map(median, took))}
+    return {f"p99 at {_PACE} {name}s/s, ms": list(map(median, took))}
 
 
 def _p99(delays: list[float]) -> float:
@@ -125,7 +132,7 @@ def _p99(delays: list[float]) -> float:
 
 
 def _bodies(name: str) -> bytes | Sequence[bytes]:
-    """Kubernetes' updates are of new keys each time."""
+    """Returns the requests of a load. Kubernetes updates use new keys on each call."""
     if name == "put":
         return requests.put("put")
     prefix = f"update{random.getrandbits(32):08x}"
@@ -136,24 +143,27 @@ _LOADS: Final = (("put", "/etcdserverpb.KV/Put"), ("Txn", "/etcdserverpb.KV/Txn"
 
 
 def _compared(pairs: Sequence[tuple[float, float]]) -> tuple[float, float, float]:
-    """Geometric means without an archive and with it, and their ratio. RocksDB merges files in some
-    turns and not in others, so that a median is of chance.
+    """Returns the geometric means without and with an archive, and their ratio.
+
+    A median would be arbitrary, because RocksDB compacts in some time slices and not in others.
     """
     without, archived = map(geometric_mean, zip(*pairs, strict=True))
     return without, archived, archived / without
 
 
 def _interval(pairs: Sequence[tuple[float, float]]) -> tuple[float, float]:
-    """Nine of ten ratios are between these, had other rounds of the same kind been measured."""
+    """Returns the 90 % bootstrap confidence interval of the ratio."""
     ratios = [_compared(random.choices(pairs, k=len(pairs)))[2] for _ in range(_DRAWS)]
     found = quantiles(ratios, n=20)
     return found[0], found[-1]
 
 
 def costs(folder: Path, stores: Path, rounds: int) -> None:
-    """Print the means of all rounds, and their ratios. In each, two new members get the same load
-    in turn: of two members with the same flags, one is often a tenth faster for as long as
-    they run. The members' data is in `folder`, and the archives are in `stores`.
+    """Prints the mean results with and without an archive, and their ratios.
+
+    Each round starts two new members, because one of two identically configured members is often 10
+    % faster for its whole lifetime. The members' data is in `directory`, and the archives are in
+    `stores`.
     """
     generators = Generators(stores)
     found: defaultdict[str, list[tuple[float, float]]] = defaultdict(list)
@@ -170,7 +180,7 @@ def costs(folder: Path, stores: Path, rounds: int) -> None:
                 for name, (one, other) in measure((without, archived), *load).items():
                     found[name].append((one, other))
         shutil.rmtree(data)
-    print(f"{'':36} {'without':>9} {'archive':>9} {'ratio':>6}  nine of ten times")
+    print(f"{'':36} {'without':>9} {'archive':>9} {'ratio':>6}  90 % interval")
     for name, pairs in found.items():
         least, most = _interval(pairs)
         without_it, with_it, ratio = _compared(pairs)
@@ -182,7 +192,7 @@ def _has_base(site: Site) -> bool:
 
 
 def restorations(folder: Path, keys: int, changes: int) -> None:
-    """Print how long a cluster with so many keys takes to come back, after so many changes."""
+    """Prints the time to restore `keys` keys followed by `changes` updates."""
     generators, url = Generators(folder), f"file://{folder / 'store'}"
     with _site(generators, folder / "filled", ["--quota-backend-bytes=8589934592"]) as site:
         site.fill("range", keys)
@@ -214,11 +224,11 @@ def restorations(folder: Path, keys: int, changes: int) -> None:
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.archive", description=__doc__)
-    parser.add_argument("--rounds", type=int, default=10, help="of new members")
+    parser.add_argument("--rounds", type=int, default=10, help="rounds, each with new members")
     parser.add_argument(
-        "--keys", type=int, default=1_000_000, help="of the restoration; 0 for none"
+        "--keys", type=int, default=1_000_000, help="keys to restore; 0 skips the restore"
     )
-    parser.add_argument("--folder", help="where the members keep data (default: temp)")
+    parser.add_argument("--folder", help="directory for the members' data (default: temp)")
     given = parser.parse_args()
     # An archive is on another machine: it must not share the members' disk.
     memory = "/dev/shm" if os.path.isdir("/dev/shm") else None

@@ -1,4 +1,4 @@
-"""A fresh member joins a cluster and catches up: on ports that are chosen when it is added."""
+"""Adds a new member to a benchmark cluster and measures how long it takes to catch up."""
 
 import shutil
 import time
@@ -20,9 +20,10 @@ _NOT_YET = (grpc.StatusCode.UNAVAILABLE, grpc.StatusCode.FAILED_PRECONDITION)
 
 
 def catch_up(site: Site, everything: rpc.RangeRequest, count: int, learner: bool = False) -> float:
-    """Add a member; seconds from its start until it has applied all that the leader had by then.
+    """Adds a member. Returns the seconds from its start until it has applied what the leader had
+    applied at that time.
 
-    `everything` is a range of all keys, of which there are `count` then and later.
+    `count_request` is a range over all keys, whose number must stay at `count`.
     """
     leader = site.leader()
     fresh = _added(site, learner)
@@ -34,7 +35,7 @@ def catch_up(site: Site, everything: rpc.RangeRequest, count: int, learner: bool
         took = time.monotonic() - begin
         found = call(fresh, everything).count
         if found != count:
-            raise LoadError(f"the fresh member has {found:,} of {count:,} keys")
+            raise LoadError(f"the new member has {found:,} of {count:,} keys")
         return took
     except BaseException:
         leave(site, fresh)
@@ -49,17 +50,17 @@ def _wait_for_all(
 
         def has_all() -> bool:
             if fresh not in site.running:
-                raise not_ready(fresh, "the fresh member ended")
+                raise not_ready(fresh, "the new member exited")
             with suppress(grpc.RpcError):
                 if count(everything, timeout=5).header.revision >= then.header.revision:
                     return status_of(fresh).raftAppliedIndex >= then.raftAppliedIndex
             return False
 
-        wait_for(has_all, _CATCH_UP_SECONDS, "the fresh member's catching up")
+        wait_for(has_all, _CATCH_UP_SECONDS, "the new member catches up")
 
 
 def _added(site: Site, learner: bool) -> Member:
-    """A member that the cluster waits for, not started."""
+    """Registers a new member with the cluster and returns it, not yet started."""
     first = site.member
     name = f"infra{len(site.members) + 1}"
     fresh = Member(first.command, first.folder.with_name(name), first.flags, name=name)
@@ -72,15 +73,15 @@ def _added(site: Site, learner: bool) -> Member:
 
 
 def promote(site: Site, member: Member) -> None:
-    """Let a learner vote, once the leader finds it ready for that."""
+    """Promotes a learner, retrying until the leader considers it in sync."""
     request = rpc.MemberPromoteRequest(ID=_identity(site, member))
     _changed(lambda: call(site.leader(), request))
 
 
 def leave(site: Site, member: Member) -> None:
-    """Remove the member, end it, and wipe it."""
+    """Removes a member from the cluster, stops it, and deletes its data."""
     request = rpc.MemberRemoveRequest(ID=_identity(site, member))
-    # It is refused for a while after a member's start, as it is not connected for long.
+    # The removal is rejected until the members have been connected for some seconds.
     _changed(lambda: call(site.leader(), request))
     site.members.remove(member)
     member.close()
@@ -93,7 +94,7 @@ def _identity(site: Site, member: Member) -> int:
 
 
 def _changed(change: Callable[[], object]) -> None:
-    """Change the members; again while the cluster says that it is not ready for it."""
+    """Makes a membership change, retrying while the cluster is not ready for it."""
 
     def changes() -> bool:
         try:
@@ -104,4 +105,4 @@ def _changed(change: Callable[[], object]) -> None:
             return False
         return True
 
-    wait_for(changes, _CHANGE_SECONDS, "a change of members")
+    wait_for(changes, _CHANGE_SECONDS, "the membership change")

@@ -1,4 +1,4 @@
-"""The rows of the benchmark's table, each with the goal that rusd must reach."""
+"""The rows of the benchmark table, each with rusd's performance goal."""
 
 import statistics
 from collections.abc import Callable, Sequence
@@ -10,7 +10,7 @@ Better = Literal["more", "less"]
 
 @dataclass(frozen=True, slots=True)
 class Ratio:
-    """rusd must be at least `least` times as good as etcd; if `strict`, better than that."""
+    """A relative goal: rusd is at least `minimum` times as good as etcd (better, if `strict`)."""
 
     least: float
     strict: bool = False
@@ -21,7 +21,9 @@ class Ratio:
 
 @dataclass(frozen=True, slots=True)
 class Bound:
-    """rusd's figure is below a bound, in the row's unit, or reaches it, whatever etcd's is."""
+    """An absolute goal in the row's unit: rusd's result is below `bound`, or at least `bound` if
+    `is_minimum`.
+    """
 
     bound: float
     unit: str
@@ -33,7 +35,7 @@ class Bound:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One figure of the table; `combine` makes one of those of all rounds."""
+    """One row of the benchmark table. `combine` reduces the results of all rounds to one."""
 
     name: str
     work: str
@@ -43,12 +45,14 @@ class Row:
     combine: Callable[[Sequence[float]], float] = statistics.median
 
     def ratio(self, etcd: float, rusd: float) -> float:
-        """How many times as good rusd is: above 1, rusd is faster or smaller."""
+        """Returns rusd's advantage over etcd: above 1, rusd is faster or smaller."""
         over, under = (rusd, etcd) if self.better == "more" else (etcd, rusd)
         return over / under if under else float("inf")
 
     def met(self, etcd: float | None, rusd: float) -> bool | None:
-        """Whether the goal is reached; None where there is none, or nothing to compare with."""
+        """Returns whether the goal is met, or None if there is no goal or no etcd result to
+        compare.
+        """
         match self.goal:
             case Bound(bound, _, reached):
                 return (rusd >= bound) is reached
@@ -59,7 +63,7 @@ class Row:
 
 
 def _rate(name: str, work: str, goal: Ratio | None = None) -> Row:
-    """How often something is done in a second."""
+    """Returns a throughput row, in operations per second."""
     return Row(name, work, "/s", goal)
 
 
@@ -70,7 +74,7 @@ def _cost(
     goal: Ratio | Bound | None = None,
     combine: Callable[[Sequence[float]], float] = statistics.median,
 ) -> Row:
-    """What should be small."""
+    """Returns a row for which lower is better, such as latency or memory."""
     return Row(name, work, unit, goal, "less", combine)
 
 
@@ -225,7 +229,7 @@ MILLIONS: tuple[Row, ...] = (
     _cost("millions-backup", "Maximum put latency duringbackup", "ms", Bound(50, "ms")),
     _cost("millions-defrag", "Maximum put latency duringdefragmentation", "ms", Bound(50, "ms")),
 )
-"""With three million keys, and 1,000 puts a second."""
+"""Rows measured with three million keys and 1,000 puts per second."""
 
 LOOP_GOALS: Final = {
     "txn-update-64": 10.0,
@@ -235,7 +239,7 @@ LOOP_GOALS: Final = {
     "three-64": 11.0,
     "three-range-64": 3.0,
 }
-"""By row: the most microseconds of the event loop's time for a call."""
+"""The maximum event loop CPU time per request, in microseconds, by row."""
 
 _ALONE: Final = (
     "As in etcd, a single put costs one WAL fsync and one round trip. rusd's remaining CPU "
@@ -322,7 +326,7 @@ TRIED: Final[dict[str, str]] = {
         "keys would match etcd, and every put would pay for them."
     ),
 }
-"""By row: why its goal is missed, and what was tried. The page has it where that is so."""
+"""Why a goal is missed and what was tried, by row. The page shows it only for missed goals."""
 
 ROWS = (*ONE_MEMBER, *THREE_MEMBERS, *MILLIONS, *LARGE_STORE)
 BY_NAME = {row.name: row for row in ROWS}

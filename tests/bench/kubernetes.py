@@ -1,4 +1,4 @@
-"""Loads like those of a Kubernetes control plane: a mix of its calls, and its nodes' heartbeats."""
+"""Workloads that imitate a Kubernetes control plane: a request mix, and node heartbeats."""
 
 import random
 import shutil
@@ -30,13 +30,13 @@ def _namespace(resource: int, namespace: int) -> bytes:
 
 
 def _object(number: int) -> bytes:
-    """The key of an object; neighbours in number are of different resources."""
+    """Returns an object's key. Consecutive numbers belong to different resources."""
     rest, resource = divmod(number, _RESOURCES)
     return b"%sobject-%010d" % (_namespace(resource, rest % _NAMESPACES), number)
 
 
 def _updates(names: Iterable[bytes], least: int, most: int) -> list[bytes]:
-    """An update of each key, with a value of `least` to `most` random bytes."""
+    """Returns an update of each key, with a value of `min_bytes` to `max_bytes` random bytes."""
     source = random.Random(1)
     return [requests.update(name, source.randbytes(source.randint(least, most))) for name in names]
 
@@ -58,7 +58,9 @@ def _calls(objects: int) -> Sequence[Kind]:
 
 
 def _watchers() -> list[bytes]:
-    """Some of each resource and one of each of its namespaces, as controllers and nodes have."""
+    """Returns watch requests: several per resource and one per namespace, like controllers and
+    nodes.
+    """
     resources = range(_RESOURCES)
     prefixes = [_resource(each) for each in resources] * _WATCHERS_OF_A_RESOURCE
     prefixes += [_namespace(each, name) for each in resources for name in range(_NAMESPACES)]
@@ -82,8 +84,9 @@ mixed = Workload(("mixed-rate", "mixed-txn", "mixed-get", "mixed-list", "mixed-e
 
 
 def heartbeats(site: Site, port: int, nodes: int = 0, seconds: float = 0) -> float:
-    """Updates a second of the nodes' Leases, in keys of 60 bytes, by 1,000 clients; one watcher got
-    all events. The time counts from when all keys are there.
+    """Returns the rate of node Lease updates from 1,000 clients, with one watcher of all events.
+
+    Keys have 60 bytes. The measurement starts when all keys exist.
     """
     prefix = (b"/registry/leases/kube-node-lease/node%d" % nodes).ljust(50, b"-")
     names = [b"%s%010d" % (prefix, node) for node in range(nodes or site.sizes.nodes)]
@@ -95,9 +98,11 @@ def heartbeats(site: Site, port: int, nodes: int = 0, seconds: float = 0) -> flo
 
 
 def largest_cluster(site: Site) -> float:
-    """The nodes whose heartbeats a member carries. A small cluster's rate gives an estimate; then a
-    cluster of that size is measured for a whole period of the heartbeats. If it is far too large,
-    an empty member gets a cluster between the estimate and the result.
+    """Returns the number of nodes whose heartbeats one member sustains.
+
+    A small cluster's rate gives an estimate, and a cluster of that size is measured for one
+    heartbeat period. If the estimate is far too high, an emptied member is measured with a size
+    between the estimate and the result.
     """
     period = site.sizes.heartbeat_seconds
     nodes = int(period * heartbeats(site, site.port))

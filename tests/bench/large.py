@@ -1,6 +1,6 @@
-"""A store of gigabytes on one member: times that grow with the store.
+"""Benchmarks one member with gigabytes of data: operations whose duration grows with the store.
 
-The values are random bytes, which nothing compresses. Every tenth key is written twice.
+The values are incompressible random bytes. Every tenth key is written twice.
 """
 
 import os
@@ -36,12 +36,12 @@ _DROP = Path("/proc/sys/vm/drop_caches")
 
 
 def keys_of(sizes: Sizes) -> int:
-    """How many keys with values of 10 KiB make the store."""
+    """Returns the number of keys with 10 KiB values that fill the store."""
     return int(sizes.store_gb * 1e9) // _VALUE_BYTES
 
 
 def description(sizes: Sizes) -> list[tuple[str, str]]:
-    """The sizes of a run, for the reader of the table: names and values."""
+    """Returns the store size and page cache conditions, as names and values for the report."""
     dropped = os.access(_DROP, os.W_OK)
     keys = f"{keys_of(sizes):,} keys with values of 10 KiB"
     return [
@@ -51,7 +51,7 @@ def description(sizes: Sizes) -> list[tuple[str, str]]:
 
 
 def _drop_page_cache() -> None:
-    """Drop the kernel's page cache, but for mapped pages, if this is root."""
+    """Drops the kernel's page cache, except for mapped pages. Does nothing without root."""
     if os.access(_DROP, os.W_OK):
         os.sync()
         _DROP.write_text("3")
@@ -73,7 +73,7 @@ def _everything(site: Site) -> rpc.RangeRequest:
 def _fill(site: Site) -> None:
     keys = keys_of(site.sizes)
     _puts(site, _put(_PREFIX + b"0" + requests.CALL_NUMBER), keys)
-    # Ten times the number of the call: every tenth key.
+    # The key number is ten times the request number, so every tenth key is overwritten.
     _puts(site, _put(_PREFIX + requests.CALL_NUMBER + b"0"), keys // _OVERWRITTEN)
     found = site.call(_everything(site)).count
     if found != keys:
@@ -101,7 +101,9 @@ def _restart(site: Site) -> float:
 
 
 def _median_ms(site: Site, asked: list[rpc.RangeRequest], count: int) -> float:
-    """Of ranges one after the other, each of which must count so many keys."""
+    """Returns the median latency of sequential range requests, each of which must match `count`
+    keys.
+    """
     times = []
     with site.member.channel() as channel:
         get = UNARY[rpc.RangeRequest].on(channel)
@@ -156,12 +158,12 @@ def _compact(site: Site) -> Mapping[str, float]:
 
 
 def _on_disk(folder: Path) -> int:
-    """Bytes that the folder's files take, those with several names once."""
+    """Returns the disk usage of a directory in bytes, counting hard links once."""
     files = {}
     for path in folder.rglob("*"):
         try:
             status = path.lstat()
-        except FileNotFoundError:  # the member removes files as it likes
+        except FileNotFoundError:  # the member may delete files at any time
             continue
         files[status.st_ino] = status.st_blocks * 512
     return sum(files.values())
@@ -190,7 +192,7 @@ def _backup(site: Site) -> Mapping[str, float]:
 
 
 def received(member: Member, file: Path) -> int:
-    """Writes a backup, which must be complete, and returns its size."""
+    """Downloads a snapshot to `file` and returns its size. Raises LoadError if it is truncated."""
     size, remaining = 0, -1
     with member.channel() as channel, file.open("wb") as target:
         stream = METHODS["/etcdserverpb.Maintenance/Snapshot"].on(channel)
@@ -204,7 +206,7 @@ def received(member: Member, file: Path) -> int:
 
 @contextmanager
 def _peak(pid: int) -> Iterator[list[tuple[float, float]]]:
-    """Resident memory (MB: all, anonymous) of the process and its children, again and again."""
+    """Samples the resident memory (total and anonymous, in MB) of a process and its children."""
     samples = [resident(pid)]
     done = threading.Event()
 
@@ -213,7 +215,7 @@ def _peak(pid: int) -> Iterator[list[tuple[float, float]]]:
             try:
                 samples.append(resident(pid))
             except (FileNotFoundError, KeyError, ProcessLookupError):
-                continue  # a child ended while it was read
+                continue  # a child exited while it was read
 
     thread = threading.Thread(target=sample)
     thread.start()
@@ -234,7 +236,7 @@ def _hashed(member: Member, revision: int) -> tuple[int, int, int]:
 
 
 def _catch_up(site: Site) -> float:
-    """Seconds from a learner's first start; then it is made a voter, and must have the same."""
+    """Returns a new learner's catch-up time in seconds, then promotes it and compares HashKV."""
     took = catch_up(site, _everything(site), keys_of(site.sizes), learner=True)
     fresh = site.members[-1]
     promote(site, fresh)

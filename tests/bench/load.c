@@ -1,14 +1,14 @@
-/* Load for one etcd member, over raw HTTP/2 frames: what h2load cannot do.
+/* A load generator for one etcd member, over raw HTTP/2 frames, for loads that h2load cannot produce.
 
    It sends unary calls, of one kind or of several with a share each, closed loop (every stream always
-   has one call in flight) or open loop (so many a second, whatever the server does; latency counts
-   from the moment when a call was due). A kind has one message with a different key in each call, or
-   many that are sent in turn. Beside that the program can hold watch streams and count every event of
-   every watcher, or hold streams that send their next message when the last one is answered.
+   has one call in flight) or open loop (a fixed rate, regardless of the server; latency counts
+   from when a call was scheduled). A kind has one message with a different key in each call, or
+   many that are sent round-robin. The program can also hold watch streams and count every event of
+   every watcher, or hold streams that send their next message after each response.
 
-   One thread, one epoll, no copy of what it only counts: it must never be the slower side. Answers
+   One thread, one epoll, no copy of what it only counts: it must never be the bottleneck. Responses
    are not decoded. A call succeeded if it got DATA before the HEADERS that ended it: gRPC sends an
-   error as HEADERS alone. Any breach of the protocol ends the program.
+   error as HEADERS alone. The program exits on any protocol violation.
 
    Build: cc -O2 -o load load.c. Options: see `options` below. The result is one JSON line. */
 
@@ -52,21 +52,21 @@ struct messages {
 };
 
 struct record {
-    int64_t at, took;
+    int64_t at, latency;
 };
 
 struct records {
     struct record *all;
-    size_t size, room;
+    size_t size, capacity;
 };
 
-/* Calls of one kind. `turn` holds the numbers of the messages in the order in which they are sent:
-   `next` is the place of the next one, `back` where one goes that may be sent again. */
+/* Calls of one kind. `queue` is a ring buffer of message indexes, in sending order:
+   `next` is its head, and `back` its tail, where a message goes once it may be sent again. */
 struct calls {
     const char *path, *record_file;
     int share;  /* of all calls, percent */
     struct messages messages;
-    size_t *turn, next, back;
+    size_t *queue, next, back;
     int64_t completed;
     struct records records;
 };
@@ -74,7 +74,7 @@ struct calls {
 /* One call in flight, found by its stream id. */
 struct slot {
     uint32_t stream;
-    bool answered;
+    bool has_response;
     uint8_t kind;
     size_t message;
     int64_t due, number;
@@ -98,10 +98,10 @@ struct stream {
 struct connection {
     int fd;
     enum kind kind;
-    bool greeted, wants_write;
+    bool has_settings, wants_write;
     uint8_t inserted, inserted_at[3 + KINDS];  /* into the table of header fields */
     uint8_t *in, *out;
-    size_t in_size, out_start, out_size, out_room;
+    size_t in_size, out_start, out_size, out_capacity;
     int64_t window, initial_window, received;
     uint32_t next_stream, max_streams, in_flight;
     struct slot *slots;
@@ -118,7 +118,7 @@ struct marks {
 static int port, connections = 1, streams = 1, kinds, watchers, seen_by, stream_connections = 1;
 static const char *stream_path, *event_file;
 static char authority[32];
-static struct calls calls[KINDS];  /* events come of the calls of the first kind alone */
+static struct calls calls[KINDS];  /* only calls of the first kind cause events */
 static struct marks marks[KINDS];
 static struct messages held;  /* each held stream's, or each watcher's */
 static int64_t count = -1, first;
@@ -143,14 +143,14 @@ static void die(const char *format, ...) {
     exit(1);
 }
 
-static void *more(void *old, size_t size) {
+static void *xrealloc(void *old, size_t size) {
     void *block = realloc(old, size);
     if (!block) die("out of memory");
     return block;
 }
 
 static void *zeroed(size_t amount, size_t size) {
-    return memset(more(NULL, amount * size + 1), 0, amount * size);
+    return memset(xrealloc(NULL, amount * size + 1), 0, amount * size);
 }
 
 static int64_t now(void) {
@@ -167,13 +167,13 @@ static void put32(uint8_t *p, uint32_t value) {
     p[0] = value >> 24, p[1] = value >> 16, p[2] = value >> 8, p[3] = value;
 }
 
-static void record(struct records *to, int64_t at, int64_t took) {
+static void record(struct records *to, int64_t at, int64_t latency) {
     if (at < measured_from) return;
-    if (to->size == to->room) {
-        to->room = to->room ? 2 * to->room : 65536;
-        to->all = more(to->all, to->room * sizeof *to->all);
+    if (to->size == to->capacity) {
+        to->capacity = to->capacity ? 2 * to->capacity : 65536;
+        to->all = xrealloc(to->all, to->capacity * sizeof *to->all);
     }
-    to->all[to->size++] = (struct record){at, took};
+    to->all[to->size++] = (struct record){at, latency};
 }
 
 static void save(const struct records *from, const char *name) {
@@ -182,13 +182,13 @@ static void save(const struct records *from, const char *name) {
         die("%s: %s", name, strerror(errno));
 }
 
-/* Writing: everything goes through the connection's buffer, and out in one call a turn. */
+/* Writing: everything goes through the connection's buffer, and is sent once per event loop iteration. */
 
 static uint8_t *reserve(struct connection *c, size_t size) {
-    if (c->out_room - c->out_size < size) {
+    if (c->out_capacity - c->out_size < size) {
         memmove(c->out, c->out + c->out_start, c->out_size - c->out_start);
         c->out_size -= c->out_start, c->out_start = 0;
-        while (c->out_room - c->out_size < size) c->out = more(c->out, c->out_room *= 2);
+        while (c->out_capacity - c->out_size < size) c->out = xrealloc(c->out, c->out_capacity *= 2);
     }
     c->out_size += size;
     return c->out + c->out_size - size;
@@ -250,7 +250,7 @@ static void write_digits(uint8_t *p, int64_t value) {
     for (int i = DIGITS; i--; value /= 10) p[i] = '0' + value % 10;
 }
 
-/* What no server can compress: xorshift (Marsaglia 2003), another sequence for each number. */
+/* Incompressible bytes: xorshift (Marsaglia 2003), with a different sequence for each number. */
 static void write_random(uint8_t *p, size_t size, int64_t number) {
     uint64_t x = 0x9e3779b97f4a7c15 * (number + 1);
     for (size_t i = 0; i < size; i += sizeof x) {
@@ -268,7 +268,7 @@ static int varint_size(uint64_t value) {
 }
 
 static bool may_issue(const struct connection *c) {
-    return c->greeted && c->in_flight < c->max_streams && c->window >= (int64_t)largest;
+    return c->has_settings && c->in_flight < c->max_streams && c->window >= (int64_t)largest;
 }
 
 static void measure(void) {
@@ -283,8 +283,8 @@ static int next_kind(void) {
     int64_t keys = guarded ? calls[0].messages.size : 0;
     if (issued < keys) return 0;
     if (guarded && issued == keys) measure();
-    int place = issued * 61 % 100, kind = 0;
-    while (kind < kinds - 1 && place >= calls[kind].share) place -= calls[kind++].share;
+    int percentile = issued * 61 % 100, kind = 0;
+    while (kind < kinds - 1 && percentile >= calls[kind].share) percentile -= calls[kind++].share;
     return kind;
 }
 
@@ -295,20 +295,20 @@ static void mark(struct message *m, const struct marks *at, int64_t number) {
     write_random(m->bytes + at->random_at, at->random_size, number);
 }
 
-static bool follows(int kind) {
+static bool tracks_revision(int kind) {
     return guarded && !kind;
 }
 
-static void goes_back(struct calls *k, size_t message) {
-    k->turn[k->back++ % k->messages.size] = message;
+static void requeue(struct calls *k, size_t message) {
+    k->queue[k->back++ % k->messages.size] = message;
 }
 
 static void issue(struct connection *c, int64_t due) {
     int kind = next_kind();
     struct calls *k = &calls[kind];
     if (k->next == k->back) die("more calls at a time than messages");
-    size_t index = k->turn[k->next++ % k->messages.size];
-    if (!follows(kind)) goes_back(k, index);
+    size_t index = k->queue[k->next++ % k->messages.size];
+    if (!tracks_revision(kind)) requeue(k, index);
     struct message *m = &k->messages.all[index];
     int64_t number = k->messages.size > 1 ? (int64_t)index : first + issued;
     if (k->messages.size == 1) mark(m, &marks[kind], number);
@@ -346,9 +346,9 @@ static void expect(struct message *m, uint64_t revision) {
     *at = revision;
 }
 
-/* The header of an answer: field 1, a ResponseHeader whose field 3 is the revision; then, in a
+/* Parses a response: first field 1, a ResponseHeader whose field 3 is the revision; then, in a
    TxnResponse, field 2 says that the comparisons held. */
-static bool follow(const uint8_t *p, size_t size, struct message *m) {
+static bool update_revision(const uint8_t *p, size_t size, struct message *m) {
     if (size < 8 || p[5] != 0x0a) return false;
     const uint8_t *at = p + 7, *end = at + p[6];
     if (end + 2 > p + size || end[0] != 0x10 || end[1] != 1) return false;
@@ -364,7 +364,7 @@ static bool follow(const uint8_t *p, size_t size, struct message *m) {
     return false;
 }
 
-static void completes(struct connection *c, struct slot *slot, bool success) {
+static void complete_call(struct connection *c, struct slot *slot, bool success) {
     int64_t at = now();
     struct calls *k = &calls[slot->kind];
     if (success) completed++, k->completed++;
@@ -372,7 +372,7 @@ static void completes(struct connection *c, struct slot *slot, bool success) {
     if (success && !slot->kind) acknowledged_sum += slot->number;
     if (success && at >= measured_from && (!measured_to || at <= measured_to)) in_window++;
     if (k->record_file) record(&k->records, slot->due, at - slot->due);
-    if (follows(slot->kind)) goes_back(k, slot->message);
+    if (tracks_revision(slot->kind)) requeue(k, slot->message);
     last_completed = at;
     slot->stream = 0;
     c->in_flight--, in_flight--;
@@ -380,17 +380,17 @@ static void completes(struct connection *c, struct slot *slot, bool success) {
 
 static void unary_frame(struct connection *c, int type, int flags, uint32_t stream, const uint8_t *p, size_t size) {
     struct slot *slot = &c->slots[stream / 2 % SLOTS];
-    /* A server may reset a stream after its answer, to say that it needs no more of the request (RFC
-       9113, section 8.1). grpc-go does when it has answered before it saw that the request ends. */
+    /* A server may reset a stream after its response, to say that it needs no more of the request (RFC
+       9113, section 8.1). grpc-go does when it has responded before it saw that the request ends. */
     if (slot->stream != stream && type == RST_STREAM) return;
     if (slot->stream != stream) die("a frame of type %d for stream %u, which has no call", type, stream);
-    if (type == DATA && !slot->answered)
-        slot->answered = !follows(slot->kind) || follow(p, size, &calls[0].messages.all[slot->message]);
-    if (type == RST_STREAM) completes(c, slot, false);
-    else if (flags & END_STREAM) completes(c, slot, type == HEADERS && slot->answered);
+    if (type == DATA && !slot->has_response)
+        slot->has_response = !tracks_revision(slot->kind) || update_revision(p, size, &calls[0].messages.all[slot->message]);
+    if (type == RST_STREAM) complete_call(c, slot, false);
+    else if (flags & END_STREAM) complete_call(c, slot, type == HEADERS && slot->has_response);
 }
 
-/* Streams: watchers, and messages that wait for their answers. */
+/* Streams: watchers, and request-response streams. */
 
 /* Event: field 2 is the KeyValue, whose field 1 is the key, which ends with the number. */
 static void event(struct reader *r, int64_t watcher) {
@@ -407,7 +407,7 @@ static void event(struct reader *r, int64_t watcher) {
     if (event_file) record(&event_records, sent_at[number], last_event - sent_at[number]);
 }
 
-static void message_ends(struct connection *c, struct stream *s, int index) {
+static void on_message_end(struct connection *c, struct stream *s, int index) {
     s->reader.at = PREFIX, s->reader.prefix_size = 0;
     if (c->kind == WATCH) return;
     completed++, last_completed = now();
@@ -419,7 +419,7 @@ static void message_ends(struct connection *c, struct stream *s, int index) {
     send_data(c, s->id, m->bytes, m->size, false);
 }
 
-static void field_ends(struct connection *c, struct reader *r) {
+static void on_field_end(struct connection *c, struct reader *r) {
     if (c->kind == WATCH && r->tag == 0x5a) event(r, c->first_stream + r->watcher * stream_connections);
     r->at = TAG;
 }
@@ -440,17 +440,17 @@ static void stream_bytes(struct connection *c, struct stream *s, int index, cons
             memcpy(r->head + r->head_size, p, keep);
             r->head_size += keep, p += take;
             r->left_in_field -= take, r->left_in_message -= take;
-            if (!r->left_in_field) field_ends(c, r);
+            if (!r->left_in_field) on_field_end(c, r);
         } else if (r->at == TAG) {
             r->tag = *p++, r->left_in_message--, r->value = r->shift = 0;
             r->at = (r->tag & 7) == 2 ? LENGTH : VARINT;
-            if ((r->tag & 7) != 2 && r->tag & 7) die("an answer with tag %d", r->tag);
+            if ((r->tag & 7) != 2 && r->tag & 7) die("a response with tag %d", r->tag);
         } else {
             r->value |= (uint64_t)(*p & 0x7f) << r->shift, r->shift += 7, r->left_in_message--;
             if (*p++ & 0x80) continue;
             if (r->at == LENGTH) {
                 r->left_in_field = r->value, r->head_size = 0, r->at = BODY;
-                if (!r->left_in_field) field_ends(c, r);
+                if (!r->left_in_field) on_field_end(c, r);
             } else {
                 if (r->tag == 0x10) r->watcher = r->value;
                 if (r->tag == 0x18) created++;
@@ -458,7 +458,7 @@ static void stream_bytes(struct connection *c, struct stream *s, int index, cons
                 r->at = TAG;
             }
         }
-        if (r->at != PREFIX && r->left_in_message == 0) message_ends(c, s, index);
+        if (r->at != PREFIX && r->left_in_message == 0) on_message_end(c, s, index);
     }
 }
 
@@ -466,7 +466,7 @@ static void stream_frame(struct connection *c, int type, int flags, uint32_t id,
     int index = id / 2;
     if (index >= c->stream_count) die("a frame for stream %u, which is not open", id);
     struct stream *s = &c->streams[index];
-    if (type == RST_STREAM || flags & END_STREAM) die("the server ended a stream");
+    if (type == RST_STREAM || flags & END_STREAM) die("the server closed a stream");
     if (type == WINDOW_UPDATE) s->window += get32(p);
     if (type != DATA) return;
     s->received += size;
@@ -507,8 +507,8 @@ static void settings(struct connection *c, const uint8_t *p, size_t size) {
         }
     }
     frame(c, 0, SETTINGS, ACK, 0);
-    if (c->greeted) return;
-    c->greeted = true, ready++;
+    if (c->has_settings) return;
+    c->has_settings = true, ready++;
     if (c->kind == UNARY && c->initial_window < (int64_t)largest)
         die("the body is larger than a stream's window");
 }
@@ -553,7 +553,7 @@ static void dial(struct connection *c, enum kind kind) {
     int on = 1;
     *c = (struct connection){.kind = kind, .fd = socket(AF_INET, SOCK_STREAM, 0), .next_stream = 1};
     c->window = c->initial_window = 65535, c->max_streams = UINT32_MAX;
-    c->in = more(NULL, READ_SIZE), c->out = more(NULL, c->out_room = 1 << 16);
+    c->in = xrealloc(NULL, READ_SIZE), c->out = xrealloc(NULL, c->out_capacity = 1 << 16);
     if (kind == UNARY) c->slots = zeroed(SLOTS, sizeof *c->slots);
     if (connect(c->fd, (struct sockaddr *)&address, sizeof address)) die("connect: %s", strerror(errno));
     setsockopt(c->fd, IPPROTO_TCP, TCP_NODELAY, &on, sizeof on);
@@ -570,7 +570,7 @@ static void dial(struct connection *c, enum kind kind) {
 
 /* The run. */
 
-static bool turn(int timeout_ms) {
+static bool poll_once(int timeout_ms) {
     struct epoll_event got[256];
     int size = epoll_wait(epoll, got, 256, timeout_ms);
     bool ticked = false;
@@ -609,7 +609,7 @@ static bool watchers_done(void) {
     return events >= calls[0].completed * seen_by;
 }
 
-/* How many watchers did not get each event once; with watchers of parts, whether all of them did. */
+/* Counts the watchers that did not get each event once. If they watch subsets, 1 means a wrong total. */
 static int64_t wrong_watchers(void) {
     int64_t wrong = 0, sum = 0;
     for (int i = 0; i < watchers; i++) {
@@ -635,13 +635,13 @@ static void start(void) {
 static void run(void) {
     int64_t moved = now(), before = -1;
     while (ready < all_size) {
-        turn(1000);
-        if (now() - moved > STALL_NS) die("the server does not greet");
+        poll_once(1000);
+        if (now() - moved > STALL_NS) die("the server sent no SETTINGS");
     }
     for (int i = connections; i < all_size; i++)
         if (all[i].kind == WATCH) open_streams(&all[i]), flush(&all[i]);
     while (created < watchers) {
-        turn(1000);
+        poll_once(1000);
         if (now() - moved > STALL_NS) die("%lld of %d watchers", (long long)created, watchers);
     }
     start();
@@ -649,7 +649,7 @@ static void run(void) {
         if (all[i].kind == ECHO) open_streams(&all[i]), flush(&all[i]);
     moved = started;
     for (;;) {
-        turn(100);
+        poll_once(100);
         int64_t at = now();
         if (measured_to && at >= measured_to) stopping = true;
         if (rate > 0) issue_due();
@@ -662,17 +662,17 @@ static void run(void) {
     }
 }
 
-/* All messages of a file; each has room for a revision that grows. */
+/* Reads all messages of a file, with spare capacity for a longer revision varint. */
 static struct messages read_messages(const char *name) {
     struct messages found = {0};
     FILE *file = fopen(name, "rb");
     if (!file) die("%s: %s", name, strerror(errno));
     for (uint8_t prefix[5]; fread(prefix, 1, 5, file) == 5; found.size++) {
         struct message m = {.size = 5 + get32(prefix + 1)};
-        m.bytes = memcpy(more(NULL, m.size + VARINT_MAX), prefix, 5);
+        m.bytes = memcpy(xrealloc(NULL, m.size + VARINT_MAX), prefix, 5);
         if (fread(m.bytes + 5, 1, m.size - 5, file) != m.size - 5) die("%s: half a message", name);
         if (m.size + VARINT_MAX > largest) largest = m.size + VARINT_MAX;
-        if (!(found.size & (found.size + 1))) found.all = more(found.all, (2 * found.size + 2) * sizeof m);
+        if (!(found.size & (found.size + 1))) found.all = xrealloc(found.all, (2 * found.size + 2) * sizeof m);
         found.all[found.size] = m;
     }
     fclose(file);
@@ -697,8 +697,8 @@ static void find_marks(struct marks *to, const struct message *m) {
 
 static void read_calls(struct calls *k, const char *name) {
     k->messages = read_messages(name);
-    k->turn = zeroed(k->messages.size, sizeof *k->turn);
-    for (size_t i = 0; i < k->messages.size; i++) goes_back(k, i);
+    k->queue = zeroed(k->messages.size, sizeof *k->queue);
+    for (size_t i = 0; i < k->messages.size; i++) requeue(k, i);
     if (k->messages.size == 1) find_marks(&marks[k - calls], k->messages.all);
 }
 

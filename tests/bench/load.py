@@ -1,8 +1,8 @@
-"""The two load generators as subprocesses: h2load, and load.c for loads that h2load cannot make.
+"""Runs the two load generators: h2load, and load.c for loads that h2load cannot produce.
 
-h2load repeats one request; load.c numbers the keys, follows revisions, mixes kinds of calls, counts
-events and can keep a given rate. Both check that the calls succeed, so that no server is fast at
-answering errors.
+h2load repeats one request. load.c numbers keys, tracks revisions, mixes request types, counts watch
+events and can hold a fixed rate. Both verify that requests succeed, so a server cannot score by
+returning errors quickly.
 """
 
 import array
@@ -23,12 +23,12 @@ _LIMIT_SECONDS = 600.0
 
 
 class LoadError(RuntimeError):
-    """A generator is missing, failed, or saw calls fail."""
+    """A load generator is missing or failed, or some of its requests failed."""
 
 
 @dataclass(frozen=True, slots=True)
 class Counted:
-    """The counts of load.c: answered calls over seconds; events to all watchers over seconds."""
+    """The JSON result of a load.c run: request and watch event counts, and their durations."""
 
     calls: int
     failed: int
@@ -40,13 +40,15 @@ class Counted:
 
     @property
     def rate(self) -> float:
-        """Answered calls a second, in the measured window."""
+        """Successful requests per second in the measurement window."""
         return self.in_window / self.seconds
 
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """Calls of one kind: their messages, sent in turn, and their share of all calls in percent."""
+    """One request type in a mixed load: its messages, sent round-robin, and its share in
+    percent.
+    """
 
     path: str
     messages: Sequence[bytes]
@@ -55,14 +57,14 @@ class Kind:
 
 @dataclass
 class Generators:
-    """The generators, and the scratch folder for their files."""
+    """Runs the load generators, with a scratch directory for their files."""
 
     folder: Path
     busiest: float = field(default=0.0, init=False)
-    """The largest share of one core that a generator used since this was last set to 0."""
+    """The peak fraction of one core that a generator has used since this was reset to 0."""
 
     def __post_init__(self) -> None:
-        """Build load.c into the folder."""
+        """Compiles load.c into the scratch directory."""
         compiler = shutil.which("cc") or shutil.which("gcc") or shutil.which("clang")
         if compiler is None:
             raise LoadError("no C compiler (cc) for tests/bench/load.c")
@@ -79,7 +81,7 @@ class Generators:
         seconds: float,
         scheme: str = "http",
     ) -> float:
-        """Answered calls a second, the same body over and over."""
+        """Repeats one request with h2load, and returns the requests per second."""
         program = shutil.which("h2load")
         if program is None:
             raise LoadError("h2load is missing: install nghttp2-client")
@@ -97,7 +99,7 @@ class Generators:
         data = re.search(r"\((\d+)\) data", text)
         if not (rate and answers and good and data):
             raise LoadError(f"h2load printed {text!r}")
-        # An error of gRPC has status 200 too, but no data: a message has five bytes and more.
+        # A gRPC error also has HTTP status 200, but no data. A message has at least five bytes.
         if answers.group(1, 2) != ("0", "0") or int(data[1]) < 5 * int(good[1]) or good[1] == "0":
             raise LoadError(f"h2load saw calls fail: {text}")
         return float(rate[1])
@@ -113,7 +115,9 @@ class Generators:
         seconds: float | None = None,
         count: int | None = None,
     ) -> Counted:
-        """load.c with each stream always waiting for an answer, for a time or a count of calls."""
+        """Runs load.c in closed loop (one request in flight per stream), for `seconds` or `count`
+        requests.
+        """
         command = [
             *self._calls(port, path, body, connections),
             *("--streams", str(streams), *map(str, options)),
@@ -134,7 +138,7 @@ class Generators:
         *options: str | int | Path,
         seconds: float,
     ) -> tuple[Counted, list[list[float]]]:
-        """load.c with calls of several kinds, closed loop; also the latencies of each kind (ms)."""
+        """Runs a closed-loop mix of request types. Also returns each type's latencies in ms."""
         command = [str(self._load), "--port", str(port), *_window(seconds)]
         command += ["--connections", str(connections), "--streams", str(streams)]
         files = [self.folder / f"kind{number}" for number in range(len(kinds))]
@@ -154,7 +158,9 @@ class Generators:
         rate: int,
         *options: str | int | Path,
     ) -> Counted:
-        """load.c with calls at a fixed rate (a second), whatever the server does."""
+        """Runs load.c in open loop, at `rate` requests per second regardless of the
+        server's speed.
+        """
         command = self._calls(port, path, body, connections)
         return _flawless(_output([*command, "--rate", str(rate), *map(str, options)]))
 
@@ -162,8 +168,9 @@ class Generators:
     def pressing(
         self, port: int, path: str, body: bytes | Sequence[bytes], connections: int, **load: int
     ) -> Iterator["Latencies"]:
-        """load.c for as long as the block lasts, with a `rate`, or with `streams` that wait for
-        their answers; after it, the calls' latencies.
+        """Runs load.c during the `with` block, at a fixed `rate` or in closed loop with `streams`.
+
+        The yielded latencies are filled in when the block exits.
         """
         command = self._calls(port, path, body, connections)
         for name, value in load.items():
@@ -189,7 +196,7 @@ class Generators:
     def echo(
         self, port: int, path: str, bodies: Sequence[bytes], connections: int, seconds: float
     ) -> Counted:
-        """load.c with one stream for each body, sent again at each answer."""
+        """Runs load.c with one stream per body, which is sent again after each response."""
         command = [
             *(str(self._load), "--port", str(port), "--echo", path),
             *("--stream-body", str(self._file(*bodies)), "--stream-connections", str(connections)),
@@ -201,9 +208,9 @@ class Generators:
     def watching(
         self, path: str, bodies: Sequence[bytes], connections: int, seen_by: int | None = None
     ) -> list[str]:
-        """Options that add a watcher for each body to a run of load.c.
+        """Returns load.c options that add one watcher per body.
 
-        Each event is for all of them, or for `seen_by`.
+        Each event must reach `seen_by` watchers, by default all of them.
         """
         return [
             *("--watch", path, "--stream-body", str(self._file(*bodies))),
@@ -220,7 +227,7 @@ class Generators:
         ]
 
     def _file(self, *bodies: bytes) -> Path:
-        """A file with the messages; the same one for the same messages, which may be many."""
+        """Returns a file that contains the messages. Identical content reuses the file."""
         content = b"".join(bodies)
         file = self.folder / hashlib.sha256(content).hexdigest()
         if not file.exists():
@@ -238,28 +245,28 @@ class Generators:
 
 @dataclass
 class Latencies:
-    """When calls were due (ns, monotonic) and how long after that each was answered (ns)."""
+    """The scheduled time (monotonic ns) and the latency (ns) of each request."""
 
     calls: list[tuple[int, int]] = field(default_factory=list)
     failed: int = 0
 
     def between(self, begin: int, end: int) -> list[float]:
-        """Milliseconds of the calls that were in flight at some time from `begin` to `end` (ns)."""
+        """Returns the latencies in ms of requests in flight between `begin` and `end` (ns)."""
         return [took / 1e6 for due, took in self.calls if due <= end and due + took >= begin]
 
     def rate(self, begin: int, end: int) -> float:
-        """Calls a second that were answered from `begin` to `end` (ns)."""
+        """Returns the responses per second between `begin` and `end` (ns)."""
         return sum(begin <= due + took <= end for due, took in self.calls) / (end - begin) * 1e9
 
 
 def records(file: Path) -> list[tuple[int, int]]:
-    """Pairs (moment, duration) in nanoseconds, as load.c writes them."""
+    """Reads the (timestamp, duration) pairs, in nanoseconds, that load.c wrote."""
     flat = array.array("q", file.read_bytes())
     return list(zip(flat[::2], flat[1::2], strict=True))
 
 
 def durations(file: Path) -> list[float]:
-    """The durations alone, in milliseconds."""
+    """Reads the durations that load.c wrote, in milliseconds."""
     return [took / 1e6 for _, took in records(file)]
 
 

@@ -1,4 +1,4 @@
-"""The machine that was measured, in a few lines for the reader of the table."""
+"""Describes the benchmark machine, and measures the CPU time of members and other processes."""
 
 import importlib.metadata
 import operator
@@ -19,11 +19,11 @@ from urllib.request import urlopen
 import rusd
 from rusd.runtime import syscalls
 
-_TELLING_SECONDS = 0.2  # the kernel counts in hundredths
+_TELLING_SECONDS = 0.2  # the kernel counts CPU time in 10 ms ticks
 
 
 def filesystem(folder: Path) -> str:
-    """The type of the file system that holds the folder, such as ext4."""
+    """Returns the type of the file system that contains a directory, such as ext4."""
     best, kind = -1, "unknown"
     for line in Path("/proc/mounts").read_text().splitlines():
         _, mount, type_, *_ = line.split()
@@ -33,7 +33,7 @@ def filesystem(folder: Path) -> str:
 
 
 def syncs_a_second(folder: Path) -> float:
-    """Appends of 350 bytes, each made durable by fdatasync, in half a second."""
+    """Returns the rate of 350-byte appends with fdatasync, measured for half a second."""
     file = folder / "syncs"
     descriptor = os.open(file, os.O_CREAT | os.O_WRONLY | os.O_APPEND)
     try:
@@ -49,7 +49,7 @@ def syncs_a_second(folder: Path) -> float:
 
 
 def descendants(pid: int) -> Iterator[int]:
-    """The process and all that it started and that still runs."""
+    """Yields a process ID and the IDs of all its running descendants."""
     yield pid
     gone = suppress(FileNotFoundError, ProcessLookupError)  # threads and processes come and go
     threads: list[Path] = []
@@ -64,15 +64,15 @@ def descendants(pid: int) -> Iterator[int]:
 
 
 def threads(pid: int) -> Iterator[tuple[int, str, float]]:
-    """Id and name of each thread of a process, and the seconds of processor time that it had."""
+    """Yields the ID, name and CPU seconds of each thread of a process."""
     for folder in Path(f"/proc/{pid}/task").iterdir():
         spent = int((folder / "schedstat").read_text().split()[0]) / 1e9
         yield int(folder.name), (folder / "comm").read_text().strip(), spent
 
 
 class Work:
-    """The processor time that calls take: of all threads, and of the first one, which in rusd is
-    the event loop.
+    """Measures a member's CPU time per request: of all threads, and of the main thread (rusd's
+    event loop).
     """
 
     def __init__(self, port: int, pid: int) -> None:
@@ -80,7 +80,7 @@ class Work:
         self._before = self._now()
 
     def of_a_call(self) -> tuple[float, float] | None:
-        """Microseconds since the beginning; None if there were too few calls to tell."""
+        """Returns both times in µs since construction, or None if there were too few requests."""
         calls, whole, first = map(operator.sub, self._now(), self._before)
         return (1e6 * whole / calls, 1e6 * first / calls) if calls > _TELLING_CALLS else None
 
@@ -98,16 +98,18 @@ _TELLING_CALLS = 1000
 
 
 class Others:
-    """The share of the machine that other processes took: the busy time, less our own.
+    """Measures the CPU share of processes that are not part of the benchmark.
 
-    Our own is that of this process, of the children that it has reaped, and of the running members.
+    The benchmark consists of this process, its reaped children, and the running members.
     """
 
     def __init__(self, members: Sequence[int]) -> None:
         self._begin, self._before = time.monotonic(), self._seconds(members)
 
     def share(self, members: Sequence[int]) -> float:
-        """The share of all cores, 0 to 1, since the beginning; 0 if that is too short to tell."""
+        """Returns the share of all cores (0 to 1) since construction, or 0 if that is too short to
+        measure.
+        """
         elapsed = time.monotonic() - self._begin
         if elapsed < _TELLING_SECONDS:
             return 0.0
@@ -120,7 +122,7 @@ class Others:
         # own user and system time are followed by those of the children that it has reaped.
         busy = sum(map(int, Path("/proc/stat").read_text().split()[1:4]))
         for pid in chain.from_iterable(map(descendants, members)):
-            with suppress(FileNotFoundError, ProcessLookupError):  # a child may have ended
+            with suppress(FileNotFoundError, ProcessLookupError):  # a child may have exited
                 fields = Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
                 busy -= sum(map(int, fields[11:15]))
         ours = 0.0
@@ -131,7 +133,7 @@ class Others:
 
 
 def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str]]:
-    """Names and values: hardware, kernel, disk under `folder`, versions."""
+    """Returns names and values that describe the hardware, kernel, disk and software versions."""
     kind = r"family\s*: (.*)\nmodel\s*: (.*)\nmodel name\s*: (.*)"
     found = re.search(kind, Path("/proc/cpuinfo").read_text())
     model = found.expand(r"\3 (family \1, model \2)") if found else platform.machine()
@@ -153,18 +155,18 @@ def description(folder: Path, etcd: Sequence[str] | None) -> list[tuple[str, str
 
 
 def build() -> str:
-    """How the interpreter was built, as far as it tells: a plain build is slower by 5 to 10 %."""
+    """Describes the interpreter's build options, where known. A plain build is 5 to 10 % slower."""
     told = " ".join(
         str(sysconfig.get_config_var(name) or "")
         for name in ("CONFIG_ARGS", "PY_CORE_CFLAGS", "PY_CORE_LDFLAGS", "CFLAGS", "OPT")
     )
-    # PGO_PROF_USE_FLAG tells nothing: builds without profiles have it, too.
+    # PGO_PROF_USE_FLAG proves nothing: builds without PGO define it too.
     profiled = "--enable-optimizations" in told or "-fprofile-use" in told
     linked = "--with-lto" in told or "-flto" in told
-    # Distributions build with both, by options to make that are not kept.
+    # Distributions enable both through make options, which are not recorded.
     kept = not (Path(sysconfig.get_path("stdlib")) / "EXTERNALLY-MANAGED").exists()
     kept = kept and sys.base_prefix != "/usr" and bool(sysconfig.get_config_var("CONFIG_ARGS"))
-    words = {True: "with", False: "configured without" if kept else "not told whether with"}
+    words = {True: "with", False: "configured without" if kept else "unknown whether with"}
     if profiled == linked:
         lines = [f"{words[profiled]} PGO and LTO"]
     else:
@@ -177,7 +179,7 @@ def _linkage() -> str:
     try:
         done = subprocess.run(["ldd", sys.executable], capture_output=True, text=True, check=True)
     except (FileNotFoundError, subprocess.CalledProcessError):
-        return "not told whether shared"
+        return "linkage unknown"
     return "shared" if "libpython" in done.stdout else "static"
 
 

@@ -1,5 +1,5 @@
-"""A store of three million small keys on one member: its start, its restoration from a backup, and
-how long a put may wait while all of it is read.
+"""Benchmarks one member with three million small keys: restart, restore, and put latency during
+full scans.
 """
 
 import os
@@ -19,7 +19,7 @@ _PUT = "/etcdserverpb.KV/Put"
 
 
 def _fill(site: Site) -> None:
-    """Every key, and a third of them again."""
+    """Writes every key once, and a third of them again."""
     for share in (1, 3):
         count = site.sizes.millions // share
         site.generators.closed(site.port, _PUT, requests.put("millions"), 64, STREAMS, count=count)
@@ -27,7 +27,7 @@ def _fill(site: Site) -> None:
 
 def _backup(site: Site) -> Mapping[str, float]:
     file, data = site.generators.folder / "backup", site.generators.folder / "restored"
-    # Not to the same disk: its syncs would wait for the client's file.
+    # Discard the snapshot: WAL fsyncs would wait for a file written to the same disk.
     worst = worst_put(site, lambda: received(site.member, Path(os.devnull)))
     received(site.member, file)
     site.member.stop()

@@ -1,4 +1,4 @@
-"""The requests that the load sends, as gRPC messages: five bytes of prefix, then the protobuf."""
+"""Builds the benchmark's requests as gRPC messages: a five-byte prefix, then the protobuf."""
 
 import struct
 
@@ -8,32 +8,32 @@ from rusd.pb import rpc_pb2 as rpc
 
 VALUE = b"x" * 256
 KEY_SIZE = 31
-# Ten of a mark stand for a decimal number that the load generator writes in their place.
+# Placeholders that the load generator replaces with a ten-digit number.
 CALL_NUMBER = b"@" * 10
 RUNNING_NUMBER = b"#" * 10
-# A run of this, ten bytes or more, stands for bytes that differ from call to call.
+# The load generator replaces ten or more of these with new random bytes in each request.
 RANDOM = b"$"
 
 
 def framed(message: Message) -> bytes:
-    """The message as it stands in DATA frames."""
+    """Returns a message with its gRPC length prefix, as it appears in DATA frames."""
     body = message.SerializeToString()
     return b"\0" + struct.pack(">I", len(body)) + body
 
 
 def key(folder: str, number: int | bytes) -> bytes:
-    """A key of 31 bytes: the prefix of the folder, then ten digits or a mark."""
+    """Returns a 31-byte key: the group's prefix, then ten digits or a placeholder."""
     digits = b"%010d" % number if isinstance(number, int) else number
     return f"/bench/{folder}/".encode().ljust(KEY_SIZE - len(digits), b"-") + digits
 
 
 def put(folder: str, number: int | bytes = CALL_NUMBER, value: bytes = VALUE) -> bytes:
-    """A put, of 256 bytes unless told."""
+    """Returns a Put request, by default with a 256-byte value."""
     return framed(rpc.PutRequest(key=key(folder, number), value=value))
 
 
 def puts(folder: str, size: int, first: int | None = None) -> bytes:
-    """`size` puts in one transaction: of new keys, or of those from a number on."""
+    """Returns a Txn of `size` puts: of new keys, or of the keys numbered from `first`."""
     request = rpc.TxnRequest()
     for step in range(size):
         number = RUNNING_NUMBER if first is None else first + step
@@ -44,7 +44,9 @@ def puts(folder: str, size: int, first: int | None = None) -> bytes:
 
 
 def update(name: bytes, value: bytes, revision: int = 0) -> bytes:
-    """Kubernetes' write: if the key's mod revision is this one, put it, else get it."""
+    """Returns a Kubernetes update: put the key if its mod revision equals `revision`, else
+    get it.
+    """
     request = rpc.TxnRequest()
     compare = request.compare.add()
     compare.key = name
@@ -56,12 +58,12 @@ def update(name: bytes, value: bytes, revision: int = 0) -> bytes:
 
 
 def guarded_put(folder: str, number: int | bytes, revision: int) -> bytes:
-    """The same with a key of the folder, and 256 bytes."""
+    """Returns a Kubernetes update of a numbered key, with a 256-byte value."""
     return update(key(folder, number), VALUE, revision)
 
 
 def get(folder: str, number: int, *, serializable: bool = False) -> bytes:
-    """A range of one key."""
+    """Returns a Range request for one key."""
     return framed(rpc.RangeRequest(key=key(folder, number), serializable=serializable))
 
 
@@ -75,7 +77,7 @@ def span(
     count_only: bool = False,
     keys_only: bool = False,
 ) -> bytes:
-    """A range of the folder's keys from number `begin` to `end`, which is not in it."""
+    """Returns a Range request for the group's keys numbered from `begin` to `end` (exclusive)."""
     return framed(
         rpc.RangeRequest(
             key=key(folder, begin),
@@ -89,28 +91,28 @@ def span(
 
 
 def after(prefix: bytes) -> bytes:
-    """The end of the range of all keys with the prefix."""
+    """Returns the `range_end` that selects all keys with a prefix."""
     return prefix[:-1] + bytes([prefix[-1] + 1])
 
 
 def watch(name: bytes, end: bytes = b"") -> bytes:
-    """The creation of a watcher of a key or a range, with an id that the server chooses."""
+    """Returns a request that watches a key or range, with a server-assigned watch ID."""
     create = rpc.WatchCreateRequest(key=name, range_end=end)
     return framed(rpc.WatchRequest(create_request=create))
 
 
 def watch_all(prefix: bytes) -> bytes:
-    """The same for all keys with the prefix."""
+    """Returns a request that watches all keys with a prefix."""
     return watch(prefix, after(prefix))
 
 
 def watch_folder(folder: str) -> bytes:
-    """The same for all keys of the folder."""
+    """Returns a request that watches all keys of a group."""
     return watch_all(f"/bench/{folder}/".encode())
 
 
 def lease_grant() -> bytes:
-    """A lease of an hour, with an id that the server chooses."""
+    """Returns a request for a one-hour lease with a server-assigned ID."""
     return framed(rpc.LeaseGrantRequest(TTL=3600))
 
 

@@ -1,4 +1,4 @@
-"""The benchmark's figures: of one run, and of the last runs, which docs/benchmarks.json keeps."""
+"""Benchmark results, and their storage in docs/benchmarks.json."""
 
 import json
 from collections.abc import Mapping
@@ -13,22 +13,27 @@ SECTIONS: Mapping[str, tuple[Row, ...]] = {
     "millions": MILLIONS,
     "large": LARGE_STORE,
 }
-"""The parts of the page that are measured together, each with a day and a machine of its own."""
+"""The rows of each page section. A section is measured as a whole, with its own date and
+machine.
+"""
 
 
 @dataclass
 class Figures:
-    """The figures of each round, by row and subject, and the measurements that failed."""
+    """The results of each round, by row and server, and the measurements that failed.
+
+    The field names are keys in docs/benchmarks.json.
+    """
 
     rounds: dict[str, dict[str, list[float]]] = field(default_factory=dict)
     failures: list[str] = field(default_factory=list)
     generator_bound: set[str] = field(default_factory=set)
-    """Rows and subjects in which a load generator used up its core."""
+    """Rows and servers for which a load generator saturated its core."""
     others: dict[str, float] = field(default_factory=dict)
-    """The largest share of the machine that other processes took, by row and subject."""
+    """The peak CPU share of unrelated processes, by row and server."""
 
     work: dict[str, dict[str, list[list[float]]]] = field(default_factory=dict)
-    """Microseconds of processor time a call, of all threads and of the first."""
+    """CPU microseconds per request in each round: of all threads, and of the main thread."""
 
     def add(self, name: str, subject: str, value: float) -> None:
         self.rounds.setdefault(name, {}).setdefault(subject, []).append(value)
@@ -37,25 +42,27 @@ class Figures:
         self.work.setdefault(name, {}).setdefault(subject, []).append(list(times))
 
     def of_a_call(self, row: Row, subject: str) -> tuple[float, float] | None:
-        """The least that a call has taken in a round: other work can only make it more."""
+        """Returns the minimum CPU µs per request over all rounds; interference can only
+        raise it.
+        """
         rounds = self.work.get(row.name, {}).get(subject)
         return (
             (min(each[0] for each in rounds), min(each[1] for each in rounds)) if rounds else None
         )
 
     def disturb(self, label: str, share: float) -> None:
-        """Keep the share of the machine that other processes took in one round."""
+        """Records the CPU share that unrelated processes used during one round."""
         self.others[label] = max(share, self.others.get(label, 0.0))
 
     def figure(self, row: Row, subject: str) -> float | None:
-        """The figure of the row over all rounds, None where nothing was measured."""
+        """Returns the row's result combined over all rounds, or None if it was not measured."""
         values = self.rounds.get(row.name, {}).get(subject)
         return row.combine(values) if values else None
 
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """One run of a section: its day, its machine (names and values), and its figures."""
+    """One run of a section: its date, the machine description, and its results."""
 
     day: str
     machine: list[tuple[str, str]]
@@ -63,20 +70,22 @@ class Run:
 
     @classmethod
     def from_json(cls, kept: dict[str, Any]) -> "Run":
-        """The run that `save_runs` wrote."""
+        """Parses a run that `save_runs` wrote."""
         figures = Figures(**kept["figures"])
         figures.generator_bound = set(figures.generator_bound)
         return cls(kept["day"], list(kept["machine"].items()), figures)
 
 
 def load_runs(file: Path) -> dict[str, Run]:
-    """The last runs of the sections; none where nothing was kept."""
+    """Reads the latest run of each section. Returns an empty dict if the file is missing."""
     if not file.exists():
         return {}
     return {name: Run.from_json(run) for name, run in json.loads(file.read_text()).items()}
 
 
 def save_runs(file: Path, runs: Mapping[str, Run]) -> None:
-    """Keep the last runs."""
+    """Writes the latest run of each section as JSON."""
     kept = {name: asdict(run) | {"machine": dict(run.machine)} for name, run in runs.items()}
-    file.write_text(json.dumps(kept, indent=1, default=sorted) + "\n")  # sorted: of sets
+    file.write_text(
+        json.dumps(kept, indent=1, default=sorted) + "\n"
+    )  # sets are written as sorted lists

@@ -1,8 +1,8 @@
-"""Why the slowest puts were slow: `python -m tests.bench.slowest --during compaction`.
+"""Diagnoses put tail latency: `python -m tests.bench.slowest --during compaction`.
 
-A member with many keys gets 1,000 puts a second. Each millisecond, this program notes what the
-member's threads and the disk do. Then it prints the slowest hundred puts, those that waited
-together in one line. It needs Linux, and root to name the system calls.
+A member with many keys receives 1,000 puts per second, while its threads and the disk are sampled
+every millisecond. The slowest 100 puts are printed, with overlapping ones on one line. Requires
+Linux, and root to identify system calls.
 """
 
 import argparse
@@ -47,9 +47,9 @@ _WORK: Final[dict[str, Callable[[Site], object]]] = {
 
 
 class Sample(NamedTuple):
-    """The kernel's files about the member and its disk, at one moment (ns, monotonic)."""
+    """The kernel's statistics for the member and its disk at one time (monotonic ns)."""
 
-    moment: int
+    time_ns: int
     loop: bytes
     disk: bytes
     stacks: list[tuple[str, bytes]]
@@ -76,13 +76,15 @@ def _samples(site: Site, is_over: Callable[[], bool]) -> Iterator[Sample]:
 
 
 def _read(descriptor: int) -> bytes:
-    with suppress(ProcessLookupError):  # the thread has ended
+    with suppress(ProcessLookupError):  # the thread has exited
         return os.pread(descriptor, 4096, 0)
     return b""
 
 
 def _stalls(calls: Sequence[tuple[int, int]]) -> list[tuple[int, int, list[int]]]:
-    """Joins the calls (moment, duration) that overlap: begin, end and durations of each group."""
+    """Merges overlapping (timestamp, duration) pairs. Returns each group's start, end and
+    durations.
+    """
     found: list[tuple[int, int, list[int]]] = []
     for due, took in sorted(calls):
         begin, end, others = found.pop() if found and due <= found[-1][1] else (due, due, [])
@@ -91,7 +93,7 @@ def _stalls(calls: Sequence[tuple[int, int]]) -> list[tuple[int, int, list[int]]
 
 
 def _meanwhile(samples: Sequence[Sample]) -> str:
-    """The work of the threads and of the disk from the first sample to the last."""
+    """Formats the thread and disk activity between the first and the last sample."""
     first, last = samples[0], samples[-1]
 
     def grown(before: bytes, after: bytes, column: int) -> float:
@@ -102,8 +104,8 @@ def _meanwhile(samples: Sequence[Sample]) -> str:
         for name, stack in sample.stacks:
             call = _SYSTEM_CALL.search(stack)
             if call and (name == "loop" or call[1].decode() not in _IDLE):
-                waits[f"{name} in {call[1].decode()}"] += following.moment - sample.moment
-    gap = max((b.moment - a.moment for a, b in pairwise(samples)), default=0)
+                waits[f"{name} in {call[1].decode()}"] += following.time_ns - sample.time_ns
+    gap = max((b.time_ns - a.time_ns for a, b in pairwise(samples)), default=0)
     figures = (
         *(grown(first.loop, last.loop, column) for column in (0, 1)),
         gap / 1e6,
@@ -114,29 +116,31 @@ def _meanwhile(samples: Sequence[Sample]) -> str:
 
 
 def trace(site: Site, work: Callable[[Site], object], rate: int) -> None:
-    """Prints the slowest puts during some work, of `rate` puts a second."""
+    """Prints the slowest puts while `work` runs, under a load of `rate` puts per second."""
     puts = site.port, "/etcdserverpb.KV/Put", requests.put("slowest"), 8
     with site.generators.pressing(*puts, rate=rate) as latencies, ThreadPoolExecutor() as beside:
         time.sleep(site.sizes.quiet_seconds)
         working = beside.submit(work, site)
         samples = list(_samples(site, working.done))
         working.result()
-    calls = [call for call in latencies.calls if samples[0].moment < call[0] < samples[-1].moment]
+    calls = [call for call in latencies.calls if samples[0].time_ns < call[0] < samples[-1].time_ns]
     cuts = quantiles((took / 1e6 for _, took in calls), n=100)
     print(f"{len(calls)} puts, p50 {cuts[49]:.1f} ms, p99 {cuts[98]:.1f} ms. In ms and MB:")
     print("second puts slowest loop ran   queued  unseen   written    freed  waits of threads")
     for begin, end, durations in _stalls(sorted(calls, key=itemgetter(1))[-_SLOWEST:]):
-        first, last = (bisect_left(samples, at, key=attrgetter("moment")) for at in (begin, end))
-        second, during = (begin - samples[0].moment) / 1e9, samples[first - 1 : last + 1]
+        first, last = (bisect_left(samples, at, key=attrgetter("time_ns")) for at in (begin, end))
+        second, during = (begin - samples[0].time_ns) / 1e9, samples[first - 1 : last + 1]
         print(f"{second:6.2f} {len(durations):4} {max(durations) / 1e6:7.1f}{_meanwhile(during)}")
-    print("queued: the loop waited for a processor. unseen: the longest time without a sample.")
+    print("queued: the loop waited for a CPU. unseen: the longest time without a sample.")
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.slowest", description=__doc__)
     parser.add_argument("--during", choices=_WORK, nargs="+", default=["nothing"])
-    parser.add_argument("--keys", type=int, default=1_000_000, help="each is written twice")
-    parser.add_argument("--rate", type=int, default=1000, help="puts of new keys a second")
+    parser.add_argument(
+        "--keys", type=int, default=1_000_000, help="number of keys; each is written twice"
+    )
+    parser.add_argument("--rate", type=int, default=1000, help="puts per second, each of a new key")
     given = parser.parse_args()
     if os.geteuid():
         parser.error("only root may read the kernel stacks of threads")

@@ -1,4 +1,4 @@
-"""The benchmark itself: its figures are those of calls that succeeded, and its table is whole."""
+"""Tests the benchmark harness: it counts only successful requests, and measures every row."""
 
 import re
 from collections.abc import Callable, Sequence
@@ -67,7 +67,7 @@ def test_published_page_and_chart_match_the_recorded_results(tmp_path: Path) -> 
 
 @pytest.fixture(scope="module")
 def generators(tmp_path_factory: pytest.TempPathFactory) -> Generators:
-    """load.c, built."""
+    """The load generators, with load.c compiled."""
     return Generators(tmp_path_factory.mktemp("generators"))
 
 
@@ -94,7 +94,7 @@ def test_distinct_puts_are_distinct_and_a_following_txn_always_succeeds(
 
 @pytest.fixture
 def count_keys(subject: Member) -> Callable[[bytes], int]:
-    """How many keys there are with a prefix."""
+    """A function that counts the keys with a prefix."""
 
     def count(prefix: bytes) -> int:
         request = rpc.RangeRequest(key=prefix, range_end=prefix[:-1] + b"0", count_only=True)
@@ -108,11 +108,11 @@ def test_what_fails_is_named_and_the_rows_after_it_are_measured(
 ) -> None:
     def fails(site: Site) -> float:
         assert site.member.is_running
-        raise ValueError("as a mistake of the benchmark's would")
+        raise ValueError("a bug in the benchmark")
 
     def kills(site: Site) -> float:
         site.member.kill()
-        raise LoadError("it ended")
+        raise LoadError("the member exited")
 
     prepared: list[Site] = []
     works = [
@@ -128,8 +128,8 @@ def test_what_fails_is_named_and_the_rows_after_it_are_measured(
     fresh = partial(bench.fresh_site, group, subject_command, generators, SHORT)
     bench.measure_group(group, "rusd", fresh, names, figures)
     assert figures.failures == [
-        "put-1 of rusd: as a mistake of the benchmark's would",
-        "put-64 of rusd: it ended",
+        "put-1 of rusd: a bug in the benchmark",
+        "put-64 of rusd: the member exited",
     ]
     first, second = (site.port for site in prepared)
     rounds = {name: values["rusd"] for name, values in figures.rounds.items()}

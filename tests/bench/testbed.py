@@ -1,4 +1,4 @@
-"""Where a figure is measured: fresh members of one cluster, the load, how much of it."""
+"""The benchmark's testbed: a new cluster, its load generators, and the workload sizes."""
 
 import http.client
 import time
@@ -29,7 +29,7 @@ _READY_SECONDS = 240.0
 
 @dataclass(frozen=True, slots=True)
 class Sizes:
-    """The sizes of a run; the defaults are those that the table names."""
+    """The workload sizes of a run. The defaults are those stated in the row titles."""
 
     rounds: int = 3
     many_rounds: int = 2
@@ -38,10 +38,10 @@ class Sizes:
     some_keys: int = 20_000
     many_keys: int = 1_000_000
     bulk_keys: int = 125_000
-    """Keys with values of 8 KiB, so 1 GB."""
+    """Number of keys with 8 KiB values; the default makes 1 GB."""
     millions: int = 3_000_000
     store_gb: float = 10
-    """Values of the large store, in 10^9 bytes."""
+    """Total size of the large store's values, in 10^9 bytes."""
     watched_puts: Mapping[int, int] = field(
         default_factory=lambda: {1: 60_000, 100: 20_000, 1000: 5_000}
     )
@@ -76,14 +76,14 @@ SHORT = Sizes(
 
 
 def not_ready(member: Member, what: str) -> NotReadyError:
-    """The error for a member that ended or does not serve, with the end of its log."""
+    """Returns the error for a member that exited or is not serving, with the tail of its log."""
     return NotReadyError(f"{what}; log:\n{member.log[-2000:]}")
 
 
 def members_of(
     command: Sequence[str], folder: Path, flags: Sequence[str], count: int
 ) -> list[Member]:
-    """The members of one new cluster, not started."""
+    """Returns the members of a new cluster, not yet started."""
     names = [f"infra{number}" for number in range(1, count + 1)]
     members = [Member(command, folder / name, flags, name=name) for name in names]
     for member in members:
@@ -92,13 +92,13 @@ def members_of(
 
 
 def status_of(member: Member) -> rpc.StatusResponse:
-    """The member's answer to Status; raises grpc.RpcError."""
+    """Returns a member's Status response. Raises grpc.RpcError."""
     status: rpc.StatusResponse = call(member, rpc.StatusRequest(), seconds=5)
     return status
 
 
 def call(member: Member, request: Message, seconds: float = _CALL_SECONDS) -> Any:
-    """One call through the official client; raises grpc.RpcError."""
+    """Sends one request through grpcio and returns the response. Raises grpc.RpcError."""
     with member.channel() as channel:
         # A busy machine may take longer to connect than the channel waits for one attempt.
         return UNARY[type(request)].on(channel)(request, timeout=seconds, wait_for_ready=True)
@@ -106,47 +106,47 @@ def call(member: Member, request: Message, seconds: float = _CALL_SECONDS) -> An
 
 @dataclass
 class Site:
-    """The members of a cluster, and the generators that load them."""
+    """A cluster under measurement, and the load generators that drive it."""
 
     members: list[Member]
     generators: Generators
     sizes: Sizes
     start_seconds: float = 0.0
     prepare_seconds: float = 0.0
-    """How long it took to put the data of the group into the members."""
+    """The time taken to load the group's initial data."""
     prepare_others: float = 0.0
-    """The share of the machine that other processes took meanwhile."""
+    """The CPU share of unrelated processes while the initial data was loaded."""
     tls_port: int = 0
-    """Where the first member serves clients with TLS, if it does."""
+    """The first member's TLS client port, or 0."""
 
     @property
     def member(self) -> Member:
-        """The only member, or the first."""
+        """The first member, which in most groups is the only one."""
         return self.members[0]
 
     @property
     def port(self) -> int:
-        """Where that member serves clients."""
+        """The first member's client port."""
         return self.member.port
 
     @property
     def running(self) -> list[Member]:
-        """The members that were started and did not end."""
+        """The members whose processes are running."""
         return [each for each in self.members if each.is_running]
 
     @property
     def pids(self) -> list[int]:
-        """Their processes."""
+        """The process IDs of the running members."""
         return [each.pid for each in self.running]
 
     def tool(self, name: str) -> tuple[str, ...]:
-        """The command of etcd's tool with this name, or `rusd ctl` if the members are rusd's."""
+        """Returns the command for the named etcd tool, or `rusd ctl` if the members run rusd."""
         program = Path(self.member.command[0])
         is_etcd = program.name == "etcd"
         return (str(program.with_name(name)),) if is_etcd else (*self.member.command, "ctl")
 
     def start(self) -> None:
-        """Start all; keep how long it took until /health answered true."""
+        """Starts all members, and records the time until /health returns true."""
         begin = time.monotonic()
         for member in self.members:
             member.launch()
@@ -161,7 +161,7 @@ class Site:
     def _check_running(self) -> None:
         for member in self.members:
             if member not in self.running:
-                raise not_ready(member, f"{member.name} ended")
+                raise not_ready(member, f"{member.name} exited")
 
     def restart(self, between: Callable[[], object] = lambda: None) -> None:
         """Stop the only member, call `between`, and start the member again."""
@@ -175,7 +175,7 @@ class Site:
             member.close()
 
     def leader(self) -> Member:
-        """The member that leads the others; waits until there is one."""
+        """Waits until there is a leader, and returns it."""
         found: list[Member] = []
 
         def leads() -> bool:
@@ -190,12 +190,12 @@ class Site:
         return found[0]
 
     def follower(self) -> Member:
-        """A member that runs and does not lead."""
+        """Returns a running member other than the leader."""
         leader = self.leader()
         return next(member for member in self.running if member is not leader)
 
     def call(self, request: Message) -> Any:
-        """One call to the first member through the official client; raises grpc.RpcError."""
+        """Sends one request to the first member through grpcio. Raises grpc.RpcError."""
         return call(self.member, request)
 
     def repeat(
@@ -206,19 +206,19 @@ class Site:
         streams: int = STREAMS,
         port: int | None = None,
     ) -> float:
-        """Calls a second with one body, by h2load."""
+        """Repeats one request with h2load, and returns the requests per second."""
         return self.generators.h2load(
             port or self.port, path, body, connections, streams, self.sizes.seconds
         )
 
     def repeat_with_tls(self, path: str, body: bytes, connections: int) -> float:
-        """The same with TLS."""
+        """Repeats one request with h2load over TLS, and returns the requests per second."""
         return self.generators.h2load(
             self.tls_port, path, body, connections, STREAMS, self.sizes.seconds, "https"
         )
 
     def serve_tls(self) -> None:
-        """Let the first member, which does not run yet, serve clients with TLS too."""
+        """Adds a TLS client listener to the first member. Call it before `start`."""
         (self.tls_port,) = free_ports(1)
         member = self.member
         certificates = Certificates.made(member.folder / "certificates")
@@ -230,7 +230,7 @@ class Site:
         )
 
     def fill(self, folder: str, keys: int) -> None:
-        """Put so many distinct keys, in transactions."""
+        """Writes `keys` distinct keys, batched in transactions."""
         body = requests.puts(folder, _PUTS_A_TXN)
         self.generators.closed(self.port, _TXN, body, 8, 4, count=keys // _PUTS_A_TXN)
 
@@ -250,7 +250,7 @@ Measure = Callable[[Site], Mapping[str, float]]
 
 @dataclass(frozen=True, slots=True)
 class Workload:
-    """Rows of the table that one run of the load gives."""
+    """A measurement, and the table rows that it produces."""
 
     rows: tuple[str, ...]
     measure: Measure
@@ -258,23 +258,23 @@ class Workload:
 
 @dataclass(frozen=True, slots=True)
 class Group:
-    """Workloads on the same data, which `prepare` puts into fresh members."""
+    """Workloads that share a data set, which `prepare` loads into new members."""
 
     name: str
     prepare: Callable[[Site], None]
     workloads: tuple[Workload, ...]
     members: int = 1
     flags: tuple[str, ...] = ()
-    """Flags of this group's members, beside those that all groups have."""
+    """Member flags in addition to those common to all groups."""
     tls: bool = False
-    """Whether the first member serves clients with TLS too."""
+    """Whether the first member also has a TLS client listener."""
     rounds: Callable[[Sizes], int] = lambda sizes: sizes.rounds
 
 
 def nothing(site: Site) -> None:
-    """Leave the members empty."""
+    """Loads no data: the `prepare` function of groups that start empty."""
 
 
 def one(name: str, measure: Callable[[Site], float]) -> Workload:
-    """A workload that gives one row."""
+    """Returns a workload that produces a single row."""
     return Workload((name,), lambda site: {name: measure(site)})

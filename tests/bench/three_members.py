@@ -1,4 +1,4 @@
-"""How each figure of three members on this machine is measured, at the leader or at a follower."""
+"""Benchmarks a three-member cluster on one machine, with load on the leader or a follower."""
 
 import statistics
 import time
@@ -28,7 +28,9 @@ Aim = Callable[[Site], Member]
 
 
 def _steady(measure: Callable[[Site], float]) -> Callable[[Site], float]:
-    """Measures again if the leader has changed meanwhile, as it may on a busy machine."""
+    """Wraps a measurement so that it is repeated if the leader changes, as it may on a busy
+    machine.
+    """
 
     def measured(site: Site) -> float:
         for _ in range(_ATTEMPTS):
@@ -42,7 +44,9 @@ def _steady(measure: Callable[[Site], float]) -> Callable[[Site], float]:
 
 
 def _aimed(name: str, aim: Aim, measure: Callable[[Site, int], float]) -> Workload:
-    """A row of load on one member, by its port."""
+    """Returns a workload that sends its load to the port of the member that
+    `select_member` picks.
+    """
     return one(name, _steady(lambda site: measure(site, aim(site).port)))
 
 
@@ -66,7 +70,7 @@ def _ranges(name: str, aim: Aim, connections: int) -> Workload:
 
 
 def _bulk(site: Site) -> None:
-    """Put 1 GB into two members."""
+    """Writes 1 GB to a two-member cluster."""
     body = requests.put("bulk", value=_BULK_VALUE)
     leader = site.leader()
     counted = site.generators.closed(
@@ -85,14 +89,16 @@ def _everything(site: Site) -> rpc.RangeRequest:
 
 
 def _catch_up(site: Site) -> float:
-    """Seconds from a third member's first start until it has all that the leader had."""
+    """Returns the seconds from a third member's first start until it has caught up with the
+    leader.
+    """
     return catch_up(site, _everything(site), site.sizes.bulk_keys)
 
 
 def _serving(site: Site) -> float:
-    """Percent: puts answered while a fresh member catches up, of those once it has, closed loop.
+    """Returns the put throughput while a new member catches up, in percent of that afterwards.
 
-    Not of those before: two members share this machine then, and three during and after.
+    The throughput before would be no fair baseline: only two members share the machine then.
     """
     for third in site.members[2:]:
         leave(site, third)
@@ -113,7 +119,7 @@ def _serving(site: Site) -> float:
 
 
 def _failover(site: Site) -> float:
-    """Seconds from the death of the leader until a follower takes a write, the median of some."""
+    """Returns the median seconds from killing the leader until a follower accepts a write."""
     return statistics.median(_one_failover(site) for _ in range(site.sizes.failovers))
 
 
@@ -128,10 +134,10 @@ def _one_failover(site: Site) -> float:
                 return True
             return False
 
-        wait_for(written, _FAILOVER_SECONDS, "a write before the leader's death")
+        wait_for(written, _FAILOVER_SECONDS, "a write before the leader is killed")
         begin = time.monotonic()
         leader.kill()
-        wait_for(written, _FAILOVER_SECONDS, "a write after the leader's death")
+        wait_for(written, _FAILOVER_SECONDS, "a write after the leader is killed")
         took = time.monotonic() - begin
     leader.start()
     return took
@@ -166,7 +172,7 @@ GROUPS: tuple[Group, ...] = (
         _bulk,
         (one("catch-up", _catch_up), one("serving", _steady(_serving))),
         members=2,
-        # Else changes of the members wait until all were connected for some seconds.
+        # Otherwise membership changes wait until all members have been connected for a while.
         flags=("--strict-reconfig-check=false",),
         rounds=lambda _: 1,
     ),

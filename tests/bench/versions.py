@@ -1,9 +1,9 @@
-"""Which of several rusd costs less: `python -m tests.bench.versions FOLDER FOLDER...`.
+"""Compares the CPU cost of rusd versions: `python -m tests.bench.versions DIR DIR...`.
 
-A folder holds the package `rusd`: another commit's checkout, say, or `.venv/native` with the
-compiled one. `FOLDER@PYTHON` runs it with another Python. What is no folder is a commit, and is
-compiled. All of them run side by side and get the same calls in turn, in an order that changes. The
-time of their event loops is compared: it shows a difference of 1 % on a busy machine, too.
+Each directory contains the package `rusd`: for example another checkout, or `.venv/native` for the
+compiled build. `DIR@PYTHON` selects another interpreter. Any other argument is a commit, which is
+compiled. All versions run side by side and receive the same requests in random order. Their event
+loop CPU time is compared, which shows a 1 % difference even on a busy machine.
 """
 
 import argparse
@@ -33,7 +33,7 @@ _REPEATS: Final = 4
 def _calls(
     path: str, body: bytes | list[bytes], connections: int, streams: int, part: int, *options: str
 ) -> Callable[[Generators, int, int], int]:
-    """`part`: the calls take so long that one for so many others is enough."""
+    """Returns a function that runs a load. `count_divisor` reduces the count for slow requests."""
 
     def run(generators: Generators, port: int, count: int) -> int:
         return generators.closed(
@@ -44,7 +44,7 @@ def _calls(
 
 
 def _updates(generators: Generators, port: int, count: int) -> int:
-    """Of new keys each time: the load generator must know their revisions."""
+    """Runs Kubernetes updates on new keys, because the load generator must know their revisions."""
     prefix = f"update{random.getrandbits(32):08x}"
     bodies = [requests.guarded_put(prefix, number, 0) for number in range(64 * STREAMS)]
     calls = port, f"{_KV}Txn", bodies, 64, STREAMS
@@ -69,18 +69,18 @@ KINDS: Final = {
 
 
 def command(folder: Path, python: str = sys.executable) -> tuple[str, ...]:
-    """What runs the package `rusd` in a folder."""
+    """Returns the command that runs the `rusd` package in a directory."""
     code = f"import sys; sys.path.insert(0, {str(folder)!r}); from rusd.cli import main; main()"
     return python, "-c", code
 
 
 def loop_seconds(member: Member) -> float:
-    """The processor time that the member's first thread, its event loop, has had."""
+    """Returns the CPU seconds of a member's main thread, which runs its event loop."""
     return next(spent for thread, _, spent in threads(member.pid) if thread == member.pid)
 
 
 def _compiled(commit: str, folder: Path) -> str:
-    """A folder with the compiled form of a commit. Raises CalledProcessError."""
+    """Compiles a commit, and returns the directory of the build. Raises CalledProcessError."""
     folder.mkdir()
     archive = subprocess.run(("git", "archive", commit), stdout=subprocess.PIPE, check=True)
     subprocess.run(("tar", "-x"), input=archive.stdout, cwd=folder, check=True)
@@ -91,7 +91,7 @@ def _compiled(commit: str, folder: Path) -> str:
 def _one_round(
     folder: Path, generators: Generators, commands: Sequence[tuple[str, ...]], count: int
 ) -> dict[str, list[float]]:
-    """Microseconds a call of each kind and version."""
+    """Returns the event loop's microseconds per request, for each load and version."""
     found = {}
     with ExitStack() as stack:
         members = [Member(each, folder / str(at)) for at, each in enumerate(commands)]
@@ -112,9 +112,9 @@ def _one_round(
 
 def main() -> None:
     parser = argparse.ArgumentParser(prog="python -m tests.bench.versions", description=__doc__)
-    parser.add_argument("versions", nargs="+", metavar="FOLDER[@PYTHON]|COMMIT")
+    parser.add_argument("versions", nargs="+", metavar="DIR[@PYTHON]|COMMIT")
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--count", type=int, default=10_000, help="calls of a kind each time")
+    parser.add_argument("--count", type=int, default=10_000, help="requests per measurement")
     arguments = parser.parse_args()
     with tempfile.TemporaryDirectory() as scratch:
         commands: list[tuple[str, ...]] = []
@@ -128,7 +128,7 @@ def main() -> None:
             _one_round(Path(scratch, str(number)), generators, commands, arguments.count)
             for number in range(arguments.rounds)
         ]
-    print("microseconds of the event loop's time a call, and their ratio to the first's")
+    print("event loop CPU microseconds per request, and the ratio to the first version")
     for kind in KINDS:
         print(kind)
         for at, version in enumerate(arguments.versions):

@@ -1,6 +1,6 @@
-"""How each figure is measured on one member: the data that it needs, the load, the number.
+"""The single-member workloads: their data, their load, and how each result is computed.
 
-Workloads that need the same data form a group and run in order on one fresh member.
+Workloads that need the same data form a group, and run in order on one new member.
 """
 
 import random
@@ -99,7 +99,7 @@ def _creates(site: Site) -> float:
 
 
 def _bulk(name: str, bodies: bytes | list[bytes]) -> Workload:
-    """Transactions of many puts, as of who writes in bulk."""
+    """Returns a workload of transactions with many puts each, as in a bulk import."""
     return one(
         name,
         lambda site: (
@@ -109,14 +109,14 @@ def _bulk(name: str, bodies: bytes | list[bytes]) -> Workload:
 
 
 def _overwritten(site: Site) -> float:
-    """Transactions of 100 puts a second, until each key of a full store is written again."""
+    """Overwrites every key of a filled store. Returns the rate of 100-put transactions."""
     begin = time.monotonic()
     site.fill("many", site.sizes.many_keys)
     return site.sizes.many_keys / 100 / (time.monotonic() - begin)
 
 
 def _ctl_put(site: Site) -> float:
-    """Seconds of processor time of a put from the command line."""
+    """Returns the CPU seconds of one put from the command line."""
     took = []
     for _ in range(5):
         before = sum(resource.getrusage(resource.RUSAGE_CHILDREN)[:2])
@@ -136,17 +136,21 @@ def _many_ranges(site: Site) -> None:
 
 
 def _span(name: str, body: Callable[[int], bytes]) -> Workload:
-    """A range over the first keys, given how many there are; 4 connections, one call at a time."""
+    """Returns a range workload: 4 connections, one request at a time. `body` receives the key
+    count.
+    """
     return one(name, lambda site: site.repeat(_RANGE, body(site.sizes.keys), 4, 1))
 
 
 def _past_pages(site: Site) -> float:
-    """Pages a second that four clients get, each of a list at its own revision, as puts go on."""
+    """Returns the pages per second of four clients that each list at a past revision,
+    during puts.
+    """
     keys, clients, lists = site.sizes.keys, 4, 20
     pages = keys // _PAGE
     puts = [requests.put("range", number * 7919 % keys) for number in range(2 * _PACE)]
     with site.generators.pressing(site.port, _PUT, puts, _PACED_CONNECTIONS, rate=_PACE):
-        time.sleep(0.3)  # so that the revisions of all lists are of the past
+        time.sleep(0.3)  # so that the revisions of all lists are in the past
         now = site.call(rpc.RangeRequest(key=b"none")).header.revision
         bodies = [
             requests.span(
@@ -166,7 +170,7 @@ def _past_pages(site: Site) -> float:
 
 
 def _fan_out(watchers: int) -> Workload:
-    """Events of all watchers, from the first put to the last event that the last of them got."""
+    """Returns a workload that measures events per second, from the first put to the last event."""
     name = f"watch-{watchers}"
 
     def measure(site: Site) -> float:
@@ -182,7 +186,7 @@ def _fan_out(watchers: int) -> Workload:
 
 
 def _watched_keys(site: Site) -> float:
-    """The same with a key for each watcher, so that each event is for one."""
+    """Returns the events per second with one key per watcher, so each event has one receiver."""
     numbers = range(_WATCHED_KEYS)
     bodies = [requests.watch(requests.key("watched", number)) for number in numbers]
     counted = site.generators.closed(
@@ -194,7 +198,9 @@ def _watched_keys(site: Site) -> float:
 
 
 def _delays(site: Site, watchers: int, pace: int, count: int) -> list[float]:
-    """Percentiles (ms) of the time from when a put was due until a watcher got its event."""
+    """Returns the percentiles, in ms, of the time from a put's scheduled start to its
+    watch event.
+    """
     file = site.generators.folder / "events"
     bodies = [requests.watch_folder("delay")] * watchers
     site.generators.paced(
@@ -227,7 +233,7 @@ def _keep_alives(site: Site) -> float:
 
 
 def resident(pid: int) -> tuple[float, float]:
-    """Resident memory of a process and all that it started: (all of it, the anonymous part), MB."""
+    """Returns the total and anonymous resident memory of a process and its descendants, in MB."""
     whole = anonymous = 0.0
     for process in descendants(pid):
         status = Path(f"/proc/{process}/status").read_text()
@@ -266,7 +272,7 @@ def restart(site: Site) -> float:
 
 
 def worst_put(site: Site, during: Callable[[], object], pace: int = _PACE) -> float:
-    """The slowest put (ms) of those in flight while `during` ran, at a fixed rate a second."""
+    """Returns the maximum put latency in ms while `during` runs, at `rate` puts per second."""
     return max(_put_delays(site, during, pace))
 
 
@@ -289,7 +295,7 @@ def _quiet(site: Site) -> Mapping[str, float]:
 
 
 def _worst_compact(site: Site) -> float:
-    """Overwrite each key once, then compact: so many revisions go."""
+    """Overwrites each key once, and returns the maximum put latency during the compaction."""
     keys = site.sizes.many_keys
     counted = site.generators.closed(site.port, _PUT, requests.put("many"), 64, STREAMS, count=keys)
     assert counted.calls == keys
@@ -297,7 +303,7 @@ def _worst_compact(site: Site) -> float:
 
 
 def worst_compaction(site: Site) -> float:
-    """The slowest put (ms) while all that was overwritten goes."""
+    """Returns the maximum put latency in ms during a physical compaction of all history."""
     now = site.call(rpc.RangeRequest(key=b"none")).header.revision
     request = rpc.CompactionRequest(revision=now, physical=True)
     return worst_put(site, lambda: site.call(request))

@@ -1,4 +1,4 @@
-"""Unary calls to one member, each with a deadline, for tests in which a member may not answer."""
+"""Unary gRPC calls with deadlines, for tests in which a member may not respond."""
 
 from typing import TypeVar
 
@@ -10,22 +10,22 @@ from tests.members import Cluster, Member, wait_for
 from tests.methods import UNARY
 
 SECONDS = 3.0
-"""How long a client waits for an answer, where a test does not say."""
+"""The default timeout of a request."""
 AGREE_SECONDS = 60.0
 
 M = TypeVar("M", bound=Message)
 
 
 class Connection:
-    """One channel to one member."""
+    """A gRPC channel to one member."""
 
     def __init__(self, member: Member) -> None:
-        """Connect at the first call."""
+        """Creates the channel, which connects on the first call."""
         self.member = member
         self.channel = member.channel()
 
     def ask(self, request: Message, answer: type[M], seconds: float = SECONDS) -> M:
-        """Send a request and wait for its answer; raise grpc.RpcError."""
+        """Sends a request and returns its response. Raises grpc.RpcError."""
         response = UNARY[type(request)].on(self.channel)(request, timeout=seconds)
         assert isinstance(response, answer)
         return response
@@ -35,7 +35,7 @@ class Connection:
 
 
 def ask(member: Member, request: Message, answer: type[M], seconds: float = SECONDS) -> M:
-    """Ask one member once; raise grpc.RpcError."""
+    """Sends one request to a member on a new channel. Raises grpc.RpcError."""
     connection = Connection(member)
     try:
         return connection.ask(request, answer, seconds)
@@ -44,9 +44,9 @@ def ask(member: Member, request: Message, answer: type[M], seconds: float = SECO
 
 
 def ask_until(cluster: Cluster, request: Message, answer: type[M], seconds: float) -> M:
-    """Ask one running member after the other until one answers; TimeoutError after `seconds`.
+    """Retries a request on the running members until one responds. Raises TimeoutError.
 
-    Only for requests that may be carried out more than once.
+    Use it only for requests that may safely be executed more than once.
     """
     found: list[M] = []
     errors: list[str] = []
@@ -73,7 +73,7 @@ def status(member: Member) -> rpc.StatusResponse:
 
 
 def turn_auth_on(member: Member) -> None:
-    """Make the user root, which certificates name, and turn auth on."""
+    """Creates the user root, for certificate authentication, and enables auth."""
     with member.channel() as channel:
         for request in (
             rpc.AuthUserAddRequest(name="root", options={"no_password": True}),
@@ -84,7 +84,7 @@ def turn_auth_on(member: Member) -> None:
 
 
 def await_agreement(cluster: Cluster) -> tuple[int, int]:
-    """Wait until all members answer; assert that HashKV agrees at the newest revision.
+    """Waits until all members respond, and asserts that their HashKV at the latest revision agrees.
 
     Returns the revision and the hash.
     """
@@ -109,5 +109,5 @@ def await_agreement(cluster: Cluster) -> tuple[int, int]:
 
 
 def hash_kv(member: Member, revision: int = 0) -> rpc.HashKVResponse:
-    """The hash of a member's history up to a revision, or up to now."""
+    """Returns a member's HashKV at a revision; 0 means the current one."""
     return ask(member, rpc.HashKVRequest(revision=revision), rpc.HashKVResponse, AGREE_SECONDS)

@@ -1,17 +1,17 @@
-"""A cluster that nobody looks after: accidents befall one machine at a time, and nobody helps.
+"""A chaos test of an unattended cluster: faults hit one machine at a time, and no operator
+intervenes.
 
     python -m tests.cluster.chaos --minutes 30 --seed 1
-    python -m tests.cluster.chaos --minutes 30 --seed 1 --command etcd   # the same, for comparison
+    python -m tests.cluster.chaos --minutes 30 --seed 1 --command etcd   # for comparison
 
-Three members with TLS have a client load like that of Kubernetes: objects that are read and
-replaced, and leases that are renewed. Machines lose power, disks are slow, stand still, fill up or
-come back empty or with old data, links are cut, certificates end, and the quota is reached. A
-process that ended is started again with the same command, as systemd does. Nobody runs an
-operator's command.
+Three members with TLS serve a Kubernetes-like load: read-modify-write of objects, and lease
+renewals. Machines lose power; disks slow down, stall, fill up, or return empty or with old data;
+the network is partitioned; certificates expire; and the quota is exceeded. A process that exits is
+restarted with the same command, as by systemd.
 
-The script fails unless writes were acknowledged in 99.9 % of the seconds in which a majority of the
-machines could take part (`Attendance`), nothing acknowledged was lost, no lease ended early, and
-three voters without an alarm are there at the end.
+The test passes if writes were acknowledged in 99.9 % of the seconds in which a quorum of machines
+was available (`AvailabilityTracker`), no acknowledged write was lost, no lease expired early, and
+the cluster finishes with three voters and no alarm.
 """
 
 import math
@@ -39,19 +39,17 @@ from tests.methods import KEEP_ALIVE
 
 WRITERS, HOLDERS = 16, 3
 KEYS = 12
-"""Of each writer."""
 TTL = 10
-"""Seconds, of each lease."""
 ASK_SECONDS = 1.0
-"""After this a client asks the next member."""
+"""After this timeout, a client switches to the next member."""
 WHOLE_SECONDS = 120.0
-"""So soon after the last accident the cluster must be whole."""
+"""The cluster must be fully healthy this soon after the last fault."""
 BACK_SECONDS = 30.0
-"""So soon after an accident a machine must take part again, also when its disk was emptied."""
+"""A machine counts as available at most this long after a fault, even if its disk was wiped."""
 SHORT_SECONDS = 5.0
-"""For so long a certificate is valid that is about to end."""
+"""The validity of a certificate that is meant to expire."""
 SERVED = 99.9
-"""Per cent of the seconds in which writes must be acknowledged."""
+"""The required percentage of seconds with an acknowledged write."""
 FLAGS = (
     *("--quota-backend-bytes", str(48 << 20)),
     *("--auto-compaction-mode", "periodic", "--auto-compaction-retention", "10s"),
@@ -59,20 +57,20 @@ FLAGS = (
 
 
 class Client:
-    """Calls a member until that fails, then the next one."""
+    """A client that uses one member until a request fails, and then switches to the next."""
 
     def __init__(self, cluster: Cluster, place: int) -> None:
-        """Connects at the first call."""
+        """Creates a channel to each member. They connect on first use."""
         self._connections = [Connection(member) for member in cluster.members]
         self._place = place
 
     @property
     def connection(self) -> Connection:
-        """To the member that is asked at the moment."""
+        """The channel to the current member."""
         return self._connections[self._place % len(self._connections)]
 
     def turn(self) -> None:
-        """Goes to the next member."""
+        """Switches to the next member."""
         self._place += 1
 
     def close(self) -> None:
@@ -82,14 +80,14 @@ class Client:
 
 
 class Load:
-    """Writers and holders of leases, in threads."""
+    """Threads that write objects and renew leases."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
         """Starts the clients."""
         self.written: set[int] = set()
         """Seconds of the monotonic clock in which a write was acknowledged."""
         self.lost: list[str] = []
-        """What an acknowledged write or renewal promised, and was not so."""
+        """Descriptions of acknowledged writes and lease renewals that were not honored."""
         self.acknowledged = self.errors = 0
         self._cluster, self._seed = cluster, seed
         self._ended = threading.Event()
@@ -102,13 +100,13 @@ class Load:
             thread.start()
 
     def stop(self) -> None:
-        """Ends the clients."""
+        """Stops the clients."""
         self._ended.set()
         for thread in self._threads:
             thread.join(30)
 
     def _write(self, writer: int) -> None:
-        """Replaces objects, each only if it is as it was read, as Kubernetes does."""
+        """Updates objects with compare-and-swap on the mod revision, as Kubernetes does."""
         random = Random(f"{self._seed}/{writer}")
         client = Client(self._cluster, writer)
         oldest = Counter[bytes]()  # the number in the last acknowledged value, by key
@@ -163,17 +161,17 @@ class Load:
 
     @staticmethod
     def _renew(connection: Connection, lease: int) -> int:
-        """Returns the seconds that the lease has; 0 if there is none."""
+        """Renews a lease and returns its TTL in seconds, or 0 if it does not exist."""
         request = rpc.LeaseKeepAliveRequest(ID=lease)
         call = KEEP_ALIVE.on(connection.channel)(iter([request]), timeout=ASK_SECONDS)
         return int(next(call).TTL)
 
 
 class Service:
-    """Starts each member again when it has ended, unless its machine is `down`."""
+    """Restarts members that have exited, as systemd does, unless their machine is `down`."""
 
     def __init__(self, cluster: Cluster) -> None:
-        """Looks after the members from now on."""
+        """Starts supervising the members."""
         self._cluster = cluster
         self.down: set[Member] = set()
         self.starts = Counter[str]()
@@ -182,7 +180,7 @@ class Service:
         self._thread.start()
 
     def stop(self) -> None:
-        """Leaves the members as they are."""
+        """Stops supervising. The members keep running."""
         self._ended.set()
         self._thread.join()
 
@@ -198,7 +196,7 @@ class Service:
 
 @dataclass
 class Absence:
-    """A time in which a machine had no working disk with its data, or no connection."""
+    """A period in which a machine lacked a working disk with its data, or a network connection."""
 
     member: Member
     begin: float
@@ -206,16 +204,18 @@ class Absence:
 
 
 class Attendance:
-    """Which machines could take part in the cluster, second by second."""
+    """Tracks which machines were able to participate in the cluster in each second."""
 
     def __init__(self) -> None:
-        """All can."""
+        """Starts with all machines available."""
         self._absences: list[Absence] = []
 
     @contextmanager
     def without(self, member: Member) -> Iterator[None]:
-        """An accident. Its machine is absent until the member votes again, with the data that it
-        may have lost; but for `BACK_SECONDS` after the accident at most.
+        """Marks a machine as unavailable during the `with` block, which injects a fault.
+
+        It stays unavailable until the member is a voter again, having recovered any lost data, but
+        for at most `RETURN_TIMEOUT_S` after the block.
         """
         absence = Absence(member, time.monotonic())
         self._absences.append(absence)
@@ -223,19 +223,21 @@ class Attendance:
         threading.Thread(target=self._await_return, args=(absence,), daemon=True).start()
 
     def await_all(self) -> None:
-        """Returns when no machine is absent."""
+        """Waits until all machines are available."""
         while any(each.end == math.inf for each in self._absences):
-            time.sleep(0.2)  # between two looks
+            time.sleep(0.2)  # poll interval
 
     @staticmethod
     def _await_return(absence: Absence) -> None:
         latest = time.monotonic() + BACK_SECONDS
         while not _votes(absence.member) and time.monotonic() < latest:
-            time.sleep(0.2)  # between two questions
+            time.sleep(0.2)  # poll interval
         absence.end = min(time.monotonic(), latest)
 
     def has_majority(self, second: int) -> bool:
-        """Whether two of the three machines were there all the second."""
+        """Returns whether at least two of the three machines were available for the whole
+        second.
+        """
         absent = {
             each.member for each in self._absences if each.begin < second + 1 and each.end > second
         }
@@ -243,7 +245,7 @@ class Attendance:
 
 
 def _votes(member: Member) -> bool:
-    """Whether a member is a voter that reaches a majority."""
+    """Returns whether a member is a voter that can reach a quorum."""
     try:
         request = rpc.MemberListRequest(linearizable=True)
         listed = ask(member, request, rpc.MemberListResponse, ASK_SECONDS)
@@ -253,61 +255,64 @@ def _votes(member: Member) -> bool:
 
 
 class Accidents:
-    """What befalls machines, by name. Each begins, lasts, and is over; what it left stays."""
+    """Injects faults into machines. Each public method is a value of `--accidents`.
+
+    A method returns when its fault is over, and does not repair the effects.
+    """
 
     def __init__(
         self, machines: Machines, service: Service, attendance: Attendance, random: Random
     ) -> None:
-        """Nothing has happened yet."""
         self._machines, self._service, self._random = machines, service, random
         self._attendance = attendance
         self._cluster = machines.cluster
         self._copies: dict[Member, Path] = {}
 
     def kill(self, member: Member) -> None:
-        """Kill -9."""
+        """Kills the member with SIGKILL."""
         with self._off(member):
             pass
 
     def lose_power(self, member: Member) -> None:
-        """Unsynced writes are lost."""
+        """Cuts the power, so unsynced writes are lost."""
         with self._off(member):
             self._machines.disks[member].lose_power()
 
     def freeze(self, member: Member) -> None:
-        """The whole process stands still."""
-        with suppress(RuntimeError), self._attendance.without(member):  # it may have just ended
+        """Pauses the member's process for up to 10 s."""
+        with suppress(RuntimeError), self._attendance.without(member):  # it may have just exited
             member.pause()
-            time.sleep(self._random.uniform(0.1, 10))  # the accident lasts
+            time.sleep(self._random.uniform(0.1, 10))  # duration of the fault
             member.resume()
 
     def slow_disk(self, member: Member) -> None:
-        """Each sync takes up to 0.3 s."""
+        """Delays each fsync by up to 0.3 s."""
         self._slow(member, self._random.uniform(0.01, 0.3), 10)
 
     def stall_disk(self, member: Member) -> None:
-        """The disk stands still, and nothing else can be read or written."""
+        """Stalls the disk for up to 10 s, which blocks all reads and writes."""
         with self._attendance.without(member):
             seconds = self._random.uniform(1, 10)
             self._slow(member, seconds, 0.1)
 
     def fill_disk(self, member: Member) -> None:
-        """No space, for some seconds."""
+        """Fills the disk for 5 to 15 s."""
         with self._attendance.without(member):
             self._machines.disks[member].fill()
-            time.sleep(self._random.uniform(5, 15))  # the accident lasts
+            time.sleep(self._random.uniform(5, 15))  # duration of the fault
             self._machines.disks[member].fill(False)
 
     def empty_disk(self, member: Member) -> None:
-        """The machine comes back with a new disk. A majority of disks is not lost at a time: the
-        members have a while to copy the data of the last one.
+        """Restarts the machine with an empty disk.
+
+        It first waits for the other members to recover, so a quorum of disks is never lost at once.
         """
         self._attendance.await_all()
         with self._off(member):
             self._machines.wipe(member)
 
     def old_disk(self, member: Member) -> None:
-        """The machine comes back with the data of its last such accident."""
+        """Restarts the machine with the copy of its data that the previous call made."""
         self._attendance.await_all()
         with self._off(member):
             copy, data = self._copies.get(member), member.data_dir
@@ -324,30 +329,34 @@ class Accidents:
                 self._copies[member] = new.rename(kept)
 
     def cut_off(self, member: Member) -> None:
-        """No packet to or from the other members."""
+        """Partitions the member from its peers."""
         network = self._machines.network
         assert network is not None
         host = self._machines.hosts[member]
         with self._attendance.without(member):
             network.cut_off(host, self._machines.others(member))
-            time.sleep(self._random.uniform(1, 15))  # the accident lasts
+            time.sleep(self._random.uniform(1, 15))  # duration of the fault
             network.heal()
 
     def let_certificates_end(self, member: Member) -> None:
-        """They end, and then the machine loses its connections. Later, renewed files are there."""
+        """Lets the member's certificates expire, breaks its connections, and later renews the
+        files.
+        """
         network, certificates = self._machines.network, member.certificates
         assert network is not None
         assert certificates is not None
         certificates.renew(network.addresses, SHORT_SECONDS / 86400)
-        time.sleep(SHORT_SECONDS)  # they are valid for so long
+        time.sleep(SHORT_SECONDS)  # until they expire
         with self._attendance.without(member):
             self._random.choice((self.kill, self.cut_off))(member)
-            time.sleep(self._random.uniform(0, 10))  # until somebody renews them
+            time.sleep(self._random.uniform(0, 10))  # until they are renewed
             certificates.renew(network.addresses, 365)
 
     def reach_the_quota(self, member: Member) -> None:
-        """A client writes more than there is room for, though not more than that within the time
-        for which the history is kept: up to twice the retention, as a rule by time has it.
+        """Writes until the quota is exceeded.
+
+        The rate is low enough that the retained history fits: periodic compaction keeps up to twice
+        the retention.
         """
         request = rpc.PutRequest(key=b"big", value=self._random.randbytes(1 << 20))
         for _ in range(60):
@@ -356,29 +365,29 @@ class Accidents:
             except grpc.RpcError as error:
                 if error.code() is grpc.StatusCode.RESOURCE_EXHAUSTED:
                     return
-            time.sleep(0.6)  # the client's pace
+            time.sleep(0.6)  # limits the write rate
 
     def _slow(self, member: Member, sync: float, seconds: float) -> None:
         disk = self._machines.disks[member]
         disk.slow_syncs(sync)
-        time.sleep(seconds)  # the accident lasts
+        time.sleep(seconds)  # duration of the fault
         disk.slow_syncs(0)
 
     @contextmanager
     def _off(self, member: Member) -> Iterator[None]:
-        """A machine without power, which comes back some seconds later."""
+        """Keeps a machine powered off during the `with` block and for a few seconds after it."""
         seconds = self._random.uniform(0, 5)
         self._service.down.add(member)
-        time.sleep(1.5)  # the service may be at its start
+        time.sleep(1.5)  # the supervisor may be starting it right now
         with self._attendance.without(member):
             member.close()
             yield
-            time.sleep(seconds)  # the accident lasts
+            time.sleep(seconds)  # duration of the fault
             self._service.down.discard(member)
 
 
 def _sync(folder: Path) -> None:
-    """Returns when all in a folder is on disk."""
+    """Fsyncs a directory and everything in it."""
     for path in (folder, *folder.rglob("*")):
         descriptor = os.open(path, os.O_RDONLY)
         os.fsync(descriptor)
@@ -386,7 +395,9 @@ def _sync(folder: Path) -> None:
 
 
 def whole(cluster: Cluster) -> str:
-    """What a cluster lacks; empty if there are three voters that serve, and no alarm."""
+    """Describes what is wrong with a cluster. Returns "" if three voters serve and there is no
+    alarm.
+    """
     try:
         for member in cluster.members:
             status = ask(member, rpc.StatusRequest(), rpc.StatusResponse)
@@ -406,7 +417,7 @@ ACCIDENTS = [name for name in vars(Accidents) if not name.startswith("_")]
 def live(
     machines: Machines, seed: int, minutes: float, accidents: list[str], say: Callable[[str], None]
 ) -> list[str]:
-    """Lets a cluster live for a time; returns what was not as promised."""
+    """Runs the load with random faults for `minutes`, and returns the violated guarantees."""
     cluster, random = machines.cluster, Random(seed)
     for member in cluster.members:
         member.flags = FLAGS
@@ -421,43 +432,43 @@ def live(
             member, name = random.choice(cluster.members), random.choice(accidents)
             since = time.monotonic()
             getattr(befall, name)(member)
-            time.sleep(random.uniform(5, 20))  # time until the next accident
+            time.sleep(random.uniform(5, 20))  # time until the next fault
             made[name] += 1
             silent = _silent(load, since, time.monotonic())
             excused = sum(not attendance.has_majority(second) for second in silent)
             say(
                 f"{since - begin:5.0f} s: {name} {member.name}, {len(silent)} s without a write, "
-                f"{excused} of them without a majority"
+                f"{excused} of them without a quorum"
             )
         end = time.monotonic()
         with suppress(TimeoutError):
-            wait_for(lambda: not whole(cluster), WHOLE_SECONDS, "the whole cluster")
+            wait_for(lambda: not whole(cluster), WHOLE_SECONDS, "a healthy cluster")
         lacks = whole(cluster)
     finally:
         load.stop()
         service.stop()
-    say(f"accidents: {dict(made)}; starts by the service: {dict(service.starts)}")
-    say(f"{load.acknowledged} writes, {load.errors} errors at clients")
+    say(f"faults: {dict(made)}; restarts: {dict(service.starts)}")
+    say(f"{load.acknowledged} writes, {load.errors} client errors")
     seconds = _seconds(begin, end)
     counted = [second for second in seconds if attendance.has_majority(second)]
     served = 100 * len(load.written.intersection(counted)) / len(counted)
     say(
-        f"writes in {served:.2f} % of {len(counted)} seconds with a majority, and in "
+        f"writes in {served:.2f} % of {len(counted)} seconds with a quorum, and in "
         f"{100 * len(load.written.intersection(seconds)) / len(seconds):.2f} % of all "
-        f"{len(seconds)}; {len(load.lost)} promises broken"
+        f"{len(seconds)}; {len(load.lost)} guarantees violated"
     )
     broken = list(load.lost)
     if served < SERVED:
-        broken.insert(0, f"writes in less than {SERVED} % of the seconds with a majority")
+        broken.insert(0, f"writes in less than {SERVED} % of the seconds with a quorum")
     if lacks:
-        broken.insert(0, f"not whole after {WHOLE_SECONDS:.0f} s: {lacks}")
+        broken.insert(0, f"not healthy after {WHOLE_SECONDS:.0f} s: {lacks}")
     else:
         await_agreement(cluster)
     return broken
 
 
 def _seconds(begin: float, end: float) -> range:
-    """The whole seconds of a time."""
+    """Returns the complete seconds between two monotonic times."""
     return range(int(begin) + 1, int(end))
 
 
@@ -468,13 +479,15 @@ def _silent(load: Load, begin: float, end: float) -> list[int]:
 @click.command()
 @click.option("--minutes", type=float, default=10.0, show_default=True)
 @click.option("--seed", type=int, default=lambda: int(time.time()))
-@click.option("--accidents", default=",".join(ACCIDENTS), help="to draw from, comma-separated")
-@click.option("--command", default=" ".join(rusd_command()), help="the server and its first flags")
+@click.option("--accidents", default=",".join(ACCIDENTS), help="faults to inject, comma-separated")
+@click.option(
+    "--command", default=" ".join(rusd_command()), help="the server command, with any leading flags"
+)
 def main(minutes: float, seed: int, accidents: str, command: str) -> None:
-    """Let a cluster live, and say how it fared."""
-    folder = Path(tempfile.mkdtemp(prefix="rusd-week-"))
+    """Runs the chaos test and reports the cluster's availability."""
+    folder = Path(tempfile.mkdtemp(prefix="rusd-chaos-"))
     print(f"--seed {seed}", flush=True)
-    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # it prints each refused certificate
+    os.environ.setdefault("GRPC_VERBOSITY", "ERROR")  # gRPC logs each rejected certificate
     machines = Machines(command.split(), folder, seed, network=True, disks=True, tls=True)
     try:
         broken = live(

@@ -1,7 +1,7 @@
-"""A cluster under load, with everything watched that it promises; and the check of it all.
+"""Runs a workload on a cluster, and checks the cluster's guarantees afterwards.
 
-A test makes faults while the load runs. It always asserts the same at the end: nothing
-acknowledged is lost or done twice, the history is linearizable, watchers on every member saw every
+A test injects faults while the load runs. The final checks are always the same: no acknowledged
+write is lost or applied twice, the history is linearizable, watchers on every member saw every
 change once, and all members have the same keys.
 """
 
@@ -26,7 +26,7 @@ class Run:
     """One workload on a cluster, with a watcher on each member."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
-        """Begin to watch and to write."""
+        """Starts the watchers and the workload."""
         self.cluster = cluster
         self.random = Random(seed)
         self._compacted = 0
@@ -34,11 +34,11 @@ class Run:
         self.workload = Workload(cluster, seed)
 
     def settle(self) -> None:
-        """End the load; wait until all members agree; check everything."""
+        """Stops the load, waits until all members agree, and runs all checks."""
         self.workload.await_writes(20)
         self.workload.stop()
         newest = self._write_last()
-        # The history is read once more, as it is on disk now.
+        # New watchers read the history again, as it is stored now.
         self._logs += [self._watch(member) for member in self.cluster.members]
         for log in self._logs:
             log.await_revision(newest, CATCH_UP_SECONDS)
@@ -48,14 +48,14 @@ class Run:
         self.workload.check([each for each in self._logs[0].events if each.kv.key != _LAST_KEY])
 
     def compact(self) -> None:
-        """Compact all that every watcher was told of."""
+        """Compacts up to the latest revision that every watcher has received."""
         self._compacted = max(self._compacted, min(log.newest for log in self._logs))
         request = rpc.CompactionRequest(revision=self._compacted, physical=True)
-        with suppress(grpc.RpcError):  # done already, or its outcome is not known
+        with suppress(grpc.RpcError):  # already compacted, or the outcome is unknown
             ask(self.random.choice(self.cluster.running), request, rpc.CompactionResponse, 10)
 
     def close(self) -> None:
-        """End all threads, in any state."""
+        """Stops all threads. Safe to call in any state."""
         self.workload.stop()
         for log in self._logs:
             log.stop()
@@ -64,11 +64,13 @@ class Run:
         return WatchLog(member, PREFIX, PREFIX[:-1] + b"0", self._compacted + 1)
 
     def _write_last(self) -> int:
-        """Put a key; return the revision. Writes after it are late: they were asked for before."""
+        """Puts a sentinel key and returns its revision. Any later write is a delayed earlier
+        request.
+        """
         ((key, value),) = _LAST
         put = rpc.PutRequest(key=key, value=value)
         record = self.workload.record
-        for _ in range(10):  # members that do not answer may have made it
+        for _ in range(10):  # a request without a response may still have been applied
             record.attempt(_LAST)
         answer = ask_until(self.cluster, put, rpc.PutResponse, CATCH_UP_SECONDS)
         record.acknowledge(answer.header.revision, _LAST)

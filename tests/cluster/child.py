@@ -1,4 +1,4 @@
-"""A process that a test controls by lines of JSON: one request, one answer, gone with the test."""
+"""A helper subprocess that a test controls with JSON lines: one response per request."""
 
 import json
 import subprocess
@@ -10,14 +10,16 @@ END_SECONDS = 10.0
 
 
 class ChildError(RuntimeError):
-    """The process cannot do its work; the text says why."""
+    """The helper process failed to start, exited, or reported an error."""
 
 
 class Child:
-    """`python -m <module> <arguments>`, which first prints the things it made, or its error."""
+    """Runs `python -m <module> <arguments>`, whose first line describes its resources or
+    an error.
+    """
 
     def __init__(self, module: str, *arguments: object) -> None:
-        """Start it; ChildError if it could not."""
+        """Starts the process. Raises ChildError if its setup fails."""
         self.process = subprocess.Popen(
             [sys.executable, "-m", module, *map(str, arguments)],
             stdin=subprocess.PIPE,
@@ -37,7 +39,7 @@ class Child:
         return self._answer()
 
     def close(self) -> None:
-        """End it, by the end of its input."""
+        """Stops the process by closing its stdin, and kills it if it does not exit."""
         assert self.process.stdin is not None
         assert self.process.stdout is not None
         self.process.stdin.close()
@@ -52,7 +54,7 @@ class Child:
         assert self.process.stdout is not None
         line = self.process.stdout.readline()
         if not line:
-            raise ChildError(f"{self.process.args!r} ended: {self.process.wait(END_SECONDS)}")
+            raise ChildError(f"{self.process.args!r} exited: {self.process.wait(END_SECONDS)}")
         answer: dict[str, Any] = json.loads(line)
         if "error" in answer:
             raise ChildError(answer["error"])
@@ -60,6 +62,6 @@ class Child:
 
 
 def say(answer: dict[str, object]) -> None:
-    """In the process: answer."""
+    """Writes a response to the parent. Called in the helper process."""
     sys.stdout.write(json.dumps(answer) + "\n")
     sys.stdout.flush()

@@ -1,15 +1,18 @@
-"""A disk that loses unsynced writes when the power goes.
+"""A simulated disk that loses unsynced writes on power loss.
 
-A filesystem (FUSE) served by this process, for one member's data directory. It keeps each file
-twice: as programs see it, and as it is on the platter. A sync brings the second up to the first.
-At a power loss each write since the last sync is on the platter, or not, or torn by sectors of 512
-bytes, as the seed says. Names are journaled as on ext4: a sync makes all names durable; later
-renames, new files and removals survive up to some point, in order. A `strict` disk keeps POSIX's
-letter instead: only the sync of a directory makes its names durable, and each later change survives
-or not. The disk can also be full, slow, or fail a sync: then, as on Linux, programs see the data
-that was to be synced, but it never reaches the platter.
+It is a FUSE file system for one member's data directory, served by a helper process. Each file has
+two copies: the live content that programs see, and the durable content. An fsync applies the
+pending writes to the durable copy. On power loss, each write since the last fsync is kept, lost, or
+torn at 512-byte sectors, depending on the seed.
 
-Needs Linux, /dev/fuse and the right to mount. The mount goes when the process ends.
+Directory entries are journaled as on ext4: any fsync makes all of them durable, and a prefix of the
+later creations, renames and removals survives. A `strict` disk guarantees only what POSIX does:
+only a directory's fsync makes its entries durable, and each later change survives independently.
+
+The disk can also be full, be slow, or fail an fsync. After a failed fsync, as on Linux, programs
+still see the data, but it never becomes durable.
+
+Requires Linux, /dev/fuse and permission to mount. The disk is unmounted when the process exits.
 """
 
 import errno
@@ -36,42 +39,44 @@ _CAPACITY: Final = 1 << 40
 
 
 class Disk:
-    """The disk's process and its commands. ChildError if this machine or user cannot mount."""
+    """Controls a simulated disk. Raises HelperProcessError if FUSE cannot be mounted."""
 
     def __init__(self, folder: Path, seed: int, strict: bool = False) -> None:
-        """Mount an empty disk on a folder, which is made."""
+        """Creates the directory and mounts an empty disk on it."""
         folder.mkdir(parents=True)
         self._child = Child("tests.cluster.disk", folder, seed, int(strict))
 
     def lose_power(self) -> dict[str, int]:
-        """Forget unsynced writes; the programs that use the disk must have been killed.
+        """Simulates a power loss. The programs that use the disk must have been killed.
 
-        Returns how many writes since the last syncs were `kept`, `lost` and `torn`.
+        Returns the number of unsynced writes that were `kept`, `lost` and `torn`.
         """
         return self._child.ask("power")
 
     def fill(self, full: bool = True) -> None:
-        """Let every write that needs space fail, as on a full disk that writes to new places."""
+        """Makes writes fail with ENOSPC, including overwrites, as on a copy-on-write file
+        system.
+        """
         self._child.ask({"full": full})
 
     def fail_syncs(self, count: int) -> None:
-        """Let the next syncs fail with EIO."""
+        """Makes the next `count` fsyncs fail with EIO."""
         self._child.ask({"fail_syncs": count})
 
     def slow_syncs(self, seconds: float) -> None:
-        """Let every sync take this long."""
+        """Delays every fsync by `seconds`."""
         self._child.ask({"sync_seconds": seconds})
 
     def hold_syncs(self) -> None:
-        """Let no sync return any more: the power is about to fail, and writes wait for it."""
+        """Blocks all fsyncs until the power loss, so that it hits writes in progress."""
         self._child.ask({"hold_syncs": True})
 
     def counts(self) -> dict[str, int]:
-        """How many syncs have `failed`, and how many are `held`."""
+        """Returns the number of fsyncs that have `failed`, and that were `held`."""
         return self._child.ask("counts")
 
     def close(self) -> None:
-        """Unmount, and end the process."""
+        """Unmounts the disk and stops the helper process."""
         self._child.close()
 
 
@@ -91,14 +96,14 @@ class _Node:
     number: int
     mode: int
     live: int = -1
-    """Descriptor of the content as programs see it; files only."""
+    """File descriptor of the content that programs see; -1 for a directory."""
     platter: int = -1
-    """Descriptor of the content as it is on the platter."""
+    """File descriptor of the durable content."""
     allocated: int = 0
     pending: list[_Write | _Resize] = field(default_factory=list)
-    """Changes that are not on the platter yet, oldest first."""
+    """Changes that are not durable yet, oldest first."""
     differs: bool = False
-    """A failed sync has lost data that programs still see."""
+    """Whether a failed fsync has discarded data that programs still see."""
     names: dict[bytes, "_Node"] = field(default_factory=dict)
     durable_names: dict[bytes, "_Node"] = field(default_factory=dict)
     links: int = 0
@@ -112,11 +117,11 @@ class _Node:
 
 
 _Change = list[tuple[_Node, bytes, _Node | None]]
-"""Names in folders that change together: to a node, or to nothing."""
+"""An atomic change of directory entries: (directory, name, new node or None to remove)."""
 
 
 class _Files:
-    """The files of the disk, as the kernel asks for them."""
+    """The in-process file system that implements `fuse.Filesystem`."""
 
     def __init__(self, folder: Path, seed: int, strict: bool) -> None:
         self._folder = folder
@@ -126,7 +131,7 @@ class _Files:
         self._nodes = {1: self._root}
         self._newest = 1
         self._journal: list[_Change] = []
-        """Changes of names that are not durable."""
+        """Directory entry changes that are not durable yet."""
         self.full = False
         self.fail_syncs = 0
         self.sync_seconds = 0.0
@@ -210,7 +215,7 @@ class _Files:
 
     def write(self, node: int, offset: int, data: bytes) -> None:
         each = self._nodes[node]
-        self._require_space(1)  # a full disk refuses overwrites too: they go to a new place
+        self._require_space(1)  # copy-on-write: a full disk also rejects overwrites
         self._take_space(each, max(each.allocated, offset + len(data)))
         os.pwrite(each.live, data, offset)
         each.pending.append(_Write(offset, data))
@@ -277,7 +282,7 @@ class _Files:
             self._free(node)
 
     def _commit_names(self, synced: _Node) -> None:
-        """Make the names durable that the sync of a node covers."""
+        """Makes the directory entry changes durable that an fsync of `synced` covers."""
         if not self._strict:
             durable, self._journal = self._journal, []
         else:
@@ -288,7 +293,9 @@ class _Files:
             self._free(node)
 
     def _free(self, node: _Node) -> None:
-        """Give back the space of a file without names, and its content if no platter needs it."""
+        """Releases an unlinked file's space, and its content unless it is open or could survive a
+        power loss.
+        """
         if node.links or node.is_folder or node.number not in self._nodes:
             return
         self._take_space(node, 0)
@@ -317,7 +324,7 @@ class _Files:
     # power
 
     def lose_power(self) -> dict[str, int]:
-        """Reset the files to the platter, with some of the unsynced changes."""
+        """Resets all files to their durable content, plus some of the unsynced changes."""
         self.hold_syncs = False
         counts = {"kept": 0, "lost": 0, "torn": 0}
         survive = self._random.randint(0, len(self._journal))
@@ -347,7 +354,7 @@ class _Files:
         return counts
 
     def _tear(self, node: _Node, counts: dict[str, int]) -> None:
-        """Let some of the pending writes reach the platter: none, all up to one, or any of them."""
+        """Makes some pending writes durable: none, a prefix, or a random subset."""
         if not node.pending and not node.differs:
             return
         way = self._random.choice(("none", "prefix", "any"))
@@ -383,7 +390,7 @@ class _Files:
 
 
 def _make_durable(change: _Change) -> list[_Node]:
-    """Bring durable names up to a change of names; return the nodes that lost one."""
+    """Applies a change to the durable directory entries. Returns the nodes that lost a link."""
     dropped = []
     for folder, name, node in change:
         if (before := folder.durable_names.pop(name, None)) is not None:
@@ -403,7 +410,7 @@ def _apply(content: int, change: _Write | _Resize) -> None:
 
 
 def _copy(source: int, target: int) -> None:
-    """Copy a file's content, and leave its holes holes."""
+    """Copies a file's content, preserving holes."""
     size = os.fstat(source).st_size
     os.ftruncate(target, size)
     end = 0
@@ -418,8 +425,8 @@ def _copy(source: int, target: int) -> None:
 
 
 def main() -> None:
-    """Be the disk: arguments are the mount point, the seed, and whether the disk is strict."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the test, which ends this
+    """Serves the disk. The arguments are the mount point, the seed, and 1 for a strict disk."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the test handles Ctrl-C and stops this process
     folder, seed, strict = sys.argv[1], int(sys.argv[2]), sys.argv[3] == "1"
     with tempfile.TemporaryDirectory(dir=Path(folder).parent) as contents:
         files = _Files(Path(contents), seed, strict)
@@ -448,7 +455,7 @@ def main() -> None:
 
 
 def _serve(poll: select.poll, device: int, server: Server, files: _Files) -> str:
-    """Serve the waiting requests; return `power` or `end` on that command, else `more`."""
+    """Serves pending requests. Returns `power` or `end` for those commands, otherwise `more`."""
     ready = [descriptor for descriptor, _ in poll.poll()]
     if device in ready:
         server.answer_one()

@@ -1,7 +1,7 @@
-"""Faults of a cluster under load, one of each kind, with real processes and disks.
+"""Injects faults into a cluster under load, with real processes and disks.
 
-The simulation has them in any order, thousands of times. Each ends with all members running and the
-load served again. The run checks the answers that the load got.
+The simulator covers thousands of orderings of these faults. Each fault here finishes with all
+members running and the load being served. `CheckedRun` checks the responses.
 """
 
 from contextlib import suppress
@@ -16,7 +16,7 @@ WRITES = 20
 
 
 class Faults:
-    """Each is a method without arguments."""
+    """Injects one fault per method call."""
 
     def __init__(self, run: Run, machines: Machines) -> None:
         self._run = run
@@ -31,7 +31,7 @@ class Faults:
         self._served()
 
     def pause_the_leader(self) -> None:
-        """SIGSTOP for longer than an election; then it goes on as if nothing had been."""
+        """Pauses the leader with SIGSTOP until another one is elected, then resumes it."""
         stopped = self._cluster.leader()
         stopped.pause()
         wait_for(
@@ -44,7 +44,7 @@ class Faults:
         self._served()
 
     def wipe_a_member(self) -> None:
-        """Its data is gone; it comes back by itself, through a snapshot."""
+        """Deletes a member's data. It must rejoin automatically, through a snapshot."""
         member = self._any_member()
         member.kill()
         self._wipe(member)
@@ -52,7 +52,7 @@ class Faults:
         self._served()
 
     def power_fails_everywhere(self) -> None:
-        """At the same moment, in the middle of syncs: unsynced writes are lost or torn."""
+        """Cuts the power of all members during fsyncs, so unsynced writes are lost or torn."""
         disks = [self._disks[member] for member in self._cluster.members]
         held = [disk.counts()["held"] for disk in disks]
         for disk in disks:
@@ -72,7 +72,7 @@ class Faults:
         self._served()
 
     def fill_the_leaders_disk(self) -> None:
-        """The member refuses, or stops; when there is space again it goes on where it was."""
+        """Fills the leader's disk. It rejects writes or exits, and recovers once there is space."""
         leader = self._cluster.leader()
         self._disks[leader].fill()
         self._served()
@@ -80,23 +80,23 @@ class Faults:
         if leader.is_running:
             leader.kill()
         else:
-            assert leader.wait_exit(60) > 0, "it ends with an error, not by a signal"
+            assert leader.wait_exit(60) > 0, "it exits with an error, not by a signal"
         leader.start()
         self._served()
 
     def fail_a_sync(self) -> None:
-        """The member must stop: it does not know the content of its disk."""
+        """Fails one fsync. The member must exit, because the content of its disk is unknown."""
         member = self._any_member()
         disk = self._disks[member]
         disk.fail_syncs(1)
         wait_for(lambda: disk.counts()["failed"] > 0, SERVED_SECONDS, "a failed sync")
-        assert member.wait_exit(60) != 0, "a member that cannot write ends with an error"
+        assert member.wait_exit(60) != 0, "a member that cannot write exits with an error"
         disk.lose_power()
         self._served()
         member.start()
 
     def _served(self) -> None:
-        assert self._run.workload is not None, "faults are made under load"
+        assert self._run.workload is not None, "faults are injected under load"
         self._run.workload.await_writes(WRITES, SERVED_SECONDS)
 
     def _any_member(self) -> Member:

@@ -1,8 +1,8 @@
-"""The kernel's FUSE protocol (linux/fuse.h, version 7.31): requests from /dev/fuse to method calls.
+"""A minimal FUSE server (linux/fuse.h, version 7.31) that turns /dev/fuse requests into method
+calls.
 
-Without the kernel's write-back cache, so every write and every sync of a program arrives here, in
-order, before the program's own call returns. Writes through shared memory maps arrive too, at the
-latest with their sync.
+The kernel's write-back cache is off, so every write and fsync arrives here, in order, before the
+program's system call returns. Writes through shared memory maps arrive no later than their sync.
 """
 
 import ctypes
@@ -45,7 +45,7 @@ class Attributes(NamedTuple):
 
 
 class Filesystem(Protocol):
-    """The kernel's requests. Nodes are numbered, 1 is the root; refusals are OSErrors."""
+    """The operations that the kernel requests. Node 1 is the root; failures raise OSError."""
 
     def lookup(self, parent: int, name: bytes) -> int: ...
     def attributes(self, node: int) -> Attributes: ...
@@ -61,12 +61,12 @@ class Filesystem(Protocol):
     def read(self, node: int, offset: int, size: int) -> bytes: ...
     def write(self, node: int, offset: int, data: bytes) -> None: ...
     def allocate(self, node: int, offset: int, size: int, mode: int) -> None: ...
-    def sync(self, node: int) -> bool: ...  # False: it is not to be answered
+    def sync(self, node: int) -> bool: ...  # False: send no response
     def space(self) -> tuple[int, int]: ...
 
 
 def mount(path: str) -> int:
-    """Mount an empty filesystem; return the descriptor on which the kernel asks for it."""
+    """Mounts an empty file system, and returns the descriptor that receives its requests."""
     device = os.open("/dev/fuse", os.O_RDWR)
     options = f"fd={device},rootmode=40000,user_id={os.getuid()},group_id={os.getgid()},allow_other"
     flags = _MS_NOSUID | _MS_NODEV
@@ -77,16 +77,16 @@ def mount(path: str) -> int:
 
 
 def unmount(path: str, device: int) -> None:
-    """Take the filesystem away; programs that still use it get errors."""
+    """Detaches the file system. Programs that still use it get errors."""
     os.close(device)
     _libc.umount2(path.encode(), _MNT_DETACH)
 
 
 class Server:
-    """Answers the kernel's requests on one mounted descriptor."""
+    """Serves the kernel's requests for one FUSE mount."""
 
     def __init__(self, device: int, files: Filesystem) -> None:
-        """Serve `files`; nothing happens before `answer_one`."""
+        """Prepares to serve `files`. Requests are handled only by `handle_request`."""
         self._device = device
         self._files = files
         self._calls: dict[int, Callable[[int, bytes], bytes | None]] = {
@@ -114,10 +114,10 @@ class Server:
         }
         self._silent = {2, 42}  # FORGET, BATCH_FORGET
         self._held: set[int] = set()
-        """Unanswered requests, which end only with the process that made them."""
+        """IDs of requests that get no response until their process is interrupted."""
 
     def answer_one(self) -> None:
-        """Read one request and answer it."""
+        """Reads one request and responds to it."""
         request = os.read(self._device, MAX_WRITE + 4096)
         _, opcode, unique, node, *_ = _IN.unpack_from(request)
         if opcode in self._silent:
@@ -143,7 +143,7 @@ class Server:
                 self._answer(unique, 0, answer)
 
     def _answer(self, unique: int, code: int, answer: bytes = b"") -> None:
-        with suppress(FileNotFoundError):  # the asking process was killed
+        with suppress(FileNotFoundError):  # the calling process was killed
             os.write(self._device, _OUT.pack(_OUT.size + len(answer), code, unique) + answer)
 
     def _init(self, _node: int, _body: bytes) -> bytes:

@@ -1,5 +1,7 @@
-"""The machines that members run on: a host of a network each, and a disk each, both of which a test
-can break. Either may be left out, for tests that need only processes.
+"""Simulated machines for members: each has a network host and a disk into which tests inject
+faults.
+
+Both are optional, for tests that need only processes.
 """
 
 import os
@@ -14,7 +16,7 @@ from tests.members import Cluster, Member
 
 
 class Machines:
-    """A cluster of three, each with a host and a disk of its own."""
+    """A three-member cluster in which each member has its own host and disk."""
 
     def __init__(
         self,
@@ -26,8 +28,10 @@ class Machines:
         strict_disks: bool = False,
         tls: bool = False,
     ) -> None:
-        """Make the hosts and disks; start no member. ChildError if this machine cannot make them.
-        With TLS, every client has the certificate of the user root.
+        """Creates the hosts and disks, but starts no member. Raises HelperProcessError if that is
+        not possible.
+
+        With TLS, every client uses the certificate of the user root.
         """
         self._command = command
         self._folder = folder
@@ -51,7 +55,7 @@ class Machines:
         self.cluster.name_members()
 
     def _new_member(self) -> Member:
-        """Make a member on a machine of its own."""
+        """Creates a member with its own host and disk."""
         self._made += 1
         name = f"m{self._made}"
         certificates = self.cluster.certificates
@@ -69,19 +73,21 @@ class Machines:
         return member
 
     def others(self, member: Member) -> list[int]:
-        """The hosts of the other members."""
+        """Returns the host numbers of the other members."""
         return [self.hosts[each] for each in self.cluster.members if each is not member]
 
     @staticmethod
     def wipe(member: Member) -> None:
-        """Remove a member's data directory, for good: no power loss brings parts of it back."""
+        """Deletes a member's data directory durably, so that a power loss cannot restore parts of
+        it.
+        """
         shutil.rmtree(member.data_dir)
         folder = os.open(member.data_dir.parent, os.O_RDONLY)
         os.fsync(folder)
         os.close(folder)
 
     def close(self) -> None:
-        """Leave no process, no mount and no network behind."""
+        """Stops all processes, and removes the mounts and the network."""
         for member in self.hosts:
             member.close()
         for disk in self.disks.values():

@@ -1,9 +1,11 @@
-"""A network of hosts on one machine, every packet of which passes through this process.
+"""A partitionable network on one machine, whose packets all pass through a helper process.
 
-Each host is a network namespace whose only way out is a TUN device (TCP, its retransmissions and
-timeouts are the kernel's own). The process reads IP packets from one and writes them to another,
-unless the two are cut off from each other. Host 0 is the machine itself, where the test's clients
-are. Needs Linux, `ip`, `nsenter` and CAP_NET_ADMIN. Namespaces and devices vanish with the process.
+Each host is a network namespace whose only link is a TUN device, so TCP retransmissions and
+timeouts are the kernel's own. The process relays IP packets between hosts unless they are
+partitioned. Host 0 is the machine itself, where the test's clients run.
+
+Requires Linux, `ip`, `nsenter` and CAP_NET_ADMIN. The namespaces and devices are removed when the
+process exits.
 """
 
 import ctypes
@@ -27,21 +29,21 @@ _MTU = 16000
 
 
 class Network:
-    """The network's process and its commands. Hosts are numbered from 0, the machine itself."""
+    """Controls the network's helper process. Hosts are numbered from 0, the machine itself."""
 
     def __init__(self, hosts: int) -> None:
-        """Make the network; ChildError if this machine or user cannot."""
+        """Creates the network. Raises HelperProcessError if namespaces are unavailable."""
         self._child = Child("tests.cluster.network", hosts)
         self._namespaces: list[int] = self._child.made["namespaces"]
         self.addresses: list[str] = self._child.made["addresses"]
 
     def inside(self, host: int, command: Sequence[str]) -> tuple[str, ...]:
-        """Return the command that runs `command` on a host, as the same process."""
+        """Returns a command line that executes `command` in a host's namespace, without forking."""
         namespace = f"/proc/{self._child.process.pid}/fd/{self._namespaces[host - 1]}"
         return ("nsenter", f"--net={namespace}", "--", *command)
 
     def cut_off(self, host: int, others: Sequence[int]) -> None:
-        """Lose all packets between a host and others."""
+        """Drops all packets between `host` and `others`, in both directions."""
         self._child.ask([host, *others])
 
     def heal(self) -> None:
@@ -58,10 +60,10 @@ class _Relay:
         self._devices = devices
         self._host = {subnet + bytes([number + 1]): number for number in range(len(devices))}
         self._cut: set[tuple[int, int]] = set()
-        """Sender and receiver between which nothing passes."""
+        """The (sender, receiver) pairs whose packets are dropped."""
 
     def run(self) -> None:
-        """Relay until standard input ends."""
+        """Relays packets until stdin is closed."""
         poll = select.epoll()
         for device in self._devices:
             os.set_blocking(device, False)
@@ -101,7 +103,7 @@ class _Relay:
 def _write(device: int, packet: bytes) -> None:
     try:
         os.write(device, packet)
-    except OSError as error:  # a full queue loses packets, as queues do
+    except OSError as error:  # a full queue drops the packet, like a real link
         if error.errno not in (errno.EAGAIN, errno.ENOBUFS):
             raise
 
@@ -122,14 +124,17 @@ def _configure(device: str, address: str) -> None:
 
 
 def _make(hosts: int) -> tuple[list[int], list[int], str]:
-    """Make host 0 and `hosts` more; return devices, namespaces and the subnet's first three bytes.
+    """Creates host 0 and `hosts` more. Returns the devices, the namespaces and the /24 prefix.
 
-    The kernel numbers the machine's device; so networks that are up together differ in subnet.
+    The prefix derives from the kernel-assigned device number, so concurrent networks do not
+    collide.
     """
     libc = ctypes.CDLL(None, use_errno=True)
     home = os.open("/proc/self/ns/net", os.O_RDONLY)
     device, name = _device()
-    subnet = f"198.18.{int(name.removeprefix('hosts')) % 256}"  # RFC 2544: for tests of networks
+    subnet = (
+        f"198.18.{int(name.removeprefix('hosts')) % 256}"  # RFC 2544: reserved for network tests
+    )
     _configure(name, f"{subnet}.1")
     devices, namespaces = [device], []
     for number in range(1, hosts + 1):
@@ -144,8 +149,8 @@ def _make(hosts: int) -> tuple[list[int], list[int], str]:
 
 
 def main() -> None:
-    """Be the network, of so many hosts."""
-    signal.signal(signal.SIGINT, signal.SIG_IGN)  # Ctrl-C is for the test, which ends this
+    """Serves the network. The argument is the number of hosts."""
+    signal.signal(signal.SIGINT, signal.SIG_IGN)  # the test handles Ctrl-C and stops this process
     hosts = int(sys.argv[1])
     try:
         devices, namespaces, subnet = _make(hosts)

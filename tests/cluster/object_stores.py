@@ -1,4 +1,4 @@
-"""Real object stores for an archive: MinIO and SeaweedFS, on this machine."""
+"""Runs real S3-compatible object stores, MinIO and SeaweedFS, for archive tests."""
 
 import json
 import os
@@ -19,14 +19,13 @@ _KEPT: Final = Path(os.environ.get("XDG_CACHE_HOME", Path.home() / ".cache")) / 
 _PACKAGES: Final = {"minio": "minio-server", "weed": "seaweedfs"}
 _USER, _PASSWORD, _BUCKET = "user", "not-a-secret", "backups"
 _SECONDS: Final = 180.0
-"""For a start."""
 URL: Final = f"s3://{_BUCKET}/prod"
 
 
 @cache
 def program(name: str) -> str:
-    """A program of conda-forge's, installed once for all tests. Skips the test where that is not
-    possible.
+    """Returns a program's path, installing it from conda-forge once. Skips the test if
+    that fails.
     """
     found = shutil.which(name)
     if found is not None:
@@ -61,23 +60,23 @@ def archived_until(endpoints: str, *flags: str) -> float:
 
 
 class ObjectStore:
-    """One server, with a bucket."""
+    """An object store server with one bucket."""
 
     def __init__(self, name: str, folder: Path) -> None:
-        """`name` is that of its program."""
+        """Prepares a server. `name` is its program: `minio` or `weed`."""
         self._program, self._folder = program(name), folder
-        self._port, *self._others = free_ports(5)
+        self._port, *self._extra_ports = free_ports(5)
         self._process: subprocess.Popen[bytes] | None = None
         folder.mkdir()
 
     @property
     def port(self) -> int:
-        """Of its S3 API, on 127.0.0.1."""
+        """The port of the S3 API on 127.0.0.1."""
         return self._port
 
     @property
     def variables(self) -> Mapping[str, str]:
-        """What tells programs where it is, and how to log in."""
+        """The environment variables with the store's endpoint and credentials."""
         return {
             "AWS_ENDPOINT_URL": f"http://127.0.0.1:{self._port}",
             "AWS_ACCESS_KEY_ID": _USER,
@@ -86,7 +85,9 @@ class ObjectStore:
         }
 
     def start(self) -> None:
-        """Returns when it takes objects: SeaweedFS needs up to a minute, also for a new start."""
+        """Starts the server and waits until it accepts objects. SeaweedFS takes up to a minute,
+        even on restart.
+        """
         command = self._minio() if self._program.endswith("minio") else self._weed()
         with (self._folder / "log").open("ab") as log:
             self._process = subprocess.Popen(
@@ -101,15 +102,15 @@ class ObjectStore:
                     "AWS_SECRET_ACCESS_KEY": _PASSWORD,
                 },
             )
-        wait_for(self._takes_objects, _SECONDS, f"{self._program} takes objects")
+        wait_for(self._takes_objects, _SECONDS, f"{self._program} accepts objects")
 
     def _minio(self) -> tuple[str, ...]:
-        console = f"127.0.0.1:{self._others[0]}"
+        console = f"127.0.0.1:{self._extra_ports[0]}"
         address = f"127.0.0.1:{self._port}"
         return "server", "--address", address, "--console-address", console, str(self._folder / "d")
 
     def _weed(self) -> tuple[str, ...]:
-        ports = zip(("master", "volume", "filer"), self._others, strict=False)
+        ports = zip(("master", "volume", "filer"), self._extra_ports, strict=False)
         return (
             "server",
             *("-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-volume.max=20", f"-dir={self._folder}"),
@@ -117,15 +118,17 @@ class ObjectStore:
         )
 
     def _takes_objects(self) -> bool:
-        """Makes the bucket, which may be there already, and two objects with content. An empty one
-        proves nothing: SeaweedFS takes it long before it has a place for content.
+        """Creates the bucket if needed, and returns whether two non-empty objects can be written.
+
+        An empty object proves nothing: SeaweedFS accepts it long before it has a volume for
+        content.
         """
         return self._put("") in ("200", "409") and all(
             self._put(f"/proof-{number}", "--data-binary", "content") == "200" for number in (1, 2)
         )
 
     def _put(self, path: str, *content: str) -> str:
-        """The status of the answer."""
+        """Sends a PUT request and returns the HTTP status code."""
         login = ("--aws-sigv4", "aws:amz:us-east-1:s3", "--user", f"{_USER}:{_PASSWORD}")
         url = f"http://127.0.0.1:{self._port}/{_BUCKET}{path}"
         # curl 7 signs the hash of the content, and does not send it.
@@ -135,7 +138,7 @@ class ObjectStore:
         return subprocess.run(command, capture_output=True, text=True, check=False).stdout
 
     def stop(self) -> None:
-        """Ends it at once; it keeps what it has."""
+        """Kills the server. Its data is kept."""
         if self._process is not None:
             self._process.kill()
             self._process.wait()
@@ -144,7 +147,7 @@ class ObjectStore:
 
 @contextmanager
 def object_store(name: str, folder: Path) -> Iterator[ObjectStore]:
-    """A store that serves within the `with` block."""
+    """Runs an object store for the duration of the `with` block."""
     store = ObjectStore(name, folder)
     try:
         store.start()

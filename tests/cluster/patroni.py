@@ -1,7 +1,7 @@
-"""Lets Patroni fail over on three members: `python -m tests.cluster.patroni`.
+"""Tests Patroni failover on a three-member cluster: `python -m tests.cluster.patroni`.
 
-Two PostgreSQL servers take synchronous writes while the leader of the members is killed, and then
-the primary. It needs Debian's PostgreSQL, and root for user namespaces.
+Two PostgreSQL servers take synchronous writes while first the rusd leader and then the primary is
+killed. Requires Debian's PostgreSQL, and root for user namespaces.
 """
 
 import json
@@ -25,14 +25,14 @@ from tests.members import free_ports, running_cluster, rusd_command, wait_for
 _SECONDS: Final = 120.0
 _SECRET: Final = {"username": "postgres", "password": "secret"}
 _AS_DAEMON: Final = ("unshare", "--user", "--map-user=1", "--map-group=1")
-"""PostgreSQL refuses to run as root."""
+"""The command prefix that maps root to another user, because PostgreSQL does not run as root."""
 
 
 class Node:
     """A PostgreSQL server with its Patroni."""
 
     def __init__(self, folder: Path, members: str, programs: Path) -> None:
-        """Writes its configuration. `members` are the store's endpoints."""
+        """Writes the Patroni configuration. `members` are the rusd endpoints."""
         port, api = free_ports(2)
         self.url = f"host=127.0.0.1 port={port} dbname=postgres user=postgres password=secret"
         self._file = folder / "patroni.yml"
@@ -59,7 +59,7 @@ class Node:
         self._file.write_text(json.dumps(settings))
 
     def start(self) -> None:
-        """Returns at once."""
+        """Starts Patroni without waiting for it to be ready."""
         program = Path(sys.executable).with_name("patroni")
         with self._file.with_suffix(".log").open("wb") as log:
             self._process = subprocess.Popen(
@@ -76,14 +76,14 @@ class Node:
             self._process = None
 
     def is_primary(self) -> bool:
-        """Whether it takes writes."""
+        """Returns whether this PostgreSQL server accepts writes."""
         with suppress(psycopg.Error), psycopg.connect(self.url, connect_timeout=1) as connection:
             return connection.execute("SELECT NOT pg_is_in_recovery()").fetchone() == (True,)
         return False
 
 
 class Writer:
-    """Writes numbers to whichever node is the primary, and knows which were acknowledged."""
+    """Inserts numbers on the current primary, and records which were acknowledged."""
 
     def __init__(self, nodes: list[Node]) -> None:
         self._nodes = nodes
@@ -106,7 +106,7 @@ class Writer:
         wait_for(written, _SECONDS, "a primary that takes writes")
 
     def check(self) -> None:
-        """Raises AssertionError if an acknowledged number is gone."""
+        """Raises AssertionError if an acknowledged number is missing."""
         (primary,) = filter(Node.is_primary, self._nodes)
         with psycopg.connect(primary.url) as connection:
             found = {number for (number,) in connection.execute("SELECT * FROM orders")}
@@ -115,14 +115,14 @@ class Writer:
 
 @contextmanager
 def told(what: str) -> Iterator[None]:
-    """Prints how long something took."""
+    """Prints the duration of the `with` block."""
     began = time.monotonic()
     yield
     print(f"{what}: {time.monotonic() - began:.1f} s", flush=True)
 
 
 def main() -> None:
-    """Fails if a write is lost, or nobody takes further ones."""
+    """Runs the test. Fails if a write is lost or no primary accepts further writes."""
     (programs,) = Path("/usr/lib/postgresql").glob("*/bin")
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="rusd-patroni-")))
@@ -142,18 +142,20 @@ def main() -> None:
                 )
 
         def is_recorded() -> bool:
-            """Whether the members know the replica: until then Patroni does not let it lead."""
+            """Returns whether rusd lists the synchronous standby. Until then, Patroni does not
+            promote it.
+            """
             found = ask(cluster.leader(), RangeRequest(key=b"/service/shop/sync"), RangeResponse)
             return b'"sync_standby":null' not in found.kvs[0].value
 
-        wait_for(is_recorded, _SECONDS, "a replica that may lead")
+        wait_for(is_recorded, _SECONDS, "a replica that can be promoted")
         writer = Writer(nodes)
         writer.write()
-        with told("the leader of the members is killed, until a write"):
+        with told("from killing the rusd leader to the next write"):
             cluster.leader().kill()
             writer.write()
         assert primary.is_primary(), "the primary has changed"
-        with told("the primary is killed, until a write elsewhere"):
+        with told("from killing the primary to the next write"):
             primary.kill()
             writer.write()
         writer.check()

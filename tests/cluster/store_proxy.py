@@ -15,24 +15,24 @@ _BLOCK_BYTES: Final = 16 << 10
 
 @dataclass(frozen=True, slots=True)
 class Request:
-    """A client's request."""
+    """An HTTP request that the proxy received."""
 
     method: str
     path: str
-    """With the query."""
+    """The path, including the query string."""
     headers: dict[str, str]
-    """By lower-case name."""
+    """The headers, by lower-case name."""
     body: bytes
 
 
 @dataclass(frozen=True, slots=True)
 class Response:
-    """What the proxy sends to the client."""
+    """The HTTP response that the proxy sends to the client."""
 
     status: int
     body: bytes = b""
     headers: dict[str, str] = field(default_factory=dict)
-    """By lower-case name."""
+    """The headers, by lower-case name."""
     cut_at: int | None = None
     """Closes the connection after this many bytes of the body."""
 
@@ -42,7 +42,7 @@ Rule = Callable[[Request], Response | None]
 
 
 def error(status: int, code: str, message: str = "injected") -> Response:
-    """An error in S3's format."""
+    """Returns an error response in S3's format."""
     body = f"<Error><Code>{code}</Code><Message>{message}</Message></Error>"
     return Response(status, body.encode())
 
@@ -61,7 +61,7 @@ class StoreProxy:
     def __init__(self, upstream_port: int, tls: ssl.SSLContext | None = None) -> None:
         self.rule: Rule = lambda _: None
         self.bytes_per_s: float | None = None
-        """For all connections and both directions together."""
+        """The bandwidth limit, shared by all connections and both directions."""
         self.seen: list[tuple[str, str]] = []
         """The method and path of each request."""
         self.connections = 0
@@ -162,7 +162,7 @@ class _Handler(BaseHTTPRequestHandler):
 
 @contextmanager
 def store_proxy(upstream_port: int, tls: ssl.SSLContext | None = None) -> Iterator[StoreProxy]:
-    """A proxy that serves within the `with` block."""
+    """Runs a proxy for the duration of the `with` block."""
     proxy = StoreProxy(upstream_port, tls)
     try:
         yield proxy

@@ -1,4 +1,4 @@
-"""All members and their disks are lost at once, and the archive brings the cluster back."""
+"""Restores a cluster from its archive after all members and their disks are lost."""
 
 import os
 import random
@@ -33,14 +33,14 @@ class Write(NamedTuple):
 
 
 class Load:
-    """Puts and deletes some keys without an end, and notes what they all are at random moments."""
+    """Puts random keys continuously, and records the whole keyspace at regular intervals."""
 
     def __init__(self, cluster: Cluster, draw: random.Random, kept: float) -> None:
-        """Compactions leave `kept` seconds of the history."""
+        """Starts the load. Compactions retain `retention_s` seconds of history."""
         self._kept = kept
         self.writes: list[Write] = []
         self.moments: dict[int, dict[bytes, bytes]] = {}
-        """By revision."""
+        """The recorded keys and values, by revision."""
         self._cluster, self._draw = cluster, draw
         self._ended = threading.Event()
         self._thread = threading.Thread(target=self._run, daemon=True)
@@ -75,7 +75,7 @@ class Load:
 
 
 def restored(variables: dict[str, str], folder: Path, *flags: str) -> Member:
-    """One member with what the archive has; it is not started."""
+    """Restores the archive into a new member, which is not started."""
     member = Member(rusd_command(), folder)
     command = (*rusd_command(), "archive", "restore", URL, f"--data-dir={member.data_dir}")
     done = subprocess.run(
@@ -91,8 +91,8 @@ def restored(variables: dict[str, str], folder: Path, *flags: str) -> Member:
     "program", ["minio", pytest.param("weed", marks=pytest.mark.soak)], ids=["minio", "seaweedfs"]
 )
 def test_all_disks_are_lost(program: str, tmp_path: Path) -> None:
-    """History is kept for longer than the store is away, and than it takes to start: it is needed
-    to fill the gap.
+    """The history retention exceeds the store's outage and startup time, so the gap can be
+    backfilled.
     """
     away, kept, moments = (4.0, 15.0, 3) if program == "minio" else (60.0, 240.0, 10)
     seed = random.SystemRandom().randrange(1 << 32)
@@ -106,7 +106,7 @@ def test_all_disks_are_lost(program: str, tmp_path: Path) -> None:
         with closing(cluster.start()):
             load = Load(cluster, draw, kept)
             wait_for(lambda: "the archive has a new base" in cluster.leader().log, 60, "a base")
-            load.moments.clear()  # before the base there is nothing
+            load.moments.clear()  # nothing before the base snapshot can be restored
             cluster.leader().kill()
             cluster.start()
             store.stop()

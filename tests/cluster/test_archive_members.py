@@ -102,5 +102,5 @@ def test_sigterm_to_all_members_archives_the_last_write_or_says_so(
         for member in cluster.members:
             member.wait_exit()  # a second signal would kill it
     if any("stopping before the archive" in member.log for member in cluster.members):
-        pytest.skip("this machine was too busy for the deadline, and the member has said so")
+        pytest.skip("this machine was too busy for the deadline, and the member logged that")
     assert restored_keys(url, tmp_path / "backup") == {b"first", b"last"}

@@ -1,4 +1,6 @@
-"""A login is the cluster's: its token is good at every member at once, and ends at every member."""
+"""Auth tokens are cluster-wide: every member accepts them immediately, and every member revokes
+them.
+"""
 
 from contextlib import ExitStack
 from pathlib import Path
@@ -9,7 +11,7 @@ from tests.members import running_cluster, rusd_command, wait_for
 
 
 def test_a_token_is_good_at_every_member_until_the_password_changes(tmp_path: Path) -> None:
-    """Also at one that has not applied the login yet: it waits for it."""
+    """A member that has not applied the login yet waits for it."""
     with (
         running_cluster(rusd_command(), tmp_path, 3, ("--bcrypt-cost", "4")) as cluster,
         ExitStack() as channels,
@@ -33,4 +35,4 @@ def test_a_token_is_good_at_every_member_until_the_password_changes(tmp_path: Pa
             assert codes(anns) == {"OK"}
         change = rpc.AuthUserChangePasswordRequest(name="ann", password="new")
         assert clients[2].call("UserChangePassword", change, token(0, "root")).code == "OK"
-        wait_for(lambda: codes(anns) == {"UNAUTHENTICATED"}, 60, "the token's end at all members")
+        wait_for(lambda: codes(anns) == {"UNAUTHENTICATED"}, 60, "all members reject the token")

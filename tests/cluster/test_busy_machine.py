@@ -1,4 +1,4 @@
-"""Other programs keep all processors busy: no part of a member may starve (decision 0060)."""
+"""No thread of a member starves while other programs saturate all CPUs (decision 0060)."""
 
 import os
 import random
@@ -17,13 +17,14 @@ from tests.members import Member, running, rusd_command, wait_for
 
 _SECONDS = 20
 _VALUE_BYTES, _PAUSE = 100_000, 0.02
-"""At most 5 MB a second."""
+"""Together, these limit the load to 5 MB per second."""
 
 
 @pytest.fixture
 def member(tmp_path: Path) -> Iterator[Member]:
-    """One in the session of the tests, and so not forked: Linux shares the processors between
-    sessions first, whatever the priorities in them.
+    """A member in the tests' own session, and therefore not forked.
+
+    Linux divides CPU time between sessions first, regardless of the priorities within them.
     """
     command, flags = (sys.executable, *rusd_command()), [f"--archive-url=file://{tmp_path}/store"]
     with running(command, tmp_path, flags) as started:
@@ -43,7 +44,7 @@ def _busy_processors() -> Iterator[None]:
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux has a priority for each thread")
 def test_no_thread_has_a_lower_priority(member: Member) -> None:
-    for _ in range(10):  # more than a memtable, and than a piece of the archive
+    for _ in range(10):  # more than a memtable, and than an archive chunk
         ask(member, rpc.PutRequest(key=b"k", value=random.randbytes(1 << 20)), rpc.PutResponse)
     ask(member, rpc.DefragmentRequest(), rpc.DefragmentResponse, 60)
     priorities = set()
@@ -74,7 +75,7 @@ def test_puts_the_archive_and_the_end_of_a_member_do_not_wait(
     said = subprocess.check_output((*command, f"--data-dir={tmp_path}/restored"), text=True)
     restored = int(said.split("revision ")[1].split(",")[0])
     lost = began - min((at for at, each in revisions.items() if each > restored), default=began)
-    print(f"slowest put {slowest:.2f} s, the end took {ending:.1f} s, lost {lost:.1f} s")
+    print(f"slowest put {slowest:.2f} s, the exit took {ending:.1f} s, lost {lost:.1f} s")
     assert slowest < 0.5
     assert ending < 2
     assert lost < 5

@@ -1,4 +1,4 @@
-"""The certificates of a lab: `python -m cluster.tls` makes one of each kind, and they are that."""
+"""`python -m cluster.tls` generates each kind of test certificate with the intended properties."""
 
 import subprocess
 import sys

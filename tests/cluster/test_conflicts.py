@@ -1,4 +1,6 @@
-"""Lost, late, foreign and corrupt disks under real processes: one history, or a loud stop."""
+"""Lost, late-mounted, foreign and corrupt disks: members keep a single history, or stop and say
+why.
+"""
 
 import json
 import shutil

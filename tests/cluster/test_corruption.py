@@ -1,4 +1,4 @@
-"""Bytes that change on a member's disk: found by checksum where they are read, and named."""
+"""On-disk corruption is detected by checksums when the data is read, and the file is reported."""
 
 import os
 import urllib.error
@@ -20,7 +20,9 @@ from tests.methods import WATCH
 pytestmark = pytest.mark.timeout(120)
 
 KEYS, VALUE_BYTES = 100, 6000
-"""Values that are kept in the events table alone: nothing reads them when a member starts."""
+"""Values this large are stored only in the events table, which a member does not read at
+startup.
+"""
 
 PAGE = 10
 STATE = "state"
@@ -28,7 +30,7 @@ EVERYTHING = rpc.RangeRequest(key=b"\0", range_end=b"\0", serializable=True)
 
 
 def _put_all(member: Member) -> None:
-    """Values that no compression makes smaller."""
+    """Writes all keys, with incompressible values."""
     for first in range(0, KEYS, PAGE):
         puts = [
             rpc.RequestOp(request_put=rpc.PutRequest(key=_key(number), value=_value(number)))
@@ -46,7 +48,7 @@ def _value(number: int) -> bytes:
 
 
 def _damage(member: Member, table: str) -> Path:
-    """Stop a member, and change a bit in the middle of a table's file, which is returned."""
+    """Stops a member and flips a bit in the largest SST file of a table. Returns the file."""
     member.stop()
     engine = Engine(member.data_dir / "member")
     folder, rows = (
@@ -72,7 +74,7 @@ def _damage(member: Member, table: str) -> Path:
 
 
 def _table_of(start_key: bytes) -> str:
-    """Whose file it is that begins with a row; none of these tests replaces a key."""
+    """Returns the table of an SST file, given its first key. These tests never overwrite a key."""
     if start_key.startswith(b"key"):
         return LATEST
     return EVENTS if start_key.startswith(b"\0") else STATE
@@ -86,7 +88,7 @@ def _refusal(member: Member, request: rpc.RangeRequest | rpc.HashKVRequest) -> s
 
 
 def _readable(member: Member) -> list[bool]:
-    """Whether each key can be read; a value that is read must be right."""
+    """Returns whether each key can be read, and asserts that the values read are correct."""
     readable = []
     for number in range(KEYS):
         request = rpc.RangeRequest(key=_key(number), serializable=True)
@@ -103,7 +105,7 @@ def _readable(member: Member) -> list[bool]:
 
 
 def _end_of_watch(member: Member) -> rpc.WatchResponse:
-    """The last response to a watcher that starts at the first revision."""
+    """Watches from the first revision, and returns the response that cancels the watch."""
     create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=1)
     with member.channel() as channel:
         answers = WATCH.on(channel)(iter([rpc.WatchRequest(create_request=create)]), timeout=30)
@@ -111,7 +113,7 @@ def _end_of_watch(member: Member) -> rpc.WatchResponse:
         for answer in answers:
             if answer.canceled:
                 return answer
-    raise AssertionError("the watcher goes on")
+    raise AssertionError("the watch was not canceled")
 
 
 def _readiness(member: Member) -> str:
@@ -125,7 +127,9 @@ def _readiness(member: Member) -> str:
 def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_other_member(
     tmp_path: Path,
 ) -> None:
-    """Ranges, hashes and watches end with an error. The member is then replaced."""
+    """Ranges, hashes and watches fail, and other members are unaffected. The member then
+    rejoins.
+    """
     with running_cluster(rusd_command(), tmp_path) as cluster:
         leader = cluster.leader()
         _put_all(leader)
@@ -147,7 +151,7 @@ def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_ot
         assert 0 < readable.count(False) < KEYS / 2
         assert "data_corruption failed" in _readiness(damaged)
         lines = [line for line in damaged.log.splitlines() if "a read failed" in line]
-        assert len(lines) == 1, "said once, not for every read"
+        assert len(lines) == 1, "logged once, not for every read"
         assert str(file) in lines[0]
         assert "replace this member" in lines[0]
 
@@ -157,7 +161,7 @@ def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_ot
         wait_for(
             lambda: any("was promoted to a voter" in member.log for member in cluster.members),
             60,
-            "its way back",
+            "the rejoin",
         )
         assert all(all(_readable(member)) for member in cluster.members)
         hashes = {
@@ -183,7 +187,7 @@ def test_a_disk_that_damages_again_is_named_that_day_and_repaired_later(tmp_path
             return sum(member.log.count("was promoted to a voter") for member in others) == times
 
         damage_log()
-        wait_for(lambda: has_come_back(1), 60, "its way back")
+        wait_for(lambda: has_come_back(1), 60, "the rejoin")
         damaged.wait_ready()
         damage_log()
         assert damaged.wait_exit() == 1
@@ -191,7 +195,7 @@ def test_a_disk_that_damages_again_is_named_that_day_and_repaired_later(tmp_path
         assert f"move {aside} away" in damaged.log.splitlines()[-1]
         aside.rename(aside.with_name("aside-20200101T000000Z"))
         damaged.launch()
-        wait_for(lambda: has_come_back(2), 60, "its way back, years later")
+        wait_for(lambda: has_come_back(2), 60, "the rejoin, years later")
 
 
 def test_single_member_keeps_serving_after_scrub_and_compaction_find_corruption(
@@ -219,7 +223,7 @@ def test_single_member_keeps_serving_after_scrub_and_compaction_find_corruption(
 def test_a_member_whose_keys_or_state_are_damaged_does_not_start(
     tmp_path: Path, table: str
 ) -> None:
-    """It would serve some of the keys as if they were all, or not know its own identity."""
+    """It would otherwise serve an incomplete keyspace, or not know its own identity."""
     with running(rusd_command(), tmp_path) as member:
         for number in range(0, 4 * KEYS, 4):
             request = rpc.PutRequest(key=_key(number), value=_value(number)[:1000])

@@ -1,4 +1,4 @@
-"""The simulated disk, checked with programs whose syncs are known."""
+"""Tests the simulated disk with known sequences of writes and fsyncs."""
 
 import errno
 import os
@@ -17,7 +17,7 @@ StartDisk = Callable[..., tuple[Disk, Path]]
 
 @pytest.fixture
 def start_disk(tmp_path: Path) -> Iterator[StartDisk]:
-    """Mounts disks that go with the test: `start_disk(seed, strict)`."""
+    """Mounts disks that are removed after the test: `start_disk(seed, strict)`."""
     with ExitStack() as disks:
 
         def start(seed: int, strict: bool = False) -> tuple[Disk, Path]:
@@ -43,7 +43,7 @@ def write(path: Path, data: bytes, offset: int = 0, sync: bool = False) -> None:
 def test_what_was_synced_stays_and_what_was_not_is_kept_lost_or_torn_by_sectors(
     start_disk: StartDisk,
 ) -> None:
-    """One write over another, synced and not: each sector is of one of them."""
+    """After an unsynced overwrite of synced data, each sector comes from one of the two writes."""
     seen = set()
     size = 20 * SECTOR
     for seed in range(12):
@@ -62,12 +62,12 @@ def test_what_was_synced_stays_and_what_was_not_is_kept_lost_or_torn_by_sectors(
 
 
 def test_a_full_disk_refuses_and_a_failed_sync_never_comes_true(start_disk: StartDisk) -> None:
-    """No space: ENOSPC. A sync that failed: a later one that succeeds does not make up for it."""
+    """A later successful fsync does not persist the data of a failed one."""
     disk, folder = start_disk(3)
     write(folder / "file", b"before", sync=True)
     disk.fill()
     with pytest.raises(OSError, match="No space") as refused:
-        write(folder / "file", b"refuse")
+        write(folder / "file", b"reject")
     assert refused.value.errno == errno.ENOSPC
     disk.fill(False)
 

@@ -1,4 +1,4 @@
-"""The packages that `make dist` builds, installed where nothing else is."""
+"""Tests the packages that `make dist` builds, installed in a clean environment."""
 
 import os
 import shutil
@@ -21,7 +21,7 @@ _ROOT = Path(__file__).parents[2]
 
 
 def run(*command: str | Path, folder: Path, environment: dict[str, str] | None = None) -> str:
-    """The output of a program that runs away from the checkout."""
+    """Runs a program outside the checkout, and returns its output."""
     variables = {**os.environ, "PYTHONPATH": "", **(environment or {})}
     done = programs.run(*command, cwd=folder, env=variables)
     return done.stdout + done.stderr
@@ -29,8 +29,9 @@ def run(*command: str | Path, folder: Path, environment: dict[str, str] | None =
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The folder of the source distribution and the wheel, which is built from it. It is not
-    compiled, which would take minutes: `make native` tests a compiled wheel.
+    """The directory with the source distribution and the wheel built from it.
+
+    The wheel is not compiled, which would take minutes: `make native` tests a compiled wheel.
     """
     folder = tmp_path_factory.mktemp("dist")
     build = (sys.executable, "-m", "build", "--no-isolation", "--outdir", folder, _ROOT)
@@ -40,7 +41,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 @pytest.fixture(scope="module")
 def clean(built: Path, tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The programs of an environment with the wheel and its dependencies only."""
+    """The `bin` directory of a virtual environment with only the wheel and its dependencies."""
     folder = tmp_path_factory.mktemp("clean")
     uv = Path(sys.executable).with_name("uv")
     environment = {"VIRTUAL_ENV": str(folder / "venv")}
@@ -139,4 +140,4 @@ def test_make_dist_is_what_is_tested_here() -> None:
         check=True,
     )
     assert "python -m build --no-isolation" in recipe.stdout
-    assert "-r requirements.lock" not in recipe.stdout, "it needs no developer's packages"
+    assert "-r requirements.lock" not in recipe.stdout, "it needs no development packages"

@@ -1,4 +1,4 @@
-"""A leader that is killed."""
+"""Failover and recovery after the leader's process is killed."""
 
 import shutil
 import subprocess
@@ -36,7 +36,7 @@ def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_pa
         shutil.rmtree(leader.data_dir)
         shutil.move(old, leader.data_dir)
         leader.launch()
-        wait_for(lambda: "was promoted to a voter" in successor.log, 30, "its way back")
+        wait_for(lambda: "was promoted to a voter" in successor.log, 30, "the rejoin")
         leader.wait_ready()
         answer = ask(leader, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
         assert [kv.value for kv in answer.kvs] == [b"new"]
@@ -47,7 +47,7 @@ def test_a_killed_leader_has_a_successor_long_before_the_election_timeout(tmp_pa
 def test_a_watch_that_comes_between_two_leaders_gets_its_events(
     tmp_path: Path, etcd_programs: Path
 ) -> None:
-    """`etcdctl watch` requires a leader, as Kubernetes does, and takes "no leader" for final."""
+    """`etcdctl watch` requires a leader, as Kubernetes does, and treats "no leader" as fatal."""
     flags = ("--election-timeout=40000",)
     with running_cluster(rusd_command(), tmp_path, flags=flags) as cluster:
         leader = cluster.leader()
@@ -74,8 +74,9 @@ def _watches(member: Member) -> float:
 def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_itself(
     tmp_path: Path,
 ) -> None:
-    """The kill came before the leader could say that its removal is committed. The test writes the
-    logs as they are then.
+    """The leader was killed before it announced that its own removal was committed.
+
+    The test writes both WALs as they would be at that point.
     """
     with running_cluster(rusd_command(), tmp_path, size=2) as cluster:
         leader = cluster.leader()
@@ -100,7 +101,9 @@ def test_the_last_member_learns_that_the_leader_was_killed_after_it_had_removed_
 
 
 def test_a_member_that_is_forced_into_a_cluster_of_its_own_harms_no_other(tmp_path: Path) -> None:
-    """It says that they were removed. Then its disk is lost, and the flag is still there."""
+    """The forced member reports the others as removed. Then it loses its disk, with the flag still
+    set.
+    """
     put = rpc.PutRequest(key=b"k", value=b"kept")
     with running_cluster(rusd_command(), tmp_path) as cluster:
         forced, *others = cluster.members
@@ -109,19 +112,21 @@ def test_a_member_that_is_forced_into_a_cluster_of_its_own_harms_no_other(tmp_pa
         cluster.leader()
         forced.flags = ("--force-new-cluster",)
         forced.start()
-        wait_for(lambda: all(_REMOVED in each.log for each in others), 30, "refusals")
+        wait_for(lambda: all(_REMOVED in each.log for each in others), 30, "the rejections")
         others[1].kill()
         refused = time.monotonic()
-        while time.monotonic() < refused + 4:  # two election timeouts, and time to be told again
+        while (
+            time.monotonic() < refused + 4
+        ):  # two election timeouts, and time for another rejection
             assert others[0].is_running
-            time.sleep(0.1)  # between two looks
+            time.sleep(0.1)  # poll interval
         others[1].start()
         ask(others[0], put, rpc.PutResponse, seconds=20)
         forced.kill()
         shutil.rmtree(forced.data_dir)
         forced.launch()
         vote = "was promoted to a voter"
-        wait_for(lambda: any(vote in each.log for each in others), 30, "its way back")
+        wait_for(lambda: any(vote in each.log for each in others), 30, "the rejoin")
         forced.wait_ready()
         answer = ask(forced, rpc.RangeRequest(key=b"k"), rpc.RangeResponse, seconds=20)
         assert [kv.value for kv in answer.kvs] == [b"kept"]

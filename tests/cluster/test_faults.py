@@ -1,8 +1,8 @@
-"""Three members under load, and what can happen to them: nothing that was promised breaks.
+"""A three-member cluster under load keeps its guarantees through process, disk and network faults.
 
-The simulation has most faults, in thousands of orders. Here, one of each kind happens to real
-processes, disks and networks. `python -m tests.cluster.chaos` draws from such accidents at random,
-for as long as one likes.
+The simulator covers most faults in thousands of orderings. Here, one of each kind is injected into
+real processes, disks and networks. `python -m tests.cluster.chaos` injects such faults at random,
+for any duration.
 """
 
 import random
@@ -29,7 +29,7 @@ StartMachines = Callable[..., Machines]
 
 @pytest.fixture
 def seed(request: pytest.FixtureRequest) -> int:
-    """The seed of the test's random choices, printed."""
+    """The seed of the test's random choices. It is printed so that a failure can be reproduced."""
     given: list[int] | None = request.config.getoption("--seed")
     seed = given[0] if given else random.SystemRandom().randrange(10**6)
     print(f"--seed {seed}")
@@ -40,7 +40,7 @@ def seed(request: pytest.FixtureRequest) -> int:
 def start_machines(
     subject_command: Sequence[str], tmp_path: Path, seed: int
 ) -> Iterator[StartMachines]:
-    """Starts three members on machines that end with the test."""
+    """Starts three members on simulated machines that are removed after the test."""
     with ExitStack() as ending:
 
         def start(network: bool = False, disks: bool = False, tls: bool = False) -> Machines:
@@ -58,8 +58,9 @@ def start_machines(
 def test_members_that_are_killed_or_stand_still_or_lose_their_disk_lose_nothing(
     start_machines: StartMachines, seed: int
 ) -> None:
-    """Every connection has certificates, and those of clients name users. A member that comes back
-    without data gets users and roles in a snapshot.
+    """All connections use mutual TLS, and client certificates identify users.
+
+    A member that rejoins without data receives the users and roles in a snapshot.
     """
     machines = start_machines(tls=True)
     cluster = machines.cluster
@@ -77,7 +78,7 @@ def test_members_that_are_killed_or_stand_still_or_lose_their_disk_lose_nothing(
 
 
 def _refused(member: Member, certificate: str) -> str:
-    """The member's refusal of a read with a valid certificate that is not root's."""
+    """Returns the error message for a read with a valid certificate other than root's."""
     assert member.certificates is not None
     credentials = member.certificates.credentials(certificate)
     request = rpc.RangeRequest(key=b"k", serializable=True)
@@ -92,7 +93,7 @@ def _refused(member: Member, certificate: str) -> str:
 def test_power_losses_full_disks_and_failed_syncs_lose_nothing(
     start_machines: StartMachines, seed: int
 ) -> None:
-    """Synced writes are there afterwards, and of the others a torn part at most."""
+    """Synced writes survive; unsynced ones may be lost or torn."""
     machines = start_machines(disks=True)
     with closing(Run(machines.cluster, seed)) as run:
         faults = Faults(run, machines)
@@ -105,7 +106,7 @@ def test_power_losses_full_disks_and_failed_syncs_lose_nothing(
 def test_a_leader_that_is_cut_off_loses_nothing_and_says_that_it_leads_nobody(
     start_machines: StartMachines, seed: int
 ) -> None:
-    """To streams that want a leader. Meanwhile another one serves the load."""
+    """Streams that require a leader fail, while a new leader serves the load."""
     machines = start_machines(network=True)
     cluster, network = machines.cluster, machines.network
     assert network is not None

@@ -1,7 +1,7 @@
-"""A disk without room for the database's files: a member alone goes on when there is room again.
+"""The storage engine recovers from a full disk without a restart, once space is available.
 
-`test_faults.py` fills the disk of one of three members, and `tests/unit/api/test_full_disk.py` has
-all that tells of it.
+`test_faults.py` fills the disk of one of three members, and `tests/unit/api/test_full_disk.py`
+covers how a full disk is reported.
 """
 
 import shutil
@@ -36,18 +36,18 @@ for attempt in range(2):
     try:
         engine.flush()
     except OSError as error:
-        print("refused", flush=True)
+        print("failed", flush=True)
 sys.stdin.readline()
 until = time.monotonic() + 60
 while True:
-    # A flush that is tried while RocksDB goes on by itself would hold that up.
+    # A flush during RocksDB's automatic recovery would delay that recovery.
     while engine.tables.events.property_int_value("rocksdb.num-immutable-mem-table"):
         time.sleep(0.1)
         assert time.monotonic() < until
     try:
         engine.flush()
         break
-    except OSError:  # all is written, and the error not forgotten yet
+    except OSError:  # all data is written, but the error is not cleared yet
         time.sleep(0.1)
         assert time.monotonic() < until
 print("flushed", flush=True)
@@ -56,7 +56,7 @@ os._exit(0)
 
 
 def test_a_flush_that_found_no_room_is_made_up_for_by_one_that_does(tmp_path: Path) -> None:
-    """Without a restart: else the log, which is dropped on the word of a flush, only grew."""
+    """Otherwise the WAL, which is truncated only after a flush, would grow until a restart."""
     try:
         disk = Disk(tmp_path / "disk", seed=1)
     except ChildError as error:
@@ -77,7 +77,7 @@ def test_a_flush_that_found_no_room_is_made_up_for_by_one_that_does(tmp_path: Pa
         assert process.stdout.readline() == "open\n"
         disk.fill()
         print(file=process.stdin, flush=True)
-        assert [process.stdout.readline() for _ in range(2)] == ["refused\n"] * 2
+        assert [process.stdout.readline() for _ in range(2)] == ["failed\n"] * 2
         disk.fill(False)
         print(file=process.stdin, flush=True)
         assert process.stdout.readline() == "flushed\n"

@@ -1,5 +1,6 @@
-"""`rusd --join`: one command on each new machine makes a cluster of three. Here with TLS, and with
-a member that the others cannot dial.
+"""`rusd --join` forms a three-member cluster with one command per machine.
+
+These tests use TLS, and a member that the others cannot dial.
 """
 
 import shutil
@@ -35,7 +36,7 @@ def test_members_join_by_one_command_and_come_back_by_it_without_their_data(tmp_
         wrong = f"--initial-advertise-peer-urls={nowhere}", f"--initial-cluster=second={nowhere}"
         second = member("second", f"--join={first.client_url}", *wrong)
         second.wait_ready(healthy=False)
-        assert len(voters()) == 1, "two voters would bear no failure, and have more"
+        assert len(voters()) == 1, "two voters tolerate no failure, and fail more often than one"
         third = member("third", f"--join={first.peer_url}")
         wait_for(lambda: len(voters()) == 3, 30, "three voters")
 
@@ -43,7 +44,7 @@ def test_members_join_by_one_command_and_come_back_by_it_without_their_data(tmp_
         third.kill()
         shutil.rmtree(third.data_dir)
         third.launch()
-        wait_for(lambda: voters().get("third", before) != before, 30, "its way back")
+        wait_for(lambda: voters().get("third", before) != before, 30, "the rejoin")
         for each in (second, third):
             assert ask(each, rpc.RangeRequest(key=b"k"), rpc.RangeResponse).kvs[0].value == b"v"
         said = f"other members cannot connect to it at {nowhere}".encode()

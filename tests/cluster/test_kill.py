@@ -1,4 +1,4 @@
-"""Kill -9 of a member alone, under load, again and again: nothing that was promised is lost."""
+"""A single member under load is killed repeatedly with SIGKILL, and loses no acknowledged write."""
 
 import random
 import time
@@ -13,14 +13,14 @@ from tests.cluster.checked_run import Run
 from tests.members import running_cluster
 
 KILLS = 8
-"""Of one member, whose history is read as a whole in the end."""
+"""Kills per member. Its whole history is verified afterwards."""
 
 
 @pytest.mark.timeout(7200)
 def test_no_acknowledged_write_is_lost_when_the_member_is_killed(
     subject_command: Sequence[str], tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
-    """Revisions, events and hashes are as they were told, also after compactions."""
+    """Revisions, events and hashes stay as they were reported, including after compactions."""
     kills: int = request.config.getoption("--kills")
     seed: int = (request.config.getoption("--seed") or [random.SystemRandom().randrange(10**6)])[0]
     print(f"--seed {seed} --kills {kills}")
@@ -31,7 +31,7 @@ def test_no_acknowledged_write_is_lost_when_the_member_is_killed(
         ):
             (member,) = cluster.members
             for _ in range(min(KILLS, kills - first)):
-                time.sleep(run.random.uniform(0, 0.5))  # the moment of the kill is random
+                time.sleep(run.random.uniform(0, 0.5))  # kill at a random time
                 if run.random.random() < 0.3:
                     run.compact()
                 revision = max(run.workload.record.acknowledged)

@@ -1,6 +1,6 @@
-"""The files for Kubernetes on three rusd members make one cluster, where kubeadm looks for it.
+"""The files in cluster/kubeadm define one cluster at the endpoints that kubeadm is given.
 
-No kubeadm runs here: `tests/containers/kubeadm` gives it its file.
+kubeadm itself does not run here: `tests/containers/kubeadm` does that.
 """
 
 import re
@@ -23,7 +23,7 @@ _ANALYZE = "systemd-analyze"
 
 
 def environment(name: str) -> dict[str, str]:
-    """A member's settings, read as systemd reads an EnvironmentFile of this kind."""
+    """Returns a member's variables, parsed as systemd parses a simple EnvironmentFile."""
     found = {}
     for line in (_FILES / f"{name}.env").read_text().splitlines():
         if line and not line.startswith("#"):
@@ -38,7 +38,7 @@ def config(name: str) -> Config:
 
 @pytest.fixture(scope="module")
 def kubeadm() -> dict[str, Any]:
-    """The configuration that kubeadm is given."""
+    """The parsed kubeadm configuration."""
     document = yaml.safe_load((_FILES / "kubeadm.yaml").read_text())
     assert isinstance(document, dict)
     return document
@@ -95,5 +95,5 @@ def test_systemd_finds_little_to_be_exposed() -> None:
             cwd=_ROOT / "cluster", capture_output=True, text=True, check=False,
         )  # fmt: skip
     except FileNotFoundError:
-        pytest.skip(f"{_ANALYZE} is not there")
+        pytest.skip(f"{_ANALYZE} is not installed")
     assert found.returncode == 0, found.stdout[-300:]

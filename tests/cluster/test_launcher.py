@@ -1,4 +1,6 @@
-"""The launcher of a cluster on this machine: starts all, says how they are, leaves none behind."""
+"""Tests `cluster.local`, which starts a local cluster, reports its status, and stops all
+members.
+"""
 
 import os
 import re
@@ -33,7 +35,7 @@ def call(port: int, request: Message, seconds: float = 30) -> Any:
 
 
 def free_pairs(count: int) -> list[int]:
-    """Ports that are free, like those after them, below those of `free_ports`."""
+    """Returns free ports whose successors are also free, below the range of `free_ports`."""
     found: list[int] = []
     for port in range(14000, 16000, 2):
         with (
@@ -51,7 +53,7 @@ def free_pairs(count: int) -> list[int]:
 
 @dataclass
 class Launcher:
-    """A launcher with its members, and its output."""
+    """A running `cluster.local` process and its output."""
 
     process: subprocess.Popen[bytes]
     output: Path
@@ -62,13 +64,13 @@ class Launcher:
         return self.output.read_text()
 
     def latest(self) -> dict[str, list[str]]:
-        """The last table that it printed: cells by member."""
+        """Returns the cells of the last status table, by member name."""
         rows = self.text.rpartition("NAME  ")[2].splitlines()[1:]
         cells = [re.split("  +", line) for line in rows]
         return {row[0]: row for row in cells if len(row) == 9}
 
     def wait_for_members(self, count: int = 3) -> None:
-        """Until so many are shown healthy, one of them as the leader."""
+        """Waits until the table shows `count` healthy members, one of them the leader."""
 
         def all_serve() -> bool:
             assert self.process.poll() is None, self.text
@@ -88,7 +90,7 @@ Launch = Callable[..., Launcher]
 
 @pytest.fixture
 def launch(subject_command: Sequence[str], tmp_path: Path) -> Iterator[Launch]:
-    """Starts launchers: `launch(ports, *flags)`; ends those that still run after the test."""
+    """Starts launchers with `launch(ports, *flags)`, and kills any that remain after the test."""
     started: list[Launcher] = []
 
     def start(ports: list[int], *flags: str) -> Launcher:
@@ -116,7 +118,7 @@ def launch(subject_command: Sequence[str], tmp_path: Path) -> Iterator[Launch]:
 
 
 def exists(pid: int) -> bool:
-    """Whether there is such a process, which is not only waiting to be reaped."""
+    """Returns whether a process exists and is not a zombie."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
     except FileNotFoundError:
@@ -124,7 +126,7 @@ def exists(pid: int) -> bool:
 
 
 def stop(launcher: Launcher, send: Callable[[int, int], None], number: int) -> None:
-    """Sends a signal, on which all members are to stop in order."""
+    """Signals the launcher, and asserts that all members shut down gracefully."""
     members = launcher.members()
     assert len(members) == 3
     send(launcher.process.pid, number)
@@ -199,7 +201,7 @@ def test_changes_of_the_members_are_told_and_none_outlives_a_launcher_that_is_ki
     os.kill(members[0], signal.SIGSTOP)
     launcher.process.kill()
     try:
-        wait_for(lambda: not any(map(exists, members)), _SECONDS, "the members' end")
+        wait_for(lambda: not any(map(exists, members)), _SECONDS, "the members exit")
     finally:
         for pid in filter(exists, members):
             os.kill(pid, signal.SIGKILL)

@@ -1,4 +1,4 @@
-"""The log on a disk of its own (--wal-dir), which is lost, or is not where the flags say."""
+"""A WAL on a separate disk (--wal-dir) is lost, or is not mounted."""
 
 import shutil
 from pathlib import Path
@@ -10,7 +10,7 @@ from tests.members import Member, running_cluster, rusd_command, wait_for
 PUT = rpc.PutRequest(key=b"k", value=b"v")
 GET = rpc.RangeRequest(key=b"k", serializable=True)
 OWN_DISK = ("--wal-dir=log-disk",)
-"""In the member's folder, beside its data directory."""
+"""Flags that put the WAL beside the member's data directory."""
 
 
 def _value(member: Member) -> bytes:
@@ -28,7 +28,7 @@ def test_a_member_whose_log_is_lost_comes_back_by_itself(tmp_path: Path) -> None
         wait_for(
             lambda: any("was promoted to a voter" in each.log for each in others),
             30,
-            "its way back",
+            "the rejoin",
         )
         assert _value(lost.wait_ready()) == b"v"
 

@@ -1,6 +1,4 @@
-"""rusd/storage/objectstore with real stores: one conformance suite, and faults injected by
-a proxy.
-"""
+"""Tests rusd.storage.objectstore against real stores, and with faults injected by a proxy."""
 
 import hmac
 import json
@@ -46,7 +44,7 @@ from tests.unit.storage.objectstore.environment import isolate
 _RETRY_S: Final = 120.0
 """Long enough for any stall of the test machine."""
 _LARGE: Final = random.Random(0).randbytes(9 << 20)
-"""Two parts."""
+"""Content that is large enough for a multipart upload of two parts."""
 _AZURE_KEY: Final = b"not-a-secret"
 _SLOW_DOWN: Final = error(503, "SlowDown")
 

@@ -1,7 +1,7 @@
-"""A watcher that logs all of its events, and resumes where it stopped when its member fails.
+"""A watcher that records all its events, and resumes from its last revision when its member fails.
 
-It asks for every change of a range, from one revision on. The log must have no gap and no repeat:
-it is compared with the writers' answers, and with the logs of other members.
+It watches a range from a start revision. The log must have no gaps or duplicates: it is compared
+with the writers' responses and with the logs from other members.
 """
 
 import threading
@@ -19,7 +19,7 @@ _RETRY_SECONDS = 0.1
 
 
 class WatchLog:
-    """One watcher on one member. `faults` lists broken promises."""
+    """Records one watch on one member. `violations` lists the broken watch guarantees."""
 
     def __init__(self, member: Member, key: bytes, range_end: bytes, start: int = 1) -> None:
         self.member = member
@@ -36,7 +36,7 @@ class WatchLog:
         self._thread.start()
 
     def await_revision(self, revision: int, seconds: float) -> None:
-        """Wait until the log has all up to a revision that changes something it watches."""
+        """Waits until the log reaches `revision`, which must change a watched key."""
         wait_for(
             lambda: self._newest >= revision or bool(self.faults),
             seconds,
@@ -45,11 +45,11 @@ class WatchLog:
 
     @property
     def newest(self) -> int:
-        """The newest revision that the log was told of."""
+        """The latest revision received."""
         return self._newest
 
     def between(self, first: int, last: int) -> dict[int, frozenset[Change]]:
-        """The changes that the log was told of, by revision, from `first` to `last`."""
+        """Returns the received changes by revision, from `first` to `last` inclusive."""
         return {
             revision: changes
             for revision, changes in self.revisions.copy().items()
@@ -70,7 +70,7 @@ class WatchLog:
             try:
                 self._read(channel, asked)
             except grpc.RpcError:
-                pass  # it goes on where it stopped
+                pass  # resume from the next revision
             finally:
                 asked.set()
                 channel.close()
@@ -112,15 +112,13 @@ class WatchLog:
 
 
 def check_logs(logs: list[WatchLog], newest: int) -> None:
-    """Hold the logs of several members against each other, up to the revision `newest`: the same
-    revisions, the same changes.
-    """
+    """Asserts that the logs have the same revisions and changes, up to `last_revision`."""
     faults = [fault for log in logs for fault in log.faults]
     assert not faults, faults
     first, *others = sorted(logs, key=lambda log: log.start)
     for log in others:
         told, expected = (each.between(log.start, newest).items() for each in (log, first))
         assert told == expected, (
-            f"watchers on {first.member.name} and {log.member.name} were told different things:"
+            f"watchers on {first.member.name} and {log.member.name} received different events:"
             f" {sorted(told ^ expected)[:4]}"
         )

@@ -1,7 +1,7 @@
-"""Concurrent clients of a cluster, and the history of their calls and answers.
+"""Concurrent clients of a cluster, and the history of their requests and responses.
 
-Each client asks one member until that fails, then the next. Every operation has a deadline; a write
-that failed has an unknown outcome, unless no connection was there to send it on.
+Each client uses one member until a request fails, then the next. Every request has a deadline. A
+failed write has an unknown outcome, unless there was no connection to send it on.
 """
 
 import itertools
@@ -24,20 +24,20 @@ from tests.methods import UNARY
 from tests.sim.history import History
 
 PREFIX = b"w/"
-"""All keys that the workload writes begin so."""
+"""The prefix of all keys that the workload writes."""
 CLIENTS = 6
 JOIN_SECONDS = 30.0
 _PAUSE_SECONDS = 0.02
 
 
 class Workload:
-    """Clients in threads, and all that they did."""
+    """Client threads that send random operations, and the record of their results."""
 
     def __init__(self, cluster: Cluster, seed: int) -> None:
-        """Start the clients; return when they write."""
+        """Starts the clients, and waits for their first writes."""
         self.record = Record()
         self._answers: list[tuple[float, float, Message, Any]] = []
-        """When each call was answered and when it began, its request and its response."""
+        """The end time, start time, request and response of each successful call."""
         self._unanswered: list[tuple[float, Message]] = []
         self._errors = Counter[str]()
         self._cluster = cluster
@@ -63,16 +63,16 @@ class Workload:
         )
 
     def stop(self) -> None:
-        """End the clients and wait for their last answers."""
+        """Stops the clients and waits for their last responses."""
         self._ended.set()
         for thread in self._threads:
             thread.join(JOIN_SECONDS)
-            assert not thread.is_alive(), "a client got no answer and no error"
+            assert not thread.is_alive(), "a client got no response and no error"
 
     def check(self, events: Sequence[kv.Event]) -> None:
-        """Holds all answers against the events of all keys. The clients have stopped."""
+        """Checks all responses against the watch events of all keys. Call it after `stop`."""
         print(
-            f"{len(self._answers)} answers, {len(self.record.acknowledged)} acknowledged writes,"
+            f"{len(self._answers)} responses, {len(self.record.acknowledged)} acknowledged writes,"
             f" {len(self._unanswered)} of unknown outcome; errors: {self._errors}"
         )
         history = History()
@@ -98,7 +98,7 @@ class Workload:
             connection.close()
 
     def _execute(self, connection: Connection, random: Random, value: bytes) -> bool:
-        """One random operation; False if it failed."""
+        """Executes one random operation. Returns False if it failed."""
         pair = PREFIX + b"%d" % random.randrange(6)
         first, second = random.sample([pair + b"a", pair + b"b"], 2)
         kind = random.random()
@@ -110,7 +110,7 @@ class Workload:
         read = self._ask(connection, get)
         if read is None or kind < 0.7:
             return read is not None
-        # If a key is as it was read, write it, and write, delete or read the other.
+        # If the key is unchanged, write it, and write, delete or read the other key.
         mod = read.kvs[0].mod_revision if read.kvs else 0
         other = rpc.RequestOp(request_range=rpc.RangeRequest(key=second))
         change = random.choice(
@@ -128,7 +128,7 @@ class Workload:
         return self._ask(connection, update) is not None
 
     def _ask(self, connection: Connection, request: Message) -> Any:
-        """Makes a call, and notes it; None if it failed."""
+        """Sends a request and records the outcome. Returns None if it failed."""
         self.record.attempt(changes_of(request))
         began = time.monotonic()
         try:
@@ -146,7 +146,7 @@ class Workload:
 
 
 def changes_of(request: Message, response: Any = None) -> frozenset[Change]:
-    """The changes that a request has made, by its answer; without one, those that it may make."""
+    """Returns the changes that a request made, or without a response, those that it may make."""
     match request:
         case rpc.PutRequest(key=key, value=value):
             return frozenset({(key, value)})

@@ -1,7 +1,7 @@
-"""What writers attempted, and were told; and the check of a server's history against these.
+"""Records attempted and acknowledged writes, and checks a server's history against them.
 
-Every put has a value of its own. So the history, which a watcher reads from the server, shows for
-each attempt whether it was applied, at which revision, and how often.
+Every put has a unique value, so the history that a watcher reads shows whether each attempt was
+applied, at which revision, and how often.
 """
 
 import threading
@@ -25,19 +25,19 @@ class Record:
     """The changes that writers attempted, and those that were acknowledged."""
 
     acknowledged: dict[int, frozenset[Change]] = field(default_factory=dict)
-    """The changes by the revision that the answer named."""
+    """The acknowledged changes, by the revision in their response."""
     attempted: Counter[Change] = field(default_factory=Counter)
     repeated: list[str] = field(default_factory=list)
-    """Revisions that two answers named."""
+    """Descriptions of revisions that two responses reported."""
     _lock: threading.Lock = field(default_factory=threading.Lock)
 
     def attempt(self, changes: frozenset[Change]) -> None:
-        """Note that the changes are about to be sent."""
+        """Records that the changes are about to be sent."""
         with self._lock:
             self.attempted.update(changes)
 
     def acknowledge(self, revision: int, changes: frozenset[Change]) -> None:
-        """Note that the changes were acknowledged as made at `revision`."""
+        """Records that the changes were acknowledged at `revision`."""
         with self._lock:
             if revision in self.acknowledged:
                 self.repeated.append(f"{revision}: {self.acknowledged[revision]} and {changes}")
@@ -45,7 +45,7 @@ class Record:
 
 
 def history(channel: grpc.Channel, start: int, end: int) -> Iterator[tuple[int, frozenset[Change]]]:
-    """Read the changes from revision `start` to `end`, both included, as a watcher sees them."""
+    """Yields the changes of each revision from `start` to `end` inclusive, read through a watch."""
     if start > end:
         return
     create = rpc.WatchCreateRequest(key=b"\0", range_end=b"\0", start_revision=start)
@@ -77,10 +77,10 @@ def history(channel: grpc.Channel, start: int, end: int) -> Iterator[tuple[int, 
 
 
 def check(record: Record, seen: dict[int, frozenset[Change]], start: int) -> None:
-    """Compare the history `seen`, from revision `start` on, with the acknowledged writes.
+    """Asserts that the history `seen`, from revision `start`, matches the recorded writes.
 
-    Every acknowledged write is there at its revision. Nothing is there that was not attempted, or
-    more often than it was attempted; no two answers named the same revision.
+    Every acknowledged write is at its revision, no change was applied more often than it was
+    attempted, and no two responses reported the same revision.
     """
     assert not record.repeated, record.repeated
     for revision, changes in record.acknowledged.items():

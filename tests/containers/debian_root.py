@@ -1,4 +1,6 @@
-"""Bare Debian systems in folders. To make one needs root and debootstrap."""
+"""Creates minimal Debian root file systems and runs scripts in them. Requires root and
+debootstrap.
+"""
 
 import shlex
 import shutil
@@ -11,12 +13,12 @@ ROOT: Final = Path(__file__).parents[2]
 _ISOLATED: Final = ("unshare", "--mount", "--pid", "--fork", "--kill-child")
 _SETTINGS: Final = (
     "PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin",
-    "PIP_CERT=/etc/ssl/certs/ca-certificates.crt",  # else pip trusts only what it brings itself
+    "PIP_CERT=/etc/ssl/certs/ca-certificates.crt",  # otherwise pip trusts only its bundled CAs
 )
 
 
 def bare_root(root: Path, suite: str, packages: Iterable[str]) -> Path:
-    """Makes a root of a Debian suite with some packages, which reaches the network as this one."""
+    """Bootstraps a Debian suite with `packages` in `root`, using the host's DNS and CA settings."""
     include = f"--include={','.join(('ca-certificates', *packages))}"
     subprocess.run(("debootstrap", "--variant=minbase", include, suite, root), check=True)
     for each in ("/etc/resolv.conf", "/etc/ssl/certs/ca-certificates.crt"):
@@ -25,10 +27,7 @@ def bare_root(root: Path, suite: str, packages: Iterable[str]) -> Path:
 
 
 def run_in(root: Path, script: str, *, alone: bool = False) -> None:
-    """Runs a shell script as root of a bare system.
-
-    Where it is `alone`, it has a loopback device and no other network.
-    """
+    """Runs a shell script as root in a chroot. If `offline`, its only network is loopback."""
     inside = shlex.join(["chroot", str(root), "env", "-i", *_SETTINGS, "sh", "-ec", script])
     prepared = (
         f"mount -t proc proc {root}/proc; {'ip link set lo up;' if alone else ''} exec {inside}"

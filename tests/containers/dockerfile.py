@@ -1,4 +1,4 @@
-"""The image's Dockerfile, as data."""
+"""Parses cluster/Dockerfile."""
 
 import re
 
@@ -8,7 +8,7 @@ Instruction = tuple[str, str]
 
 
 def stages() -> list[list[Instruction]]:
-    """The Dockerfile's instructions, stage by stage; the first has what comes before them."""
+    """Returns the instructions of each build stage. The first list has those before any FROM."""
     text = re.sub(r"^#.*\n", "", (ROOT / "cluster" / "Dockerfile").read_text(), flags=re.M)
     lines = re.sub(r"\\\n\s*", "", text).splitlines()
     found: list[list[Instruction]] = [[]]

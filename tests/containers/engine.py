@@ -1,4 +1,4 @@
-"""A Docker engine for one test, with its data in a folder."""
+"""Runs a private Docker engine for one test."""
 
 import os
 import shlex
@@ -13,13 +13,15 @@ _START_SECONDS = 30.0
 
 
 class Engine:
-    """A running dockerd; it and its containers end with the `with` statement. Needs root."""
+    """A dockerd process, which stops with its containers when the `with` block exits. Requires
+    root.
+    """
 
     def __init__(self, folder: Path, *, networks: bool) -> None:
-        """Starts the engine; the next one in the same folder has the same images and volumes.
+        """Starts the engine. Engines that use the same directory share images and volumes.
 
-        With `networks`, containers reach each other, and nothing outside. Without, they can only
-        use the machine's own network, which is what a build needs to install packages.
+        With `networks`, containers can reach each other but nothing outside. Without it, they can
+        use only the host network, which a build needs to install packages.
         """
         self.folder = folder
         folder.mkdir(exist_ok=True)
@@ -35,7 +37,7 @@ class Engine:
             )
 
     def __enter__(self) -> Self:
-        """Returns when the engine answers."""
+        """Waits until the engine responds."""
         deadline = time.monotonic() + _START_SECONDS
         while True:
             try:
@@ -53,13 +55,13 @@ class Engine:
         self._process.wait()
 
     def docker(self, *arguments: str | Path, shown: bool = False) -> str:
-        """The output of `docker`, as a user would run it."""
+        """Runs `docker` against this engine, and returns its output."""
         return self.run("docker", *arguments, shown=shown)
 
     def run(self, *command: str | Path, shown: bool = False) -> str:
-        """The output of a command beside the engine; `shown` prints it at once instead.
+        """Runs a command in the engine's network namespace, where published ports are on 127.0.0.1.
 
-        Ports that containers publish are on 127.0.0.1 there. Raises RuntimeError if the command
+        Returns the output, or with `echo` prints it instead. Raises RuntimeError if the command
         fails.
         """
         environment = {**os.environ, "DOCKER_HOST": f"unix://{self.folder}/socket"}

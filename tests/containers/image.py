@@ -30,7 +30,9 @@ _ETCDCTL: Final = ("etcdctl", f"--endpoints={','.join(_MEMBERS)}", "--command-ti
 
 
 def build(engine: Engine, folder: Path) -> None:
-    """Builds the image `rusd`, on a Debian with Python in place of Docker Hub's."""
+    """Builds the image `rusd`, using a locally bootstrapped Debian instead of Docker Hub's base
+    image.
+    """
     python = dict(stages()[0])["ARG"].removeprefix("PYTHON=")
     bare = bare_root(folder / "bare", python.rpartition("-")[2], ("python3-dev", "python3-venv"))
     (bare / "usr/local/bin/python").symlink_to("/usr/bin/python3")
@@ -42,7 +44,7 @@ def build(engine: Engine, folder: Path) -> None:
 
 
 def try_one(engine: Engine) -> None:
-    """Takes the first steps of cluster/Dockerfile, and stops the member in order."""
+    """Runs the example commands of cluster/Dockerfile, and checks a graceful stop and a restart."""
     engine.docker("run", "--detach", "--name=rusd", "-p=2379:2379", "-v=rusd:/var/lib/rusd", "rusd")
     state = "{{.State.Health.Status}} {{.State.ExitCode}}"
     _until("healthy 0", lambda: engine.docker("inspect", "--format", state, "rusd"))
@@ -55,7 +57,9 @@ def try_one(engine: Engine) -> None:
 
 
 def try_three(engine: Engine) -> None:
-    """Starts the compose file's members; kills, moves and replaces some."""
+    """Starts the Compose cluster, then kills a member, changes their addresses, and
+    replaces one.
+    """
     engine.docker("compose", "up", "--detach", "--wait")
     _write(engine, "started")
     leader = _leader(engine)
@@ -99,7 +103,7 @@ def _write(engine: Engine, value: str) -> None:
 
 
 def _leader(engine: Engine) -> str:
-    """The service of the member that leads."""
+    """Returns the Compose service name of the leader."""
     told = json.loads(engine.run(*_ETCDCTL, "endpoint", "status", "-w", "json"))
     return next(
         _MEMBERS[each["Endpoint"]]
@@ -109,7 +113,7 @@ def _leader(engine: Engine) -> str:
 
 
 def _until(part: str, output: Callable[[], str]) -> str:
-    """Repeats a command until its output has the part; returns the output."""
+    """Retries a command until its output contains `expected`, and returns the output."""
     deadline = time.monotonic() + _SECONDS
     while True:
         try:
@@ -124,7 +128,7 @@ def _until(part: str, output: Callable[[], str]) -> str:
 
 
 def main() -> None:
-    """Builds the image and tries it."""
+    """Builds the image and tests it."""
     os.environ["PATH"] = f"{printed('fetch-etcd')}:{os.environ['PATH']}"
     with tempfile.TemporaryDirectory(prefix="rusd-containers-") as name:
         folder = Path(name)

@@ -1,8 +1,8 @@
-"""Takes a newcomer's first steps in bare Debian systems, and prints their times.
+"""Runs and times the README's installation steps on minimal Debian systems.
 
-`python -m tests.containers.quick_start [PYTHON ...]`, as root, with debootstrap. The steps are the
-README's; they install from the network. PYTHON is the folder of an installed Python, such as one of
-conda-forge or pyenv: the steps are taken with these instead, on a Debian that has none.
+Run `python -m tests.containers.quick_start [PYTHON ...]` as root, with debootstrap and network
+access. PYTHON is the prefix of an installed Python, for example from conda-forge or pyenv; it is
+then used on a Debian that has no Python.
 """
 
 import re
@@ -31,7 +31,7 @@ _RUNS: Final = {
 
 
 def take(suite: str, packages: list[str], python: Path | None = None) -> None:
-    """Takes the steps on one system, with its own Python or one that is copied into it."""
+    """Runs the steps on one Debian suite, with its own Python or with a copy of `python`."""
     page = (ROOT / "docs" / "python.md").read_text()
     (example,) = re.findall(r"```python\n([^`]*\ndef test.*?)```", page, re.DOTALL)
     with tempfile.TemporaryDirectory() as folder:
@@ -54,7 +54,7 @@ def take(suite: str, packages: list[str], python: Path | None = None) -> None:
 
 
 def main() -> None:
-    """Takes the steps in Debian 12 and 13, or with each Python that is named."""
+    """Runs the steps on Debian 12 and 13, or with each Python given as an argument."""
     (packages,) = re.findall(r"`apt install (make .+)`", _README)
     for suite in () if sys.argv[1:] else ("bookworm", "trixie"):
         take(suite, packages.split())

@@ -32,13 +32,13 @@ def compose() -> dict[str, Any]:
 
 
 def only(stage: list[Instruction], name: str) -> str:
-    """The arguments of an instruction that the stage has once."""
+    """Returns the arguments of an instruction that occurs exactly once in a stage."""
     (found,) = (rest for each, rest in stage if each == name)
     return found
 
 
 def health_endpoint(command: list[str]) -> str:
-    """The endpoint that `rusd healthcheck ...` asks."""
+    """Returns the endpoint that a `rusd healthcheck` command line probes."""
     assert command[:2] == ["rusd", "healthcheck"]
     endpoint = healthcheck.parse_arguments(command[2:])["endpoint"]
     assert isinstance(endpoint, str)
@@ -134,7 +134,7 @@ def test_the_image_is_made_of_files_that_reach_the_build() -> None:
 
 
 def pins(lock: Path) -> dict[str, str]:
-    """Versions by package; each has hashes."""
+    """Returns a lock file's versions by package, and asserts that each has hashes."""
     parts = re.split(r"^(?=[a-z0-9])", lock.read_text(), flags=re.M)[1:]
     assert all("--hash=sha256:" in part for part in parts)
     return dict(part.split()[0].split("==") for part in parts)

@@ -1,6 +1,6 @@
-"""cluster/kubernetes: its containers' arguments make one cluster, which answers its probes.
+"""The manifests in cluster/kubernetes define one cluster, whose members pass their probes.
 
-No Kubernetes runs here: `make kubernetes` gives the manifests to a real API server.
+Kubernetes does not run here: `make kubernetes` applies the manifests to a real API server.
 """
 
 import re
@@ -30,14 +30,14 @@ Manifest = dict[str, Any]
 
 @pytest.fixture(scope="module")
 def manifests() -> dict[tuple[str, str], Manifest]:
-    """By kind and name."""
+    """The parsed manifests, by kind and name."""
     found = yaml.safe_load_all(_FILE.read_text())
     return {(each["kind"], each["metadata"]["name"]): each for each in found}
 
 
 @pytest.fixture(scope="module")
 def pod(manifests: dict[tuple[str, str], Manifest]) -> Manifest:
-    """What the StatefulSet makes each pod of."""
+    """The StatefulSet's pod template."""
     template = manifests["StatefulSet", "rusd"]["spec"]["template"]
     assert isinstance(template, dict)
     return template
@@ -45,14 +45,14 @@ def pod(manifests: dict[tuple[str, str], Manifest]) -> Manifest:
 
 @pytest.fixture(scope="module")
 def container(pod: Manifest) -> Manifest:
-    """The only one of a pod."""
+    """The pod's only container."""
     (found,) = pod["spec"]["containers"]
     assert isinstance(found, dict)
     return found
 
 
 def arguments(container: Manifest, name: str) -> list[str]:
-    """As the kubelet gives them to the pod with this name."""
+    """Returns the container's arguments as the kubelet expands them for the named pod."""
     fields = {"metadata.name": name, "metadata.namespace": _NAMESPACE}
     variables = {
         each["name"]: fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
@@ -127,18 +127,20 @@ def test_the_image_and_the_volume_fit_the_container(
 
 
 class Pod(Member):
-    """A member with its container's arguments, on other hosts and ports and in another folder."""
+    """A member that runs with the container's arguments, remapped to local addresses and
+    directories.
+    """
 
     given: list[str]
     ports: dict[str, int]
-    """By the port in the container."""
+    """The local port for each named container port."""
 
     def arguments(self) -> list[str]:
-        """Nothing that the container does not have."""
+        """Returns the command with only the container's arguments."""
         return [*self.command, *self.given]
 
     def answers(self, probe: Manifest, seconds: float = 5.0) -> bool:
-        """Whether the kubelet would take the answer for a success."""
+        """Returns whether the kubelet would consider the probe successful."""
         port = self.ports[probe["httpGet"]["port"]]
         with suppress(OSError):
             url = f"http://{self.host}:{port}{probe['httpGet']['path']}"
@@ -149,7 +151,7 @@ class Pod(Member):
 
 @pytest.fixture
 def pods(container: Manifest, tmp_path: Path) -> Iterator[list[Pod]]:
-    """One for each member, not started. They have the same ports, on addresses of their own."""
+    """One pod per member, not started. They use the same ports on different loopback addresses."""
     hosts = {name: f"127.78.0.{number}" for number, name in enumerate(_NAMES, 1)}
     inside = {each["name"]: each["containerPort"] for each in container["ports"]}
     ports = dict(zip(inside, free_ports(len(inside)), strict=True))

@@ -59,7 +59,7 @@ def main() -> None:
                 system.wait(_SECONDS)
             finally:
                 system.kill()
-    print("the unit starts, is restarted, and stops in order")
+    print("the unit starts, is restarted, and stops gracefully")
 
 
 if __name__ == "__main__":

@@ -1,1 +1,1 @@
-"""The real control plane of Kubernetes on rusd, held against the same on real etcd."""
+"""Runs a real Kubernetes control plane on rusd, and compares the results with etcd."""

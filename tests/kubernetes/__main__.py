@@ -1,6 +1,6 @@
-"""Run Kubernetes' control plane on rusd and on real etcd: `python -m tests.kubernetes --help`.
+"""Runs the Kubernetes control plane on rusd and on etcd: `python -m tests.kubernetes --help`.
 
-Each serves as one member, then as three with TLS. A whole run writes its table into
+Each store runs as one member, then as three with TLS. A complete run writes its table into
 docs/kubernetes.md.
 """
 
@@ -19,7 +19,7 @@ from tests.kubernetes.report import Outcome, Run, table, worse, write_page
 from tests.kubernetes.run import checked
 from tests.members import running_cluster, rusd_command
 
-_COMPLAINTS = "API server's log: complaints of its store, not with etcd"
+_COMPLAINTS = "API server log: storage warnings not seen with etcd"
 
 
 @click.command()
@@ -27,7 +27,7 @@ _COMPLAINTS = "API server's log: complaints of its store, not with etcd"
 @click.option("--members", default="1,3", show_default=True)
 @click.option("--only", default="*", help="checks and faults, as a pattern such as 'pages*'")
 def main(stores: str, members: str, only: str) -> None:
-    """Print a table, side by side; fail where rusd fails and etcd does not."""
+    """Prints the results side by side. Fails if a check fails on rusd but not on etcd."""
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     programs = built_programs()
     commands = {"etcd": (str(_etcd() / "etcd"),), "rusd": rusd_command()}

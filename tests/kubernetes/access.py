@@ -1,4 +1,4 @@
-"""An API server as its administrator uses it."""
+"""Administrator access to a Kubernetes API server."""
 
 import json
 import ssl
@@ -10,7 +10,7 @@ from tests.kubernetes.api import Api, Object
 
 
 class Access:
-    """kubectl, and a client of the API for what kubectl is too slow for."""
+    """Runs kubectl, and creates API clients for work that kubectl is too slow for."""
 
     def __init__(
         self,
@@ -20,18 +20,18 @@ class Access:
         context: ssl.SSLContext,
         token: str = "",
     ) -> None:
-        """Calls nothing yet."""
+        """Stores the settings without connecting."""
         self._kubectl, self._kubeconfig = kubectl, kubeconfig
         self._address, self._context = address, context
         self.token = token
-        """The administrator's, for `api`."""
+        """The administrator's bearer token, which `api` uses by default."""
 
     def api(self, token: str = "", seconds: float = 30.0) -> Api:
-        """A new client, the administrator's unless a token is given."""
+        """Returns a new API client, with the administrator's token unless another is given."""
         return Api(self._address, self._context, token or self.token, seconds)
 
     def kubectl_command(self, *arguments: str) -> list[str]:
-        """The whole command line."""
+        """Returns the full kubectl command line for `arguments`."""
         return [
             str(self._kubectl),
             f"--kubeconfig={self._kubeconfig}",
@@ -40,7 +40,9 @@ class Access:
         ]
 
     def kubectl(self, *arguments: str, objects: Sequence[Object] = ()) -> str:
-        """The output of kubectl, with `objects` as its input; raises CalledProcessError."""
+        """Runs kubectl with `objects` on stdin, and returns its output. Raises
+        CalledProcessError.
+        """
         given = json.dumps({"apiVersion": "v1", "kind": "List", "items": objects})
         return subprocess.run(
             self.kubectl_command(*arguments),

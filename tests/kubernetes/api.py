@@ -1,4 +1,4 @@
-"""A client of the API server, for work that kubectl is too slow for: one thread, one connection."""
+"""A minimal Kubernetes API client, for work that kubectl is too slow for. Not thread-safe."""
 
 import http.client
 import json
@@ -7,45 +7,50 @@ from collections.abc import Iterator
 from typing import Any
 
 Object = dict[str, Any]
-"""An object of Kubernetes' API, or the body of an answer, as JSON gives it."""
+"""A Kubernetes API object or response body, decoded from JSON."""
 
 MERGE = "application/merge-patch+json"
 
 
 class ApiError(Exception):
-    """The API server refused a call; `status` is HTTP's code, `reason` the API's word for it."""
+    """The API server rejected a request. `status` is the HTTP code, and `reason` the API's
+    reason.
+    """
 
     def __init__(self, answer: Object) -> None:
-        """Takes the Status object that the server answered."""
+        """Creates the error from the server's Status object."""
         super().__init__(answer.get("message"))
         self.status: int = answer["code"]
         self.reason: str = answer.get("reason", "")
 
 
 class Api:
-    """Calls of one user. A lost connection raises OSError or HTTPException; the next call dials."""
+    """One user's connection to the API server.
+
+    A lost connection raises OSError or HTTPException, and the next call reconnects.
+    """
 
     def __init__(
         self, address: tuple[str, int], context: ssl.SSLContext, token: str, seconds: float = 30.0
     ) -> None:
-        """Dials nothing yet; `seconds` is the longest silence."""
+        """Prepares the connection without opening it. `seconds` is the socket timeout."""
         self._connection = http.client.HTTPSConnection(*address, timeout=seconds, context=context)
         self._token = token
 
     def call(
         self, method: str, path: str, body: Object | None = None, kind: str = "application/json"
     ) -> Object:
-        """The answer's body; ApiError for a refusal."""
+        """Sends a request and returns the response body. Raises ApiError if it is rejected."""
         with self._request(method, path, body, kind) as answer:
             found: Object = json.load(answer)
         return found
 
     def get(self, path: str) -> Object:
-        """One object, or a list."""
+        """Returns one object or a list."""
         return self.call("GET", path)
 
     def pages(self, path: str, limit: int) -> Iterator[Object]:
-        """The lists of a list that is read in pages."""
+        """Yields the pages of a paginated list."""
         page = self.get(f"{path}?limit={limit}")
         yield page
         while more := page["metadata"].get("continue"):
@@ -53,7 +58,7 @@ class Api:
             yield page
 
     def watch(self, path: str, revision: str) -> Iterator[Object]:
-        """Every event after `revision`, until the server ends the stream."""
+        """Yields every event after `revision`, until the server closes the stream."""
         query = f"?watch=1&allowWatchBookmarks=1&resourceVersion={revision}"
         with self._request("GET", path + query, None, "") as answer:
             while line := answer.readline():
@@ -61,7 +66,7 @@ class Api:
         self._connection.close()
 
     def close(self) -> None:
-        """Leave no connection."""
+        """Closes the connection."""
         self._connection.close()
 
     def _request(

@@ -1,7 +1,7 @@
-"""A deleted namespace comes back from rusd's archive: `python -m tests.kubernetes.archive`.
+"""Restores a deleted namespace from rusd's archive: `python -m tests.kubernetes.archive`.
 
-It has a Deployment, a Service, a ConfigMap and a Secret. They are deleted, and the API server lets
-their history be compacted. Then `rusd ctl get --at | kubectl apply` brings them back.
+The namespace has a Deployment, a Service, a ConfigMap and a Secret. They are deleted, and the API
+server compacts their history. Then `rusd ctl get --at | kubectl apply` restores them.
 """
 
 import subprocess
@@ -24,12 +24,12 @@ _KINDS = {
     "secrets": "secrets",
     "services/specs": "services",
 }
-"""Where the API server keeps them, and what kubectl calls them."""
+"""kubectl's name for each resource, by its key prefix below /registry."""
 _DATA = "jsonpath={range .items[*]}{.metadata.name} {.data} {.spec.replicas}{'\\n'}{end}"
 
 
 def main() -> None:
-    """Run the program."""
+    """Starts a member and a control plane, and runs the test."""
     programs = built_programs()
     with tempfile.TemporaryDirectory(prefix="rusd-kubernetes-") as name:
         folder = Path(name)
@@ -51,7 +51,7 @@ def _bring_back(site: Site, member: Member) -> None:
     site.rollout("deployment/web")
     site.kubectl("expose", "deployment/web", "--port=80")
     before = _seen(site)
-    time.sleep(2)  # the archive's times are as precise as a second
+    time.sleep(2)  # the archive's timestamps have a resolution of one second
     moment = time.strftime("%Y-%m-%dT%H:%M:%S")
     time.sleep(2)
     site.kubectl("delete", "namespace", "shop", TIMEOUT)
@@ -78,16 +78,16 @@ def _bring_back(site: Site, member: Member) -> None:
         done = subprocess.run(command, input=found.stdout, capture_output=True, text=True)
         print(done.stdout, done.stderr, flush=True)
         if done.returncode:
-            sys.exit(f"kubectl does not take what the archive has of {place}")
+            sys.exit(f"kubectl rejected the archived {place}")
     site.rollout("deployment/web")
     after = _seen(site)
     if after != before:
         sys.exit(f"it was\n{before}\nand is\n{after}")
-    print("the namespace is as it was")
+    print("the namespace was restored")
 
 
 def _seen(site: Site) -> str:
-    """The objects with their data."""
+    """Returns the names and data of the namespace's objects."""
     return "".join(site.kubectl("get", kind, "-o", _DATA) for kind in _KINDS.values())
 
 

@@ -1,4 +1,4 @@
-"""How long many objects take, and how much processor time of the store."""
+"""Measures the elapsed time and the store's CPU time for creating many objects."""
 
 import os
 import time
@@ -13,13 +13,13 @@ _SECONDS = 300.0
 
 
 def many_config_maps(site: Site) -> None:
-    """Eight clients create 10,000 of 1 KB."""
+    """Creates 10,000 ConfigMaps of 1 KB with eight clients."""
     made = (objects.config_map(f"item-{number}", text="x" * 1000) for number in range(10_000))
     site.create("configmaps", made)
 
 
 def many_pods(site: Site) -> None:
-    """Eight clients create 1,000; they are scheduled, and run."""
+    """Creates 1,000 pods with eight clients, and waits until they are running."""
     site.create("pods", (objects.pod(f"pod-{number}") for number in range(1000)))
     waiting = f"{site.core}/pods?fieldSelector=status.phase!=Running&limit=1"
     wait_for(lambda: not site.api.get(waiting)["items"], _SECONDS, "1,000 pods that run")
@@ -29,7 +29,7 @@ BULK = (many_config_maps, many_pods)
 
 
 def costing(store: Cluster, work: Callable[[Site], None], site: Site) -> str:
-    """The time that `work` takes, and the processor time of all members meanwhile."""
+    """Runs `work`, and describes its duration and the CPU time that all members used."""
     begin, used = time.monotonic(), _processor_seconds(store)
     work(site)
     elapsed, used = time.monotonic() - begin, _processor_seconds(store) - used

@@ -1,7 +1,7 @@
-"""Run the checks that need real containers: `python -m tests.kubernetes.containers STORE FOLDER`.
+"""Runs the checks that need real containers: `python -m tests.kubernetes.containers STORE DIR`.
 
-tests/containers/kubeadm calls it on its control plane, once for each store. The folder keeps the
-outcomes; when it has those of etcd and of rusd, their table is written into docs/kubernetes.md.
+tests/containers/kubeadm calls this once per store. The outcomes are saved in DIR. Once it has those
+of both etcd and rusd, their table is written into docs/kubernetes.md.
 """
 
 import json
@@ -23,7 +23,7 @@ _STORES: Final = ("etcd", "rusd")
 
 
 def _administrator() -> Access:
-    """The access that kubeadm gives, and a token for the API."""
+    """Returns administrator access from kubeadm's kubeconfig, with a new API token."""
     program = shutil.which("kubectl")
     assert program is not None
     context = ssl.create_default_context(cafile=_SETTINGS / "pki" / "ca.crt")
@@ -37,7 +37,7 @@ def _administrator() -> Access:
 
 
 def main(store: str, folder: Path) -> None:
-    """Fail where rusd fails and etcd does not."""
+    """Runs the checks on one store. Fails if a check fails on rusd but not on etcd."""
     checks = ((check.__name__, check) for check in CONTAINERS)
     found = {name: asdict(each) for name, each in tried(_administrator(), checks).items()}
     (folder / f"{store}.json").write_text(json.dumps(found))

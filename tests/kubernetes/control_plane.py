@@ -1,4 +1,4 @@
-"""Kubernetes' control plane on loopback: its programs as processes, on a store that is given."""
+"""Runs the Kubernetes control plane as processes on loopback, backed by a given store."""
 
 import json
 import subprocess
@@ -16,12 +16,12 @@ EVENT_SECONDS = 30
 COMPACTION_SECONDS = 20
 _READY_SECONDS = 120.0
 _UNTHROTTLED = ("--kube-api-qps=1000", "--kube-api-burst=1000")
-"""Else the scheduler binds 50 pods a second, on any store."""
+"""Flags that lift the client rate limit, which would cap the scheduler at 50 pods per second."""
 
 
 @dataclass(eq=False)
 class Program:
-    """One program of the control plane; its log goes on over restarts."""
+    """One control plane component. Its log is appended to across restarts."""
 
     command: Sequence[str]
     folder: Path
@@ -29,18 +29,18 @@ class Program:
 
     @property
     def log(self) -> Path:
-        """All that the program wrote."""
+        """The path of the component's log file."""
         return self.folder / f"{Path(self.command[0]).name}.log"
 
     def start(self) -> None:
-        """Return at once, ready or not."""
+        """Starts the process without waiting for it to be ready."""
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(
                 self.command, stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.folder
             )
 
     def close(self) -> None:
-        """Kill it, if it runs."""
+        """Kills the process if it is running."""
         if self.process is not None:
             self.process.kill()
             self.process.wait()
@@ -59,7 +59,7 @@ class ControlPlane(Access):
     parts: list[Program] = field(default_factory=list)
 
     def __post_init__(self) -> None:
-        """Write the programs' files."""
+        """Writes the kubeconfig and token files, and prepares the components."""
         self.folder.mkdir(parents=True, exist_ok=True)
         self.port, controllers, scheduler = free_ports(3)
         kubeconfig = self.folder / "kubeconfig"
@@ -87,34 +87,36 @@ class ControlPlane(Access):
 
     @property
     def apiserver(self) -> Program:
-        """The only one that talks to the store."""
+        """kube-apiserver, the only component that connects to the store."""
         return self.parts[0]
 
     def start(self) -> None:
-        """Start all; return when the API server is ready."""
+        """Starts all components, and waits until the API server is ready."""
         for part in self.parts:
             part.start()
             if part is self.apiserver:
                 self.wait_ready()
 
     def wait_ready(self) -> None:
-        """Wait until the API server says that it is."""
+        """Waits until the API server's /readyz succeeds."""
         wait_for(self._ready, _READY_SECONDS, f"a ready API server ({self.apiserver.log})")
 
     def restart_apiserver(self) -> None:
-        """Kill -9 and start again: asked to end, it would wait half a minute for its watchers."""
+        """Kills and restarts the API server. A graceful stop would wait 30 s for its watchers."""
         self.apiserver.close()
         self.apiserver.start()
         self.wait_ready()
 
     def revive(self) -> None:
-        """Start ended programs again: controllers end when they lose their lease in an outage."""
+        """Restarts components that exited. Controllers exit when they lose their lease in an
+        outage.
+        """
         for part in self.parts:
             if part.process is not None and part.process.poll() is not None:
                 part.start()
 
     def close(self) -> None:
-        """Leave no process behind."""
+        """Kills all components."""
         for part in reversed(self.parts):
             part.close()
 
@@ -138,7 +140,7 @@ class ControlPlane(Access):
             f"--token-auth-file={self.folder / 'tokens'}",
             "--authorization-mode=Node,RBAC",
             "--service-cluster-ip-range=10.96.0.0/16",
-            "--advertise-address=192.0.2.1",  # written into an object; loopback is refused there
+            "--advertise-address=192.0.2.1",  # only stored in an object; loopback is rejected
             "--service-account-issuer=https://kubernetes.default.svc",
             f"--service-account-key-file={certificates['server.key']}",
             f"--service-account-signing-key-file={certificates['server.key']}",
@@ -167,6 +169,6 @@ class ControlPlane(Access):
 
 
 def built_programs() -> Path:
-    """The folder of the programs; builds them first where they are not."""
+    """Returns the directory of the Kubernetes binaries, building them first if needed."""
     script = Path(__file__).with_name("build-control-plane")
     return Path(subprocess.check_output([script], text=True).strip())

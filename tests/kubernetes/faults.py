@@ -17,15 +17,17 @@ _RECOVERY_SECONDS = 90.0
 
 @dataclass(frozen=True, slots=True)
 class Fault:
-    """`make` breaks something and mends it again."""
+    """A fault that `inject` causes and then repairs."""
 
     name: str
     make: Callable[[ControlPlane, Cluster], None]
     members: int = 1
-    """The fewest that the store must have."""
+    """The minimum cluster size that the fault needs."""
 
     def __call__(self, plane: ControlPlane, store: Cluster, site: Site) -> str:
-        """Make it under load, and check everything after it; return the longest gap."""
+        """Injects the fault under load and verifies the recovery. Describes the longest write
+        outage.
+        """
         with Load(plane.api, site.core) as load:
             time.sleep(_CALM_SECONDS)
             self.make(plane, store)

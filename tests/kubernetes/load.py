@@ -1,4 +1,4 @@
-"""Clients that write all the time, and remember the acknowledged writes."""
+"""Kubernetes clients that write continuously and record the acknowledged writes."""
 
 import threading
 import time
@@ -20,11 +20,11 @@ class Load:
     """Writers of ConfigMaps in a namespace, and a watcher that follows them as informers do."""
 
     def __init__(self, connect: Callable[..., Api], path: str) -> None:
-        """`path` is that of the namespace."""
+        """Prepares the threads. `path` is the namespace's API path."""
         self._connect, self._path = connect, f"{path}/configmaps"
         self._stop, self._end = threading.Event(), threading.Event()
         self.written: dict[str, int] = {}
-        """By name: the newest count that was acknowledged."""
+        """The latest acknowledged counter value, by ConfigMap name."""
         self._seen: dict[str, int] = {}
         self.last, self.longest_gap = time.monotonic(), 0.0
         self._lock = threading.Lock()
@@ -35,30 +35,32 @@ class Load:
         ]
 
     def __enter__(self) -> Self:
-        """Start them."""
+        """Starts the writers and the watcher."""
         for thread in (self._watcher, *self._writers):
             thread.start()
         return self
 
     def __exit__(self, *_: object) -> None:
-        """End them all; the watcher ends at its next silence."""
+        """Stops the writers. The watcher stops when its stream next closes or times out."""
         self.stop_writing()
         self._end.set()
 
     def stop_writing(self) -> None:
-        """Wait until no writer waits for an answer."""
+        """Stops the writers, and waits for their in-flight requests."""
         self._stop.set()
         for thread in self._writers:
             thread.join()
 
     def lost(self) -> dict[str, int]:
-        """Acknowledged writes that the store has neither in this nor in a newer version."""
+        """Returns the acknowledged writes that the store has in neither this nor a newer
+        version.
+        """
         with closing(self._connect()) as api:
             items = [item for page in api.pages(self._path, limit=500) for item in page["items"]]
         return self._missing({item["metadata"]["name"]: _count(item) for item in items})
 
     def unseen(self) -> dict[str, int]:
-        """Acknowledged writes that the watcher has not heard of."""
+        """Returns the acknowledged writes that the watcher has not received."""
         return self._missing(dict(self._seen))
 
     def _missing(self, there: dict[str, int]) -> dict[str, int]:
@@ -72,7 +74,7 @@ class Load:
             self.written[name] = count
 
     def _write(self, writer: int) -> None:
-        """New objects, each written once more; an unclear answer leaves the object alone."""
+        """Creates ConfigMaps and updates each once. After an error, it moves on to a new one."""
         api, number = self._connect(seconds=_SILENCE_SECONDS), 0
         while not self._stop.is_set():
             number += 1
@@ -96,7 +98,7 @@ class Load:
                         self._seen[item["metadata"]["name"]] = _count(item)
                     revision = listed["metadata"]["resourceVersion"]
                 for event in api.watch(self._path, revision):
-                    if event["type"] == "ERROR":  # expired: begin again with a list
+                    if event["type"] == "ERROR":  # expired: list again
                         revision = ""
                         break
                     metadata = event["object"]["metadata"]
@@ -106,5 +108,5 @@ class Load:
 
 
 def _count(item: Object) -> int:
-    """The namespace's certificate is no object of ours, and has no count."""
+    """Returns a ConfigMap's counter, or -1 for the namespace's CA ConfigMap, which has none."""
     return int(item["data"].get("n", -1))

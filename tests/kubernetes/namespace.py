@@ -1,4 +1,4 @@
-"""A namespace of a cluster, in which one check does a user's work."""
+"""The Kubernetes namespace in which one check runs."""
 
 from collections.abc import Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
@@ -8,14 +8,14 @@ from tests.kubernetes.access import Access
 from tests.kubernetes.api import Api, ApiError, Object
 
 SECONDS = 90
-"""The patience of a check."""
+"""The timeout of each step of a check."""
 
 TIMEOUT = f"--timeout={SECONDS}s"
 CLIENTS = 8
 
 
 class Site:
-    """A namespace for one check, used with kubectl; `api` does the rest."""
+    """A namespace for one check, with kubectl helpers and an API client."""
 
     def __init__(self, plane: Access, name: str) -> None:
         """Creates the namespace."""
@@ -25,23 +25,23 @@ class Site:
         plane.kubectl("create", "namespace", name)
 
     def kubectl(self, *arguments: str, given: tuple[Object, ...] = ()) -> str:
-        """As the control plane's, in the namespace."""
+        """Runs kubectl in this namespace, and returns its output."""
         return self.plane.kubectl(f"--namespace={self.name}", *arguments, objects=given)
 
     def apply(self, *given: Object) -> None:
-        """`kubectl apply` of them."""
+        """Runs `kubectl apply` on the objects."""
         self.kubectl("apply", "-f", "-", given=given)
 
     def rollout(self, workload: str) -> None:
-        """Wait until all of its pods are ready, in its newest form."""
+        """Waits until a workload's rollout is complete."""
         self.kubectl("rollout", "status", workload, TIMEOUT)
 
     def find(self, resource: str, path: str) -> list[str]:
-        """The values at a JSON path, of every object of a kind."""
+        """Returns the values at a JSONPath in all objects of a resource."""
         return self.kubectl("get", resource, f"-o=jsonpath={{.items[*]{path}}}").split()
 
     def create(self, resource: str, made: Iterable[Object]) -> int:
-        """Create them with a few clients at once; return how many were not forbidden."""
+        """Creates objects with several concurrent clients. Returns how many were not forbidden."""
 
         def create(some: list[Object]) -> int:
             with closing(self.plane.api()) as api:
@@ -64,18 +64,18 @@ def _created(api: Api, path: str, given: Object) -> bool:
 
 @contextmanager
 def refused(status: int) -> Iterator[None]:
-    """The call in the `with` block must be refused with this status."""
+    """Asserts that the request in the `with` block is rejected with this HTTP status."""
     try:
         yield
     except ApiError as error:
         if error.status != status:
             raise
     else:
-        raise AssertionError(f"not refused with {status}")
+        raise AssertionError(f"not rejected with {status}")
 
 
 def is_refused(status: int, call: Callable[[], object]) -> bool:
-    """Whether the call is refused with this status; any other refusal is an error."""
+    """Returns whether `call` is rejected with this HTTP status. Other errors propagate."""
     try:
         call()
     except ApiError as error:

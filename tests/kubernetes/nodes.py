@@ -1,4 +1,4 @@
-"""Nodes that run nothing: pods that are bound to them are ready at once, as KWOK does it."""
+"""Fake nodes that run no containers: as with KWOK, pods bound to them are ready immediately."""
 
 import threading
 import time
@@ -16,10 +16,12 @@ _STATUS = "application/strategic-merge-patch+json"
 
 
 class Nodes:
-    """Two threads: one keeps the nodes alive, the other follows the pods. Both outlive outages."""
+    """Simulates kubelets with two threads that survive outages: one sends heartbeats, one watches
+    pods.
+    """
 
     def __init__(self, connect: Callable[[], Api]) -> None:
-        """`connect` makes a client; each thread has its own."""
+        """Prepares the threads. Each calls `connect` to create its own API client."""
         self._connect = connect
         self._end = threading.Event()
         self._threads = [
@@ -28,13 +30,13 @@ class Nodes:
         ]
 
     def start(self) -> "Nodes":
-        """Return at once."""
+        """Starts the threads and returns immediately."""
         for thread in self._threads:
             thread.start()
         return self
 
     def close(self) -> None:
-        """The threads end when the API server ends, or at their next step."""
+        """Signals the threads to stop, at their next step or when the API server exits."""
         self._end.set()
 
     def _repeat(self, work: Callable[[Api], None]) -> None:
@@ -66,7 +68,7 @@ class Nodes:
 
 
 def _run(api: Api, pod: Object) -> None:
-    """Do the work of a kubelet and its containers for one pod."""
+    """Updates or deletes one pod as a kubelet would."""
     metadata = pod["metadata"]
     path = f"/api/v1/namespaces/{metadata['namespace']}/pods/{metadata['name']}"
     if "nodeName" not in pod["spec"]:
@@ -145,7 +147,7 @@ def _renew(api: Api, name: str) -> None:
 def _unless(
     status: int, api: Api, method: str, path: str, body: Object, kind: str = "application/json"
 ) -> None:
-    """A call whose refusal with `status` says that there is nothing left to do."""
+    """Sends a request, ignoring an HTTP `status` that means there is nothing left to do."""
     try:
         api.call(method, path, body, kind)
     except ApiError as error:

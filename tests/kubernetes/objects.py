@@ -1,4 +1,4 @@
-"""Objects that the checks create, as short as the API server takes them."""
+"""Builds minimal Kubernetes objects for the checks."""
 
 from tests.kubernetes.api import Object
 
@@ -6,7 +6,7 @@ _CONTAINER: Object = {"name": "main", "image": "one", "imagePullPolicy": "IfNotP
 
 
 def config_map(name: str, **data: str) -> Object:
-    """With `data`."""
+    """Returns a ConfigMap with `data`."""
     return {"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": name}, "data": data}
 
 
@@ -23,12 +23,12 @@ def workload(kind: str, name: str, **spec: object) -> Object:
 
 
 def pod(name: str, **container: object) -> Object:
-    """Of no workload; `container` has more fields of its only container."""
+    """Returns a standalone pod. `container` adds fields to its only container."""
     return {"metadata": {"name": name}, "spec": {"containers": [_CONTAINER | container]}}
 
 
 def job(name: str, completions: int) -> Object:
-    """Whose pods end by themselves."""
+    """Returns a Job whose pods exit successfully."""
     container = {**_CONTAINER, "command": ["true"]}
     template = {"spec": {"containers": [container], "restartPolicy": "Never"}}
     return {
@@ -40,13 +40,15 @@ def job(name: str, completions: int) -> Object:
 
 
 def service(name: str) -> Object:
-    """For the pods with the label app=<name>."""
+    """Returns a Service for the pods labeled app=<name>."""
     spec = {"selector": {"app": name}, "ports": [{"port": 80}]}
     return {"apiVersion": "v1", "kind": "Service", "metadata": {"name": name}, "spec": spec}
 
 
 def volume(name: str, size: str = "1Gi", storage_class: str = "lab") -> Object:
-    """That any claim of the class may take; "" is for claims that name no class."""
+    """Returns a PersistentVolume for any claim of the class. The class "" matches claims without
+    one.
+    """
     spec = {
         "capacity": {"storage": size},
         "accessModes": ["ReadWriteOnce"],
@@ -62,7 +64,7 @@ def volume(name: str, size: str = "1Gi", storage_class: str = "lab") -> Object:
 
 
 def claim(name: str, storage_class: str) -> Object:
-    """Of one volume of the class."""
+    """Returns a PersistentVolumeClaim for the storage class."""
     spec = {
         "accessModes": ["ReadWriteOnce"],
         "storageClassName": storage_class,
@@ -77,20 +79,20 @@ def claim(name: str, storage_class: str) -> Object:
 
 
 def stateful_set(name: str, replicas: int) -> Object:
-    """Whose pods each claim a volume."""
+    """Returns a StatefulSet whose pods each claim a volume."""
     made = workload("StatefulSet", name, replicas=replicas)
     made["spec"] |= {"serviceName": name, "volumeClaimTemplates": [claim("disk", "lab")]}
     return made
 
 
 def event(name: str, namespace: str) -> Object:
-    """About the namespace that it is in."""
+    """Returns an Event about its own namespace."""
     about = {"kind": "Namespace", "name": namespace, "namespace": namespace}
     return {"metadata": {"name": name}, "involvedObject": about, "reason": "Test"}
 
 
 def definition(plural: str, kind: str, group: str) -> Object:
-    """Of a resource with one field, `size`."""
+    """Returns a CustomResourceDefinition with one field, `size`."""
     size = {"type": "object", "properties": {"size": {"type": "integer"}}}
     schema = {"openAPIV3Schema": {"type": "object", "properties": {"spec": size}}}
     version = {"name": "v1", "served": True, "storage": True, "schema": schema}

@@ -1,4 +1,4 @@
-"""The table of a run, side by side, and its place in docs/kubernetes.md."""
+"""Formats the check results side by side, and writes them into docs/kubernetes.md."""
 
 import os
 from collections.abc import Iterable, Mapping
@@ -13,7 +13,7 @@ _MEMBERS = {1: "one member", 3: "three members, TLS"}
 
 @dataclass(frozen=True, slots=True)
 class Outcome:
-    """Of one check."""
+    """The result of one check, with its table text or error message."""
 
     passed: bool
     told: str
@@ -22,13 +22,13 @@ class Outcome:
 _PASSED = Outcome(True, "")
 
 Run = tuple[str, int]
-"""A store's name, and how many members it had."""
+"""A store's name and its number of members."""
 
 Outcomes = Mapping[Run, Mapping[str, Outcome]]
 
 
 def table(outcomes: Outcomes) -> str:
-    """A table in Markdown, lined up for a terminal: a row a check, a column a run."""
+    """Returns a padded Markdown table with one row per check and one column per run."""
     fullest_first = sorted(outcomes.values(), key=len, reverse=True)
     names = dict.fromkeys(name for each in fullest_first for name in each)
     lines = [["check", *(f"{store}, {_MEMBERS[members]}" for store, members in outcomes)]]
@@ -50,7 +50,7 @@ def _cell(outcome: Outcome | None) -> str:
 
 
 def worse(outcomes: Outcomes) -> list[str]:
-    """Where rusd fails, and etcd does not."""
+    """Describes the checks that fail on rusd but not on etcd."""
     return [
         f"{name}, {_MEMBERS[members]}: {outcome.told}"
         for (store, members), found in outcomes.items()
@@ -61,9 +61,9 @@ def worse(outcomes: Outcomes) -> list[str]:
 
 
 def write_page(table: str, versions: Iterable[str], command: str = "make kubernetes") -> None:
-    """Put the table, the machine and the versions between the marks that name the command.
+    """Writes the table, machine and versions between the page's markers for `command`.
 
-    Of what a program says of its version, the first line counts.
+    Only the first line of each version string is used.
     """
     begin = f"<!-- begin: written by `{command}` -->\n"
     before, rest = _PAGE.read_text().split(begin)

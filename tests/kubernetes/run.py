@@ -1,4 +1,4 @@
-"""One run on one store: the checks, then the faults."""
+"""Runs the checks and then the faults against one store."""
 
 import fnmatch
 import subprocess
@@ -19,13 +19,15 @@ from tests.kubernetes.store_warnings import complaints
 from tests.members import Cluster
 
 Check = Callable[[Site], str | None]
-"""Fails by an exception; may return a text for the table, which else shows the time."""
+"""A check fails by raising. It may return text for the table, which otherwise shows its
+duration.
+"""
 
 
 def checked(plane: ControlPlane, store: Cluster, only: str) -> tuple[dict[str, Outcome], set[str]]:
-    """All outcomes, and the API server's complaints about its store before the faults.
+    """Runs all checks and faults whose names match the pattern `only`.
 
-    `only` is a pattern for the names of checks and faults.
+    Returns their outcomes, and the API server's storage warnings from before the faults.
     """
     with closing(plane):
         plane.start()
@@ -51,7 +53,7 @@ def _faults(plane: ControlPlane, store: Cluster) -> Iterator[tuple[str, Check]]:
 def tried(
     plane: Access, checks: Iterable[tuple[str, Check]], only: str = "*"
 ) -> dict[str, Outcome]:
-    """The outcome of each check, by its name in words; each has a namespace of its own."""
+    """Runs each check in its own namespace. Returns the outcomes by display name."""
     outcomes = {}
     for function, check in checks:
         if fnmatch.fnmatch(name := function.replace("_", " "), only):

@@ -1,18 +1,18 @@
-"""An API server's complaints about its store, from its log."""
+"""Extracts the storage-related warnings from an API server's log."""
 
 import re
 from pathlib import Path
 
 _STORE = re.compile(r"etcd|grpc|rpc error|compact|cacher|reflector|watcher\.go|store\.go", re.I)
 _ENDED = "Terminating all watchers"
-"""Said of a resource whose definition was deleted."""
+"""A harmless warning that is logged when a custom resource definition is deleted."""
 
 _KLOG = re.compile(r"([IWEF])\d{4} \S+ +\d+ (\S+?):\d+\] (.*)")
 _VARYING = re.compile(r'0x[0-9a-f]+|[0-9a-f-]{16,}|\d+(\.\d+)*(ns|µs|ms|s)?\b|"ts":"[^"]*"')
 
 
 def complaints(log: Path) -> set[str]:
-    """The warnings and errors about the store so far, without figures that vary."""
+    """Returns the storage warnings and errors logged so far, with varying numbers masked."""
     found = set()
     for line in log.read_text(errors="replace").splitlines():
         parts = _KLOG.match(line)

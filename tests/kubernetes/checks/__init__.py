@@ -39,4 +39,4 @@ CONTAINERS: tuple[Callable[[Site], None], ...] = (
     reading.watches,
     resources.namespace_deletion,
 )
-"""For a cluster whose nodes run containers."""
+"""The checks for a cluster whose nodes run real containers."""

@@ -1,6 +1,6 @@
-"""What takes real containers: their environment, their network and their volumes.
+"""Checks that need real containers: their environment, network and volumes.
 
-The images `one` and `two`, which tests/containers/kubeadm makes, answer with their name on port 80.
+The images `one` and `two`, which tests/containers/kubeadm builds, serve their name on port 80.
 """
 
 from tests.kubernetes import objects
@@ -10,7 +10,7 @@ from tests.members import wait_for
 
 
 def environment_exec_and_logs(site: Site) -> None:
-    """A pod has what a ConfigMap and a Secret hold; it runs a command, and shows its log."""
+    """A pod gets its environment from a ConfigMap and a Secret, and supports exec and logs."""
     site.apply(objects.config_map("settings", GREETING="hello"))
     site.kubectl("create", "secret", "generic", "hidden", "--from-literal=PASSWORD=open")
     sources = [{"configMapRef": {"name": "settings"}}, {"secretRef": {"name": "hidden"}}]
@@ -23,7 +23,7 @@ def environment_exec_and_logs(site: Site) -> None:
 
 
 def services_reached_from_a_pod(site: Site) -> None:
-    """By cluster IP, name and node port; all answer with the new image when it is rolled out."""
+    """A Service is reachable by cluster IP, DNS name and node port, and follows a rollout."""
     site.apply(objects.workload("Deployment", "web", replicas=2))
     site.kubectl("expose", "deployment/web", "--port=80", "--type=NodePort")
     site.create("pods", [objects.pod("visitor")])
@@ -31,7 +31,7 @@ def services_reached_from_a_pod(site: Site) -> None:
     (address,) = site.find("services", ".spec.clusterIP")
     (port,) = site.find("services", ".spec.ports[0].nodePort")
     (node,) = site.find("nodes", '.status.addresses[?(@.type=="InternalIP")].address')
-    visit = "for place in $0; do timeout 5 busybox wget -q -O - http://$place; done; true"
+    visit = "for target in $0; do timeout 5 busybox wget -q -O - http://$target; done; true"
     places = f"{address} web web.{site.name}.svc.cluster.local {node}:{port}"
 
     def answers() -> list[str]:
@@ -40,12 +40,12 @@ def services_reached_from_a_pod(site: Site) -> None:
     for image in ("one", "two"):
         site.kubectl("set", "image", "deployment/web", f"main={image}")
         site.rollout("deployment/web")
-        wait_for(lambda: answers() == [image] * 4, SECONDS, f"answers of {image}")  # noqa: B023
+        wait_for(lambda: answers() == [image] * 4, SECONDS, f"responses from {image}")  # noqa: B023
 
 
 def provisioned_volumes(site: Site) -> None:
-    """A claim is bound when a pod uses it, the next pod finds the file of the first, and the volume
-    goes with the claim.
+    """A claim is bound on first use, keeps its data between pods, and its volume is deleted with
+    it.
     """
     site.apply(objects.claim("disk", "local-path"))
     site.create("pods", [_with_disk("writer", "echo hello > /disk/greeting")])

@@ -1,4 +1,4 @@
-"""Lists and watches, and their limits in time."""
+"""Checks of lists, watches, and their expiry."""
 
 import subprocess
 import time
@@ -29,7 +29,7 @@ def watches(site: Site) -> None:
 
 
 def pages(site: Site) -> None:
-    """A list in pages is whole and of one revision, with writes going on."""
+    """A paginated list is complete and at a single revision, despite concurrent writes."""
     names = [f"item-{number:04}" for number in range(1200)]
     site.create("configmaps", (objects.config_map(name) for name in names))
     begun = {*names, "kube-root-ca.crt"}
@@ -47,7 +47,7 @@ def pages(site: Site) -> None:
 
 
 def pages_of_events(site: Site) -> None:
-    """Events, which the API server keeps in no cache, in pages."""
+    """Events, which bypass the API server's watch cache, can be listed in pages."""
     site.create("events", (objects.event(f"event-{n:04}", site.name) for n in range(400)))
     pages = site.api.pages(f"{site.core}/events", limit=50)
     read = [item["metadata"]["name"] for page in pages for item in page["items"]]
@@ -55,15 +55,15 @@ def pages_of_events(site: Site) -> None:
 
 
 def events_expire(site: Site) -> None:
-    """An event goes by itself, after the API server's --event-ttl and not before."""
+    """An event expires after the API server's --event-ttl, and not before."""
     begin = time.monotonic()
     site.api.call("POST", f"{site.core}/events", objects.event("short", site.name))
-    wait_for(lambda: not site.api.get(f"{site.core}/events")["items"], 3 * EVENT_SECONDS, "its end")
+    wait_for(lambda: not site.api.get(f"{site.core}/events")["items"], 3 * EVENT_SECONDS, "expiry")
     assert time.monotonic() - begin > EVENT_SECONDS
 
 
 def compaction(site: Site) -> None:
-    """The API server compacts its store; then an old list's next page, and an old watch, expire."""
+    """After the API server compacts the store, an old continue token and an old watch expire."""
     site.create("configmaps", (objects.config_map(f"item-{number}") for number in range(20)))
     first = site.api.get(f"{site.core}/configmaps?limit=5")
     more = f"{site.core}/configmaps?limit=5&continue={first['metadata']['continue']}"

@@ -1,4 +1,4 @@
-"""Objects that are only kept: the rights to write them, and their removal."""
+"""Checks of plain stored objects: writes, permissions and deletion."""
 
 import subprocess
 from contextlib import closing
@@ -10,7 +10,7 @@ from tests.members import wait_for
 
 
 def create_patch_label_delete(site: Site) -> None:
-    """Six kinds with kubectl; each write gives a resource version above all before it."""
+    """Each kubectl write to six kinds of objects yields a higher resource version."""
     name = f"{site.name}-other"
     account = f"--serviceaccount={site.name}:{name}"
     made = {
@@ -37,7 +37,9 @@ def create_patch_label_delete(site: Site) -> None:
 
 
 def config_maps_and_secrets(site: Site) -> None:
-    """Create, change, refuse a change of an old revision, delete."""
+    """Objects can be created, updated and deleted, and an update from a stale revision is
+    rejected.
+    """
     one = f"{site.core}/configmaps/one"
     site.apply(objects.config_map("one", a="1"))
     site.kubectl("create", "secret", "generic", "hidden", "--from-literal=password=open")
@@ -65,14 +67,14 @@ def service_accounts_and_rbac(site: Site) -> None:
         wait_for(
             lambda: not is_refused(403, lambda: reader.get(f"{site.core}/configmaps")),
             SECONDS,
-            "the right",
+            "the permission",
         )
         with refused(403):
             reader.get(f"{site.core}/secrets")
 
 
 def server_side_apply(site: Site) -> None:
-    """Two managers of one object: the second is refused until it insists."""
+    """A second field manager is rejected until it uses --force-conflicts."""
     first, second = (objects.config_map("shared", owner=name) for name in ("first", "second"))
     apply = ("apply", "--server-side", "-f", "-")
     site.kubectl(*apply, "--field-manager=first", given=(first,))
@@ -88,7 +90,7 @@ def server_side_apply(site: Site) -> None:
 
 
 def custom_resources(site: Site) -> None:
-    """A definition, its objects, and their end with it."""
+    """Custom resources can be created and patched, and are deleted with their definition."""
     site.apply(objects.definition("boats", "Boat", "lab.example"))
     site.kubectl("wait", "--for=condition=established", "crd/boats.lab.example", TIMEOUT)
     boat: Object = {"apiVersion": "lab.example/v1", "kind": "Boat", "spec": {"size": 3}}
@@ -97,11 +99,11 @@ def custom_resources(site: Site) -> None:
     assert sorted(site.find("boats", ".spec.size")) == ["3"] * 19 + ["4"]
     site.kubectl("delete", "crd", "boats.lab.example", TIMEOUT)
     boats = f"/apis/lab.example/v1/namespaces/{site.name}/boats"
-    wait_for(lambda: is_refused(404, lambda: site.api.get(boats)), SECONDS, "the boats' end")
+    wait_for(lambda: is_refused(404, lambda: site.api.get(boats)), SECONDS, "the deletion")
 
 
 def quota(site: Site) -> None:
-    """No more objects than a quota allows, although eight clients create them at once."""
+    """A resource quota holds while eight clients create objects concurrently."""
     site.kubectl("create", "quota", "few", "--hard=count/secrets=5")
     few = f"{site.core}/resourcequotas/few"
     wait_for(lambda: "used" in site.api.get(few).get("status", {}), SECONDS, "the quota")
@@ -110,7 +112,7 @@ def quota(site: Site) -> None:
 
 
 def namespace_deletion(site: Site) -> None:
-    """All that is in a namespace goes with it."""
+    """Deleting a namespace deletes all objects in it."""
     site.create("configmaps", (objects.config_map(f"item-{number}") for number in range(500)))
     site.apply(objects.workload("Deployment", "web", replicas=5), objects.service("web"))
     site.kubectl("delete", "namespace", site.name, TIMEOUT)

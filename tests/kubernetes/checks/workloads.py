@@ -1,4 +1,4 @@
-"""Objects that controllers and the scheduler turn into pods."""
+"""Checks of objects that controllers and the scheduler turn into pods."""
 
 from pathlib import Path
 
@@ -11,7 +11,7 @@ _MANIFESTS = Path(__file__).parents[3] / "cluster" / "kubernetes"
 
 
 def deployments(site: Site) -> None:
-    """Create, scale, update step by step, undo."""
+    """A Deployment can be created, scaled, updated and rolled back."""
     site.apply(objects.workload("Deployment", "web", replicas=4))
     site.rollout("deployment/web")
     site.kubectl("scale", "deployment/web", "--replicas=12")
@@ -25,7 +25,7 @@ def deployments(site: Site) -> None:
 
 
 def daemon_sets(site: Site) -> None:
-    """One pod on every node."""
+    """A DaemonSet runs one pod on every node."""
     site.apply(objects.workload("DaemonSet", "agent"))
     site.rollout("daemonset/agent")
     nodes = sorted(site.find("nodes", ".metadata.name"))
@@ -33,14 +33,14 @@ def daemon_sets(site: Site) -> None:
 
 
 def jobs(site: Site) -> None:
-    """All completions, three pods at a time."""
+    """A Job reaches all its completions, three pods at a time."""
     site.apply(objects.job("sum", completions=9))
     site.kubectl("wait", "--for=condition=complete", "job/sum", TIMEOUT)
     assert site.find("jobs", ".status.succeeded") == ["9"]
 
 
 def stateful_sets_and_volumes(site: Site) -> None:
-    """Pods in order, each with a claim that is bound to a volume; a deleted one comes again."""
+    """A StatefulSet's pods each get a bound volume claim, and a deleted pod is recreated."""
     site.apply(*(objects.volume(f"volume-{number}") for number in range(3)))
     site.apply(objects.stateful_set("db", replicas=3))
     site.rollout("statefulset/db")
@@ -51,8 +51,8 @@ def stateful_sets_and_volumes(site: Site) -> None:
 
 
 def rusd_manifests(site: Site) -> None:
-    """The API server knows every field of cluster/kubernetes; each node gets a pod, which a
-    namespace with the strictest rules admits.
+    """cluster/kubernetes passes strict validation and restricted pod security, with one pod per
+    node.
     """
     strictest = "pod-security.kubernetes.io/enforce=restricted"
     site.kubectl("label", "namespace", site.name, strictest)
@@ -63,7 +63,7 @@ def rusd_manifests(site: Site) -> None:
 
 
 def services(site: Site) -> None:
-    """An address of its own for each, and the ready pods behind it."""
+    """Each Service gets its own cluster IP, and its ready pods as endpoints."""
     site.apply(objects.workload("Deployment", "web", replicas=3))
     site.apply(*(objects.service(name) for name in ("web", "other", "third")))
     assert len(set(site.find("services", ".spec.clusterIP"))) == 3

@@ -1,4 +1,4 @@
-// One program that is each part of Kubernetes' control plane, by the name it is called by, as busybox is:
+// A multi-call binary, like busybox, that runs the control plane component named by argv[0]:
 // linked once, it takes a quarter of the disk and of the linker's time that four programs take.
 package main
 
