@@ -225,9 +225,9 @@ LARGE_STORE: tuple[Row, ...] = (
 MILLIONS: tuple[Row, ...] = (
     _cost("millions-restart", "Restart time", "s", Bound(5, "s")),
     _cost("millions-restore", "`snapshot restore`", "s", Bound(20, "s")),
-    _cost("millions-compact", "Maximum put latency duringcompaction", "ms", Bound(50, "ms")),
-    _cost("millions-backup", "Maximum put latency duringbackup", "ms", Bound(50, "ms")),
-    _cost("millions-defrag", "Maximum put latency duringdefragmentation", "ms", Bound(50, "ms")),
+    _cost("millions-compact", "Maximum put latency during compaction", "ms", Bound(50, "ms")),
+    _cost("millions-backup", "Maximum put latency during backup", "ms", Bound(50, "ms")),
+    _cost("millions-defrag", "Maximum put latency during defragmentation", "ms", Bound(50, "ms")),
 )
 """Rows measured with three million keys and 1,000 puts per second."""
 
