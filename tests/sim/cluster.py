@@ -322,7 +322,7 @@ class Cluster:
         require(
             self.world.run_until(lambda: all(map(_serves, self.members.values())), _BEGINNING),
             "the cluster does not start",
-        )  # fmt: skip
+        )
         if self.schedule.auth_clients:
             self.operator.turn_auth_on()
             is_on = self.world.run_until(lambda: not self.operator.under_way, _BEGINNING)
@@ -807,7 +807,8 @@ class Cluster:
             self.operator.make_room()
         require(
             world.run_until(self._is_whole, HEALED),
-            "not all members serve", HEALED, "s after the last fault:", self._looks(),
+            "not all members serve", HEALED,
+            "s after the last fault:", self._looks(),
         )  # fmt: skip
         # Let in-flight requests complete.
         world.run_until(lambda: not any(each.unanswered for each in self.members.values()), 10)
@@ -868,7 +869,8 @@ class Cluster:
         for watcher in self._watchers:
             require(
                 watcher.next == self.history.revision + 1,
-                watcher.name, "has events until", watcher.next - 1, "of", self.history.revision,
+                watcher.name, "has events until", watcher.next - 1,
+                "of", self.history.revision,
             )  # fmt: skip
 
     def _leased(self) -> list[KeyValue]:

@@ -164,7 +164,7 @@ class SimulatedMember:
         an entry that is being applied incrementally.
         """
         self.on_end: list[Callable[[], None]] = []
-        """Callbacks that run when the process exits by itself, so that a supervisor can
+        """Callbacks that run when the process exits without being killed, so that a supervisor can
         restart it.
         """
         self.unanswered: dict[int, Answered] = {}

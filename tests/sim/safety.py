@@ -145,8 +145,9 @@ class Judge:
         others = [each for other, each in self.copies.items() if other != name]
         covering = [each.applied for each in others if not each.is_unreadable]
         covering += [tip for at, tip in self._destroyed if at > self._world.now - _RECENT_S]
+        is_covered = any(extends(tip, copy.committed) for tip in covering)
         require(
-            name in self.chosen or any(extends(tip, copy.committed) for tip in covering),
+            name in self.chosen or is_covered,
             name, "quarantines the only good copy of", copy.committed[-1:],
         )  # fmt: skip
         self.copies[name] = Copy(quarantined=[*copy.quarantined, directory.name])

@@ -273,8 +273,8 @@ def directory() -> Iterator[Path]:
 def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    for module in (incremental_txn, apply):
-        monkeypatch.setattr(module, "LARGE", large)
+    monkeypatch.setattr(incremental_txn, "LARGE", large)
+    monkeypatch.setattr(apply, "LARGE", large)
     monkeypatch.setattr(bulk_delete, "_STEP", 2)
     first, second, other = members = [StateMachine(directory / name) for name in "abc"]
     identity = Kind.IDENTITY, encode_identity(Identity("root", 99))

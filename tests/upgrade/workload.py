@@ -227,8 +227,8 @@ class Watch:
         with suppress(TimeoutError):
             wait_for(lambda: revision in self.seen or not self._thread.is_alive(), _SECONDS, "")
         assert revision in self.seen, (
-            f"etcdctl watch has seen revision {max(self.seen, default=0)}, not {revision};"
-            f" its exit status is {self._process.poll()}; {self.faults}"
+            f"etcdctl watch has seen revision {max(self.seen, default=0)},"
+            f" not {revision}; its exit status is {self._process.poll()}; {self.faults}"
         )
 
     def close(self) -> None:

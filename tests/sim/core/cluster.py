@@ -457,7 +457,8 @@ class Cluster:
         self._run(self.now + 4 * schedule.election_ticks * TICK)
         require(
             leader.raw.role is Role.LEADER and leader.raw.term == term,
-            leader, "of term", term, "was deposed by the return of", member, self._looks(),
+            leader, "of term", term, "was deposed by the return of", member,
+            self._looks(),
         )  # fmt: skip
         require(self._run_until(self._is_settled, 10), "not settled after it:", self._looks())
 

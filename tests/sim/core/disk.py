@@ -18,8 +18,8 @@ FIRST_INDEX: Final = 1
 class Disk:
     """The durable state of one Raft core.
 
-    `base` is the index before the first entry of `log`. `state` is the flushed position of the
-    state machine.
+    `base` is the index before the first entry of `log`.
+    `state` is the flushed position of the state machine.
     """
 
     def __init__(self, state: Snapshot) -> None:
