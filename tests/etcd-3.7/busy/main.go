@@ -20,12 +20,12 @@ import (
 )
 
 const (
-	prefix   = "busy/keys/" // every write below it is recorded, and compared with what watchers saw
-	added    = prefix + "added"
-	patience = 60 * time.Second // for what must come: a busy machine is slow, not wrong
+	prefix      = "busy/keys/" // every write below it is recorded, and compared with what watchers saw
+	added       = prefix + "added"
+	waitTimeout = 60 * time.Second // generous, so that a loaded machine does not fail the test
 )
 
-// event is a change of one key, as the answer to the write or a watcher tells it.
+// event is a change of one key, as reported by the write's response or by a watcher.
 type event struct {
 	revision int64
 	key      string
@@ -47,9 +47,9 @@ func run(endpoints []string, goroutines int, duration time.Duration) error {
 	client, err := clientv3.New(clientv3.Config{
 		Endpoints:            endpoints,
 		DialKeepAliveTime:    10 * time.Second,
-		DialKeepAliveTimeout: patience,
+		DialKeepAliveTimeout: waitTimeout,
 		DialOptions:          []grpc.DialOption{grpc.WithStatsHandler(traffic)},
-		Logger:               zap.NewNop(), // traffic tells what it would
+		Logger:               zap.NewNop(), // the stats handler reports connection errors
 	})
 	if err != nil {
 		return err
@@ -125,7 +125,7 @@ func watch(ctx context.Context, client *clientv3.Client) (*watcher, error) {
 		if !created.Created {
 			return nil, fmt.Errorf("a watcher was not created: %w", created.Err())
 		}
-	case <-time.After(patience):
+	case <-time.After(waitTimeout):
 		return nil, errors.New("a watcher was not created in time")
 	}
 	go func() {
@@ -147,7 +147,7 @@ func eventOf(seen *clientv3.Event) event {
 
 // saw waits for as many events as there were, which must be those.
 func (w *watcher) saw(history []event) error {
-	late := time.After(patience)
+	late := time.After(waitTimeout)
 	for i, want := range history {
 		select {
 		case got := <-w.events:
