@@ -37,7 +37,8 @@ In the machine tables, `interpreted` describes the benchmark driver, not the mem
 
 The recorded results predate two changes in 0.2.0. Members now import all modules at startup, which
 added about 6 MB of idle memory and 0.08 s of CPU time to an interpreted start. Background threads
-no longer request long time slices, which had gained about 5 % in put throughput."""
+no longer request long time slices, which had gained about 5 % in put throughput.
+"""
 
 _LOADS = """\
 The load generators and the servers share the machine's cores. `h2load` (nghttp2) drives the rows
