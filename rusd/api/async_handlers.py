@@ -10,34 +10,34 @@ from typing import Any, Final, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from rusd.api import errors
-from rusd.api.local_client import CallError, InnerClient
+from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import Loopback
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 
 M = TypeVar("M", bound=Message)
 
-_ONE_MESSAGE: Final = Status(
+_TOO_MANY_MESSAGES: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received more"
 )
 _NO_MESSAGE: Final = Status(
     Code.INTERNAL, "grpc: a unary call must carry one message, received none"
 )
 
-Send = Callable[[Message], Coroutine[Any, Any, None]]
-Answer = Callable[[InnerClient, M, Send], Coroutine[Any, Any, None]]
-Begun = Callable[[], Coroutine[Any, Any, None]]
+SendResponse = Callable[[Message], Coroutine[Any, Any, None]]
+AsyncHandler = Callable[[LocalClient, M, SendResponse], Coroutine[Any, Any, None]]
+BoundHandler = Callable[[], Coroutine[Any, Any, None]]
 
 
-class CallTasks:
+class HandlerTasks:
     """Adapts a service's async handlers to gRPC methods, and tracks their running tasks."""
 
-    def __init__(self, calls: Loopback) -> None:
+    def __init__(self, channel: Loopback) -> None:
         """`channel` carries the calls that the handlers make to this member."""
-        self._calls = calls
-        self._open: set[_CallTask] = set()
+        self._channel = channel
+        self._open_calls: set[_CallTask] = set()
 
-    def method(self, path: str, request: type[M], answer: Answer[M]) -> StreamMethod:
+    def method(self, path: str, request: type[M], handler: AsyncHandler[M]) -> StreamMethod:
         """Returns a gRPC method that runs `handler` in a new task for each call.
 
         Even a unary RPC is registered as a streaming method, because only a stream learns that its
@@ -45,20 +45,20 @@ class CallTasks:
         """
 
         def opened(stream: ServerStream) -> StreamHandler:
-            client = InnerClient(self._calls, stream)
+            client = LocalClient(self._channel, stream)
 
-            def begin(data: bytes, send: Send) -> Begun:
-                return partial(answer, client, request.FromString(data), send)
+            def begin(data: bytes, send: SendResponse) -> BoundHandler:
+                return partial(handler, client, request.FromString(data), send)
 
-            task = _CallTask(stream, begin, self._open.discard)
-            self._open.add(task)
+            task = _CallTask(stream, begin, self._open_calls.discard)
+            self._open_calls.add(task)
             return task
 
         return StreamMethod(path, opened)
 
     def stop(self) -> None:
         """Ends all open calls with "server stopped"."""
-        for task in list(self._open):
+        for task in list(self._open_calls):
             task.stop()
 
 
@@ -68,57 +68,57 @@ class _CallTask:
     def __init__(
         self,
         stream: ServerStream,
-        begin: Callable[[bytes, Send], Begun],
-        ended: "Callable[[_CallTask], None]",
+        bind_handler: Callable[[bytes, SendResponse], BoundHandler],
+        on_closed: "Callable[[_CallTask], None]",
     ) -> None:
-        self._stream, self._begin, self._ended = stream, begin, ended
+        self._stream, self._bind_handler, self._on_closed = stream, bind_handler, on_closed
         self._task: asyncio.Task[None] | None = None
-        self._room = asyncio.Event()
+        self._writable_event = asyncio.Event()
 
     def message(self, data: bytes) -> None:
         if self._task is not None:
-            self._end(_ONE_MESSAGE)
+            self._finish(_TOO_MANY_MESSAGES)
             return
         try:
-            begun = self._begin(data, self._send)
+            bound_handler = self._bind_handler(data, self._send)
         except DecodeError:
-            self._end(errors.MALFORMED)
+            self._finish(errors.MALFORMED_REQUEST)
         else:
-            self._task = asyncio.get_running_loop().create_task(self._run(begun))
+            self._task = asyncio.get_running_loop().create_task(self._run(bound_handler))
 
     def half_closed(self) -> None:
         if self._task is None:
-            self._end(_NO_MESSAGE)
+            self._finish(_NO_MESSAGE)
 
     def closed(self) -> None:
-        self._ended(self)
+        self._on_closed(self)
         if self._task is not None:
             self._task.cancel()
 
     def writable(self) -> None:
-        self._room.set()
+        self._writable_event.set()
 
     def stop(self) -> None:
-        self._end(errors.STOPPED)
+        self._finish(errors.STOPPED)
 
-    async def _run(self, begun: Begun) -> None:
+    async def _run(self, bound_handler: BoundHandler) -> None:
         status: Status | None = errors.INTERNAL
         try:
-            await begun()
+            await bound_handler()
             status = None
-        except CallError as error:
+        except LocalCallError as error:
             # As in etcd, errors of the local client lose their gRPC code.
             status = Status(Code.UNKNOWN, str(error))
         finally:
             self._task = None
-            self._end(status)
+            self._finish(status)
 
     async def _send(self, response: Message) -> None:
         while self._stream.congested:
-            self._room.clear()
-            await self._room.wait()
+            self._writable_event.clear()
+            await self._writable_event.wait()
         self._stream.send(response.SerializeToString())
 
-    def _end(self, status: Status | None) -> None:
+    def _finish(self, status: Status | None) -> None:
         self.closed()
         self._stream.finish(status)

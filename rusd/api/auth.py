@@ -11,7 +11,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
 from rusd.api.authenticator import identity_of
-from rusd.api.decode import parsed
+from rusd.api.decode import parse_calls
 from rusd.auth.errors import (
     AuthError,
     AuthFailedError,
@@ -37,7 +37,7 @@ from rusd.wire.service import Call, Caller, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Auth/"
 
-_CHANGES: Final = {
+_DIRECTLY_PROPOSED_METHODS: Final = {
     "AuthEnable": Kind.AUTH_ENABLE,
     "AuthDisable": Kind.AUTH_DISABLE,
     "UserDelete": Kind.USER_DELETE,
@@ -53,7 +53,7 @@ _CHANGES: Final = {
 _Request = TypeVar("_Request")
 
 
-class Response(Protocol):
+class _AuthResponse(Protocol):
     """A protobuf response message."""
 
     def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
@@ -66,73 +66,76 @@ class AuthService:
 
     def __init__(
         self,
-        pipeline: Proposer,
+        proposer: Proposer,
         keyspace: Keyspace,
         reads: Reads,
-        authority: Authority,
-        passwords: Passwords,
+        auth_applier: Authority,
+        hasher: Passwords,
         headers: Headers,
         log: Logger,
     ) -> None:
-        self._pipeline, self._keyspace, self._reads = pipeline, keyspace, reads
-        self._authority = authority
-        self._store, self._passwords = authority.store, passwords
+        self._pipeline, self._keyspace, self._reads = proposer, keyspace, reads
+        self._auth_applier = auth_applier
+        self._store, self._hasher = auth_applier.store, hasher
         self._headers, self._log = headers, log
         self._tasks = Tasks()
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the service's gRPC methods."""
         changes = [
-            UnaryMethod(_SERVICE + name, self._changing(kind)) for name, kind in _CHANGES.items()
+            UnaryMethod(_SERVICE + name, self._proposing_handler(kind))
+            for name, kind in _DIRECTLY_PROPOSED_METHODS.items()
         ]
         return [
             *changes,
-            self._reading("AuthStatus", rpc.AuthStatusRequest.FromString, self._status),
-            self._reading("UserGet", rpc.AuthUserGetRequest.FromString, self._user_get),
-            self._reading("UserList", rpc.AuthUserListRequest.FromString, self._user_list),
-            self._reading("RoleGet", rpc.AuthRoleGetRequest.FromString, self._role_get),
-            self._reading("RoleList", rpc.AuthRoleListRequest.FromString, self._role_list),
-            self._taking_time("UserAdd", rpc.AuthUserAddRequest.FromString, self._user_add),
-            self._taking_time(
+            self._read_method("AuthStatus", rpc.AuthStatusRequest.FromString, self._status),
+            self._read_method("UserGet", rpc.AuthUserGetRequest.FromString, self._user_get),
+            self._read_method("UserList", rpc.AuthUserListRequest.FromString, self._user_list),
+            self._read_method("RoleGet", rpc.AuthRoleGetRequest.FromString, self._role_get),
+            self._read_method("RoleList", rpc.AuthRoleListRequest.FromString, self._role_list),
+            self._hashing_method("UserAdd", rpc.AuthUserAddRequest.FromString, self._user_add),
+            self._hashing_method(
                 "UserChangePassword",
                 rpc.AuthUserChangePasswordRequest.FromString,
                 self._user_change_password,
             ),
-            self._taking_time(
+            self._hashing_method(
                 "Authenticate", rpc.AuthenticateRequest.FromString, self._authenticate
             ),
         ]
 
-    def _changing(self, kind: Kind) -> Callable[[list[Call]], None]:
+    def _proposing_handler(self, kind: Kind) -> Callable[[list[Call]], None]:
         """Returns a handler that proposes each request unmodified."""
 
         def handle(calls: list[Call]) -> None:
-            for connection, stream, message, request in parsed(calls, PARSE[kind]):
+            for connection, stream, message, request in parse_calls(calls, PARSE[kind]):
                 self._pipeline.propose(kind, message, request, connection, stream)
 
         return handle
 
     # Reads.
 
-    def _reading(
+    def _read_method(
         self,
         name: str,
         parse: Callable[[bytes], _Request],
-        answer: Callable[[Identity | None, _Request], Response],
+        read: Callable[[Identity | None, _Request], _AuthResponse],
     ) -> UnaryMethod:
-        def respond(caller: Caller, tag: int, request: _Request, refusal: Exception | None) -> None:
+        def respond(
+            caller: Caller, tag: int, request: _Request, read_error: Exception | None
+        ) -> None:
             try:
-                if refusal is not None:
-                    raise refusal
-                response = answer(identity_of(caller), request)
-            except errors.REPORTED as error:
+                if read_error is not None:
+                    raise read_error
+                response = read(identity_of(caller), request)
+            except errors.CLIENT_ERRORS as error:
                 caller.fail(tag, errors.status_of(error))
             else:
                 header = self._headers.at(self._keyspace.revision)
                 caller.reply(tag, header + response.SerializeToString())
 
         def handle(calls: list[Call]) -> None:
-            for connection, stream, _, request in parsed(calls, parse):
+            for connection, stream, _, request in parse_calls(calls, parse):
                 self._reads.wait(partial(respond, connection, stream, request))
 
         return UnaryMethod(_SERVICE + name, handle)
@@ -174,7 +177,7 @@ class AuthService:
 
     # Calls that wait for bcrypt.
 
-    def _taking_time(
+    def _hashing_method(
         self,
         name: str,
         parse: Callable[[bytes], _Request],
@@ -183,18 +186,18 @@ class AuthService:
         async def run(caller: Caller, tag: int, request: _Request) -> None:
             try:
                 await work(caller, tag, request)
-            except errors.REPORTED as error:
+            except errors.CLIENT_ERRORS as error:
                 status = errors.status_of(error)
                 is_login = isinstance(request, rpc.AuthenticateRequest)
-                caller.fail(tag, _retried(status) if is_login else status)
+                caller.fail(tag, _make_retryable(status) if is_login else status)
             except Exception:
                 caller.fail(tag, errors.INTERNAL)
                 raise
 
         def handle(calls: list[Call]) -> None:
-            for connection, stream, _, request in parsed(calls, parse):
-                if isinstance(request, rpc.AuthenticateRequest) and self._passwords.refuses(
-                    self._source(connection, request.name)
+            for connection, stream, _, request in parse_calls(calls, parse):
+                if isinstance(request, rpc.AuthenticateRequest) and self._hasher.refuses(
+                    self._login_source(connection, request.name)
                 ):
                     # Reject without starting a task, so that a login flood costs the event loop
                     # little.
@@ -207,8 +210,8 @@ class AuthService:
     async def _user_add(self, caller: Caller, tag: int, request: rpc.AuthUserAddRequest) -> None:
         request.hashedPassword = ""
         if not request.options.no_password:
-            await self._check_setting(caller, request.password)
-            request.hashedPassword = (await self._passwords.hash(request.password)).decode()
+            await self._check_may_set_password(caller, request.password)
+            request.hashedPassword = (await self._hasher.hash(request.password)).decode()
         request.password = ""
         self._propose(Kind.USER_ADD, request, caller, tag)
 
@@ -218,18 +221,18 @@ class AuthService:
         # As in etcd, an empty password makes every later login fail.
         request.hashedPassword = ""
         if request.password:
-            await self._check_setting(caller, request.password)
+            await self._check_may_set_password(caller, request.password)
             user = self._store.find(request.name)
-            if user and await self._passwords.is_same(request.password, user.password):
+            if user and await self._hasher.is_same(request.password, user.password):
                 # Configuration management sets the same password repeatedly. Keeping the hash keeps
                 # the user's tokens valid.
                 request.hashedPassword = user.password.decode()
             else:
-                request.hashedPassword = (await self._passwords.hash(request.password)).decode()
+                request.hashedPassword = (await self._hasher.hash(request.password)).decode()
         request.password = ""
         self._propose(Kind.USER_CHANGE_PASSWORD, request, caller, tag)
 
-    async def _check_setting(self, caller: Caller, password: str) -> None:
+    async def _check_may_set_password(self, caller: Caller, password: str) -> None:
         """Raises unless the password is short enough and the caller is root, before bcrypt runs."""
         check_length(password)
         await self._reads.confirm()
@@ -248,14 +251,16 @@ class AuthService:
         self, caller: Caller, tag: int, request: rpc.AuthenticateRequest
     ) -> None:
         await self._reads.confirm()
-        name, tokens = request.name, self._authority.tokens
+        name, tokens = request.name, self._auth_applier.tokens
         try:
-            hashed = await self._checked(name, request.password, self._source(caller, name))
+            hashed = await self._verify_password(
+                name, request.password, self._login_source(caller, name)
+            )
         except AuthError as error:
             if not isinstance(error, AuthNotEnabledError):
                 # Do not log an unknown name: it may be a password, typed in place of the name.
-                known = name if self._store.find(name) is not None else "(unknown)"
-                self._log.warn("invalid authentication was requested", user=known)
+                logged_name = name if self._store.find(name) is not None else "(unknown)"
+                self._log.warn("invalid authentication was requested", user=logged_name)
             raise
         if tokens.signs:
             identity = self._store.identity(name)
@@ -265,23 +270,23 @@ class AuthService:
             return
         secret = new_secret()
         login = Login(name, digest(secret), sha256(hashed).digest())
-        answer = _LoginAnswer(caller, secret)
-        self._pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, answer, tag)
+        responder = _LoginResponder(caller, secret)
+        self._pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, responder, tag)
 
-    def _source(self, caller: Caller, name: str) -> Source:
+    def _login_source(self, caller: Caller, name: str) -> Source:
         remote = getattr(caller, "remote", "")
         return Source(network(remote), name if self._store.find(name) is not None else "")
 
-    async def _checked(self, name: str, password: str, source: Source) -> bytes:
+    async def _verify_password(self, name: str, password: str, source: Source) -> bytes:
         """Verifies a user's password, and returns the stored hash. Raises `AuthError`."""
-        hashed = self._password(name)
-        if not await self._passwords.matches(password, hashed, source) or hashed is None:
+        hashed = self._password_hash(name)
+        if not await self._hasher.matches(password, hashed, source) or hashed is None:
             raise AuthFailedError
-        if self._password(name) != hashed:
+        if self._password_hash(name) != hashed:
             raise AuthFailedError  # the password changed while it was being verified
         return hashed
 
-    def _password(self, name: str) -> bytes | None:
+    def _password_hash(self, name: str) -> bytes | None:
         """Returns a user's password hash, or None for an unknown user. Raises `AuthError`."""
         if not self._store.enabled:
             raise AuthNotEnabledError
@@ -293,7 +298,7 @@ class AuthService:
         return user.password
 
 
-class _LoginAnswer:
+class _LoginResponder:
     """Completes a simple token in a login response: prepends the secret to the entry's
     log index.
     """
@@ -310,10 +315,10 @@ class _LoginAnswer:
         self._caller.reply(tag, response.SerializeToString())
 
     def fail(self, tag: int, status: Status, /) -> None:
-        self._caller.fail(tag, _retried(status))
+        self._caller.fail(tag, _make_retryable(status))
 
 
-def _retried(status: Status) -> Status:
+def _make_retryable(status: Status) -> Status:
     """Prefixes the message of an UNAVAILABLE login failure, so that clients retry it.
 
     Go's client drops the gRPC code of a message that it knows from etcd, and would then cancel a

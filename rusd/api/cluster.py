@@ -5,7 +5,7 @@ from collections.abc import Callable, Coroutine
 from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
-from rusd.api.decode import parsed
+from rusd.api.decode import parse_calls
 from rusd.membership.reconfiguration import JOINS, Reconfiguration
 from rusd.node.linearizable_read import Done
 from rusd.node.response_header import Headers
@@ -16,32 +16,34 @@ from rusd.wire.service import Call, Caller, UnaryMethod
 _SERVICE: Final = "/etcdserverpb.Cluster/"
 _NO_REVISION: Final = 0
 """As in etcd, the header of a Cluster response has no revision."""
-_CHANGES: Final = 16
+_MAX_CONCURRENT_CHANGES: Final = 16
 """Further membership change calls wait until one of these finishes."""
 
 _Request = TypeVar("_Request")
 
 
-class Response(Protocol):
+class _ClusterResponse(Protocol):
     """A protobuf response message."""
 
     def SerializeToString(self) -> bytes: ...  # noqa: N802 - protobuf's name
 
 
-class Reads(Protocol):
+class ReadBarrier(Protocol):
     """The part of `rusd.node.linearizable_read` that a linearizable MemberList needs."""
 
     def wait(self, done: Done) -> None:
         """Calls `done` when a linearizable read may proceed, or with the error that prevents it."""
 
 
-class Cluster:
+class ClusterService:
     """Implements `etcdserverpb.Cluster`."""
 
-    def __init__(self, reconfiguration: Reconfiguration, reads: Reads, headers: Headers) -> None:
+    def __init__(
+        self, reconfiguration: Reconfiguration, reads: ReadBarrier, headers: Headers
+    ) -> None:
         self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
         self._tasks = Tasks()
-        self._turns = asyncio.Semaphore(_CHANGES)
+        self._change_slots = asyncio.Semaphore(_MAX_CONCURRENT_CHANGES)
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the service's gRPC methods."""
@@ -50,65 +52,65 @@ class Cluster:
             UnaryMethod(_SERVICE + "MemberAdd", self._member_add),
             UnaryMethod(
                 _SERVICE + "MemberRemove",
-                self._changing(rpc.MemberRemoveRequest.FromString, self._remove),
+                self._change_handler(rpc.MemberRemoveRequest.FromString, self._remove),
             ),
             UnaryMethod(
                 _SERVICE + "MemberUpdate",
-                self._changing(rpc.MemberUpdateRequest.FromString, self._update),
+                self._change_handler(rpc.MemberUpdateRequest.FromString, self._update),
             ),
             UnaryMethod(
                 _SERVICE + "MemberPromote",
-                self._changing(rpc.MemberPromoteRequest.FromString, self._promote),
+                self._change_handler(rpc.MemberPromoteRequest.FromString, self._promote),
             ),
         ]
 
     def _member_add(self, calls: list[Call]) -> None:
         for joins, add in ((False, self._add), (True, self._join)):
             chosen = [call for call in calls if (JOINS in call[2].metadata) is joins]
-            self._changing(rpc.MemberAddRequest.FromString, add)(chosen)
+            self._change_handler(rpc.MemberAddRequest.FromString, add)(chosen)
 
     def member_list(self, calls: list[Call]) -> None:
         """Handles MemberList calls, from local state unless `linearizable` is set."""
-        for connection, stream, _, request in parsed(calls, rpc.MemberListRequest.FromString):
+        for connection, stream, _, request in parse_calls(calls, rpc.MemberListRequest.FromString):
             if request.linearizable:
-                self._reads.wait(self._lister(connection, stream))
+                self._reads.wait(self._member_list_callback(connection, stream))
             else:
-                self._list(connection, stream)
+                self._reply_with_members(connection, stream)
 
-    def _lister(self, caller: Caller, tag: int) -> Done:
+    def _member_list_callback(self, caller: Caller, tag: int) -> Done:
         def done(error: Exception | None) -> None:
             if error is None:
-                self._list(caller, tag)
+                self._reply_with_members(caller, tag)
             else:
                 caller.fail(tag, errors.status_of(error))
 
         return done
 
-    def _list(self, caller: Caller, tag: int) -> None:
+    def _reply_with_members(self, caller: Caller, tag: int) -> None:
         self._reply(caller, tag, rpc.MemberListResponse(members=self._reconfiguration.members()))
 
-    def _reply(self, caller: Caller, tag: int, response: Response) -> None:
+    def _reply(self, caller: Caller, tag: int, response: _ClusterResponse) -> None:
         caller.reply(tag, self._headers.at(_NO_REVISION) + response.SerializeToString())
 
-    def _changing(
+    def _change_handler(
         self,
         parse: Callable[[bytes], _Request],
-        change: Callable[[_Request], Coroutine[Any, Any, Response]],
+        change: Callable[[_Request], Coroutine[Any, Any, _ClusterResponse]],
     ) -> Callable[[list[Call]], None]:
         """Returns a handler that runs a membership change, and responds once it is applied."""
 
-        async def answer(caller: Caller, tag: int, request: _Request) -> None:
+        async def response(caller: Caller, tag: int, request: _Request) -> None:
             try:
-                async with self._turns:
+                async with self._change_slots:
                     response = await change(request)
-            except errors.REPORTED as error:
+            except errors.CLIENT_ERRORS as error:
                 caller.fail(tag, errors.status_of(error))
             else:
                 self._reply(caller, tag, response)
 
         def handle(calls: list[Call]) -> None:
-            for connection, stream, _, request in parsed(calls, parse):
-                self._tasks.start(answer(connection, stream, request))
+            for connection, stream, _, request in parse_calls(calls, parse):
+                self._tasks.start(response(connection, stream, request))
 
         return handle
 

@@ -11,7 +11,7 @@ from rusd.wire.service import Call, Client
 T = TypeVar("T")
 
 
-def parsed(
+def parse_calls(
     calls: Iterable[Call], parse: Callable[[bytes], T]
 ) -> Iterator[tuple[Client, int, bytes, T]]:
     """Yields (connection, stream ID, message, parsed request) per call, and fails
@@ -21,6 +21,6 @@ def parsed(
         try:
             request = parse(message)
         except DecodeError:
-            connection.fail(stream, errors.MALFORMED)
+            connection.fail(stream, errors.MALFORMED_REQUEST)
         else:
             yield connection, stream, message, request

@@ -59,7 +59,7 @@ AUTH_NOT_ENABLED: Final = Status(
     Code.FAILED_PRECONDITION, "etcdserver: authentication is not enabled"
 )
 INVALID_AUTH_TOKEN: Final = Status(Code.UNAUTHENTICATED, "etcdserver: invalid auth token")
-LOGIN_ENDED: Final = Status(Code.UNAVAILABLE, "etcdserver: the login has ended, log in again")
+LOGIN_EXPIRED: Final = Status(Code.UNAVAILABLE, "etcdserver: the login has ended, log in again")
 """Ends a stream that can be resumed after a new login. Specific to rusd.
 
 Go's client logs in again and resumes after UNAVAILABLE, but only if the message is not one of
@@ -123,14 +123,16 @@ UNKNOWN_TIME: Final = Status(
 )
 """`status_of` fills in the earliest known time from the exception."""
 
-ANSWER_TOO_LARGE: Final = Status(
+RESPONSE_TOO_LARGE: Final = Status(
     Code.RESOURCE_EXHAUSTED, "grpc: trying to send message larger than max (2147483647 bytes)"
 )
 INTERNAL: Final = Status(Code.INTERNAL, "internal error")
-MALFORMED: Final = Status(Code.INTERNAL, "grpc: error unmarshalling request: malformed message")
+MALFORMED_REQUEST: Final = Status(
+    Code.INTERNAL, "grpc: error unmarshalling request: malformed message"
+)
 
-_OF_ERROR: Final[dict[type[Exception], Status]] = {
-    mvcc.AnswerTooLargeError: ANSWER_TOO_LARGE,
+_STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
+    mvcc.AnswerTooLargeError: RESPONSE_TOO_LARGE,
     mvcc.CompactedError: COMPACTED,
     mvcc.TooManyKeysError: TOO_MANY_OPS,
     mvcc.TooManyGroupsError: Status(
@@ -219,13 +221,13 @@ _OF_ERROR: Final[dict[type[Exception], Status]] = {
     BusyError: TOO_MANY_LOGINS,
 }
 
-REPORTED: Final = tuple(_OF_ERROR)
+CLIENT_ERRORS: Final = tuple(_STATUS_BY_EXCEPTION)
 """The exception types that are reported to clients. Any other exception is a bug."""
 
 
 def status_of(error: Exception) -> Status:
     """Returns the gRPC status for an exception whose type is in `CLIENT_ERRORS`."""
-    status = _OF_ERROR[type(error)]
+    status = _STATUS_BY_EXCEPTION[type(error)]
     if status is UNKNOWN_TIME:
         return Status(status.code, status.message.format(error))
     return status

@@ -5,25 +5,25 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.decode import parsed
+from rusd.api.decode import parse_calls
 from rusd.pb.health_pb2 import HealthCheckRequest, HealthCheckResponse
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, ServerStream, StreamHandler, StreamMethod, UnaryMethod
 
 _SERVICE: Final = "/grpc.health.v1.Health/"
-_UNKNOWN: Final = Status(Code.NOT_FOUND, "unknown service")
+_UNKNOWN_SERVICE: Final = Status(Code.NOT_FOUND, "unknown service")
 
 
-def _response(status: HealthCheckResponse.ServingStatus) -> bytes:
+def _encode_response(status: HealthCheckResponse.ServingStatus) -> bytes:
     return HealthCheckResponse(status=status).SerializeToString()
 
 
-class Health:
+class HealthService:
     """Implements `grpc.health.v1.Health`. Reports SERVING until the member stops or diverges."""
 
     def __init__(self) -> None:
         self.status = HealthCheckResponse.SERVING
-        self.watches: set[_Watch] = set()
+        self.watches: set[_HealthWatchStream] = set()
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
         """Returns the service's gRPC methods."""
@@ -34,50 +34,52 @@ class Health:
 
     def check(self, calls: list[Call]) -> None:
         """Handles Check calls. Any service name other than "" fails with NOT_FOUND."""
-        for connection, stream, _, request in parsed(calls, HealthCheckRequest.FromString):
+        for connection, stream, _, request in parse_calls(calls, HealthCheckRequest.FromString):
             if request.service:
-                connection.fail(stream, _UNKNOWN)
+                connection.fail(stream, _UNKNOWN_SERVICE)
             else:
-                connection.reply(stream, _response(self.status))
+                connection.reply(stream, _encode_response(self.status))
 
-    def refuse(self) -> None:
+    def set_not_serving(self) -> None:
         """Changes the status to NOT_SERVING, and notifies the watching clients."""
         self.status = HealthCheckResponse.NOT_SERVING
         for watch in self.watches:
-            watch.tell()
+            watch.send_status()
 
     def stop(self) -> None:
         """Reports NOT_SERVING, and ends all Watch streams."""
-        self.refuse()
+        self.set_not_serving()
         for watch in list(self.watches):
             watch.stop()
 
     def _open(self, stream: ServerStream) -> StreamHandler:
-        return _Watch(self, stream)
+        return _HealthWatchStream(self, stream)
 
 
-class _Watch:
+class _HealthWatchStream:
     """The handler of one Health.Watch stream."""
 
-    def __init__(self, health: Health, stream: ServerStream) -> None:
+    def __init__(self, health: HealthService, stream: ServerStream) -> None:
         self._health, self._stream = health, stream
-        self._known = False
+        self._is_known_service = False
 
     def message(self, data: bytes) -> None:
         try:
             service = HealthCheckRequest.FromString(data).service
         except DecodeError:
-            self._stream.finish(errors.MALFORMED)
+            self._stream.finish(errors.MALFORMED_REQUEST)
             return
-        self._known = not service
+        self._is_known_service = not service
         # An unknown service may become known, so the stream stays open.
-        status = self._health.status if self._known else HealthCheckResponse.SERVICE_UNKNOWN
+        status = (
+            self._health.status if self._is_known_service else HealthCheckResponse.SERVICE_UNKNOWN
+        )
         self._health.watches.add(self)
-        self._stream.send(_response(status))
+        self._stream.send(_encode_response(status))
 
-    def tell(self) -> None:
-        if self._known:
-            self._stream.send(_response(self._health.status))
+    def send_status(self) -> None:
+        if self._is_known_service:
+            self._stream.send(_encode_response(self._health.status))
 
     def stop(self) -> None:
         self.closed()

@@ -14,7 +14,7 @@ from weakref import WeakSet
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.authenticator import Identities
+from rusd.api.authenticator import Authenticator
 from rusd.node.linearizable_read import Reads
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
@@ -32,16 +32,16 @@ from rusd.wire.service import (
 
 Method = UnaryMethod | StreamMethod
 
-_HAS_LEADER: Final = b"hasleader"
-_RANGE: Final = "/etcdserverpb.KV/Range"
-_FOR_LEARNERS: Final = frozenset(
+_REQUIRE_LEADER_HEADER: Final = b"hasleader"
+_RANGE_PATH: Final = "/etcdserverpb.KV/Range"
+_LEARNER_METHODS: Final = frozenset(
     (
         "/etcdserverpb.Maintenance/Status",
         "/etcdserverpb.Maintenance/Snapshot",
         "/rusd.Overview/Members",
     )
 )
-_OF_DIVERGED: Final = frozenset(
+_DIVERGED_MEMBER_METHODS: Final = frozenset(
     (
         "/etcdserverpb.Maintenance/Status",
         "/etcdserverpb.Maintenance/Alarm",
@@ -51,15 +51,15 @@ _OF_DIVERGED: Final = frozenset(
     )
 )
 """The methods that a diverged member still serves, in order to report its state."""
-_PATIENCE: Final = 3
+_MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER: Final = 3
 """A stream that requires a leader is ended after this many election timeouts without one."""
-_MOST_HELD: Final = 16 << 10
+_MAX_PENDING_STREAM_BYTES: Final = 16 << 10
 """What a pending stream may buffer, including five bytes of gRPC framing per message."""
 _MAX_CATCHING_UP_STREAMS: Final = 1000
 """Limit on the streams that are pending because their tokens are ahead of this member."""
 
 
-class _CatchUp(Enum):
+class _TokenCatchUp(Enum):
     """Whether a stream has waited for this member to apply the entries that its token refers to."""
 
     NOT_TRIED = auto()
@@ -67,7 +67,7 @@ class _CatchUp(Enum):
     ABANDONED = auto()
 
 
-class Gate:
+class AdmissionInterceptor:
     """Rejects calls that this member must not serve, and attaches an identity to the others.
 
     It intercepts unary calls in the dispatcher, and only while there is something to check.
@@ -78,163 +78,174 @@ class Gate:
         replica: Replica,
         reads: Reads,
         membership: Membership,
-        identities: Identities,
+        authenticator: Authenticator,
         dispatcher: Turn,
         election_timeout: float,
     ) -> None:
         """`election_timeout` is in seconds."""
         self._replica, self._membership = replica, membership
-        self._identities, self._reads = identities, reads
-        self._catching_up: set[_Held] = set()
+        self._authenticator, self._reads = authenticator, reads
+        self._catching_up: set[_PendingStream] = set()
         """Streams whose tokens are ahead of this member. They move to `_pending_streams` for
         release.
         """
-        self._turn = dispatcher
+        self._dispatcher = dispatcher
         self._loop = asyncio.get_running_loop()
-        self._patience, self._grace = _PATIENCE * election_timeout, election_timeout
-        self._held: WeakSet[_Held] = WeakSet()
-        self._holding: asyncio.TimerHandle | None = None
+        self._no_leader_timeout_s, self._leader_grace_period_s = (
+            _MAX_ELECTION_TIMEOUTS_WITHOUT_LEADER * election_timeout,
+            election_timeout,
+        )
+        self._pending_streams: WeakSet[_PendingStream] = WeakSet()
+        self._grace_timer: asyncio.TimerHandle | None = None
         """Runs during the first election timeout without a leader, when new streams wait for one.
 
         Clients of the old leader arrive at exactly that time, and would treat a rejection as
         permanent.
         """
-        self._guarded: WeakSet[_Guarded] = WeakSet()
-        self._timer: asyncio.TimerHandle | None = None
+        self._require_leader_streams: WeakSet[_RequireLeaderStream] = WeakSet()
+        self._no_leader_timer: asyncio.TimerHandle | None = None
         """Ends the streams that require a leader, once per leaderless period. None if there is a
         leader.
         """
-        replica.on_leader_change.append(self._changed)
-        replica.on_conf_change.append(self._changed)
-        identities.store.on_change.append(self._changed)
-        self._changed()
+        replica.on_leader_change.append(self._on_state_change)
+        replica.on_conf_change.append(self._on_state_change)
+        authenticator.store.on_change.append(self._on_state_change)
+        self._on_state_change()
 
-    def guard(self, methods: Sequence[Method]) -> list[Method]:
+    def intercept_streams(self, methods: Sequence[Method]) -> list[Method]:
         """Returns `methods` with the streaming ones intercepted. The dispatcher intercepts unary
         ones.
         """
         return [
-            self._guard(method) if isinstance(method, StreamMethod) else method
+            self._intercept_stream(method) if isinstance(method, StreamMethod) else method
             for method in methods
         ]
 
     def stop(self) -> None:
         """Ends the pending streams at shutdown, so that their clients try another member."""
-        for streams in (self._held, self._catching_up):
+        for streams in (self._pending_streams, self._catching_up):
             while streams:
                 streams.pop().stream.finish(errors.STOPPED)
 
-    def _guard(self, method: StreamMethod) -> StreamMethod:
-        return StreamMethod(method.path, partial(self._open, method, _CatchUp.NOT_TRIED))
+    def _intercept_stream(self, method: StreamMethod) -> StreamMethod:
+        return StreamMethod(
+            method.path, partial(self._admit_stream, method, _TokenCatchUp.NOT_TRIED)
+        )
 
-    def _open(
-        self, method: StreamMethod, catch_up: _CatchUp, stream: ServerStream
+    def _admit_stream(
+        self, method: StreamMethod, catch_up: _TokenCatchUp, stream: ServerStream
     ) -> StreamHandler:
         """Passes a stream to its service, rejects it, or holds it and is called again later."""
-        if self._replica.divergence is not None and method.path not in _OF_DIVERGED:
+        if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:
             return _reject(stream, errors.DIVERGED)
-        if self._membership.is_learner and method.path not in _FOR_LEARNERS:
+        if self._membership.is_learner and method.path not in _LEARNER_METHODS:
             return _reject(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
-        wants_leader = _wants_leader(stream.head)
-        if wants_leader and self._holding is not None:
-            resume = partial(self._open, method, catch_up, stream)
-            held = _Held(stream, resume, partial(_reject, stream, errors.NO_LEADER))
-            self._held.add(held)
-            return held
-        if wants_leader and not self._replica.leader:
+        requires_leader = _requires_leader(stream.head)
+        if requires_leader and self._grace_timer is not None:
+            resume = partial(self._admit_stream, method, catch_up, stream)
+            pending = _PendingStream(stream, resume, partial(_reject, stream, errors.NO_LEADER))
+            self._pending_streams.add(pending)
+            return pending
+        if requires_leader and not self._replica.leader:
             return _reject(stream, errors.NO_LEADER)
         if (
-            catch_up is _CatchUp.NOT_TRIED
+            catch_up is _TokenCatchUp.NOT_TRIED
             and len(self._catching_up) < _MAX_CATCHING_UP_STREAMS
-            and self._identities.is_token_ahead(method.path, stream)
+            and self._authenticator.is_token_ahead(method.path, stream)
         ):
             return self._hold_until_caught_up(method, stream)
-        refusal = self._identities.refusal(method.path, stream, caught_up=catch_up is _CatchUp.DONE)
-        if refusal is not None:
-            return _reject(stream, refusal)
-        if not wants_leader:
+        rejection = self._authenticator.check_stream(
+            method.path, stream, caught_up=catch_up is _TokenCatchUp.DONE
+        )
+        if rejection is not None:
+            return _reject(stream, rejection)
+        if not requires_leader:
             return method.open(stream)
-        guarded = _Guarded(stream, method.open(stream))
-        self._guarded.add(guarded)
+        guarded = _RequireLeaderStream(stream, method.open(stream))
+        self._require_leader_streams.add(guarded)
         return guarded
 
     def _hold_until_caught_up(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
         """Holds a stream until this member has applied the leader's commit index (ReadIndex), which
         includes everything that the member that issued the stream's token had applied.
         """
-        held = _Held(
+        pending = _PendingStream(
             stream,
-            partial(self._open, method, _CatchUp.DONE, stream),
-            partial(self._open, method, _CatchUp.ABANDONED, stream),
+            partial(self._admit_stream, method, _TokenCatchUp.DONE, stream),
+            partial(self._admit_stream, method, _TokenCatchUp.ABANDONED, stream),
         )
 
         def caught_up(error: Exception | None) -> None:
-            self._catching_up.discard(held)
+            self._catching_up.discard(pending)
             if error is not None:
-                self._loop.call_soon(held.abandon)
+                self._loop.call_soon(pending.abandon)
                 return
-            if not self._held:
+            if not self._pending_streams:
                 self._loop.call_soon(self._release_next)
-            self._held.add(held)
+            self._pending_streams.add(pending)
 
-        self._catching_up.add(held)
+        self._catching_up.add(pending)
         self._reads.wait(caught_up)
-        return held
+        return pending
 
-    def _changed(self) -> None:
+    def _on_state_change(self) -> None:
         leader = self._replica.leader
-        idle = leader and not self._membership.is_learner and not self._identities.store.enabled
-        self._turn.set_gate(None if idle else self._pass)
-        if leader and self._timer is not None:
-            self._timer.cancel()
-            self._timer = None
-            self._release()
-        elif not leader and self._timer is None:
-            self._timer = self._loop.call_later(self._patience, self._end_streams)
-            self._holding = self._loop.call_later(self._grace, self._release)
+        idle = leader and not self._membership.is_learner and not self._authenticator.store.enabled
+        self._dispatcher.set_gate(None if idle else self._admit_calls)
+        if leader and self._no_leader_timer is not None:
+            self._no_leader_timer.cancel()
+            self._no_leader_timer = None
+            self._end_grace_period()
+        elif not leader and self._no_leader_timer is None:
+            self._no_leader_timer = self._loop.call_later(
+                self._no_leader_timeout_s, self._end_require_leader_streams
+            )
+            self._grace_timer = self._loop.call_later(
+                self._leader_grace_period_s, self._end_grace_period
+            )
 
-    def _release(self) -> None:
-        if self._holding is not None:
-            self._holding.cancel()
-            self._holding = None
+    def _end_grace_period(self) -> None:
+        if self._grace_timer is not None:
+            self._grace_timer.cancel()
+            self._grace_timer = None
             self._loop.call_soon(self._release_next)
 
     def _release_next(self) -> None:
         """Retries the admission of one pending stream per event loop iteration."""
-        if self._held and self._holding is None:
+        if self._pending_streams and self._grace_timer is None:
             self._loop.call_soon(self._release_next)
-            self._held.pop().release()
+            self._pending_streams.pop().release()
 
-    def _pass(self, path: str, calls: list[Call]) -> list[Call]:
+    def _admit_calls(self, path: str, calls: list[Call]) -> list[Call]:
         """Fails the unary calls that are not admitted, and returns the others."""
-        if self._replica.divergence is not None and path not in _OF_DIVERGED:
+        if self._replica.divergence is not None and path not in _DIVERGED_MEMBER_METHODS:
             for connection, stream, _, _ in calls:
                 connection.fail(stream, errors.DIVERGED)
             return []
         if self._membership.is_learner or not self._replica.leader:
-            calls = self._serve_little(path, calls)
-        if self._identities.store.enabled:
-            calls = self._identities.identify(path, calls)
+            calls = self._filter_for_learner_or_no_leader(path, calls)
+        if self._authenticator.store.enabled:
+            calls = self._authenticator.authenticate_calls(path, calls)
         return calls
 
-    def _serve_little(self, path: str, calls: list[Call]) -> list[Call]:
-        passed = []
+    def _filter_for_learner_or_no_leader(self, path: str, calls: list[Call]) -> list[Call]:
+        admitted = []
         for call in calls:
             connection, stream, head, message = call
-            if self._membership.is_learner and not _learner_may(path, message):
+            if self._membership.is_learner and not _is_allowed_on_learner(path, message):
                 connection.fail(stream, errors.NOT_SUPPORTED_FOR_LEARNER)
-            elif not self._replica.leader and _wants_leader(head):
+            elif not self._replica.leader and _requires_leader(head):
                 connection.fail(stream, errors.NO_LEADER)
             else:
-                passed.append(call)
-        return passed
+                admitted.append(call)
+        return admitted
 
-    def _end_streams(self) -> None:
-        for guarded in list(self._guarded):
+    def _end_require_leader_streams(self) -> None:
+        for guarded in list(self._require_leader_streams):
             guarded.end()
 
 
-class _Guarded:
+class _RequireLeaderStream:
     """Wraps the handler of a stream that requires a leader, so that it can be ended without one."""
 
     def __init__(self, stream: ServerStream, handler: StreamHandler) -> None:
@@ -258,7 +269,7 @@ class _Guarded:
             self._stream.finish(errors.NO_LEADER)
 
 
-class _Held:
+class _PendingStream:
     """A stream that waits for a leader, or for its token's entry. It buffers the client's
     messages.
     """
@@ -273,16 +284,16 @@ class _Held:
         self.stream, self._on_release, self._on_abandon = stream, on_release, on_abandon
         self._handler: StreamHandler | None = None
         self._messages: list[bytes] = []
-        self._room = _MOST_HELD
+        self._remaining_buffer_bytes = _MAX_PENDING_STREAM_BYTES
         self._is_half_closed = False
 
     def message(self, data: bytes) -> None:
         if self._handler is not None:
             self._handler.message(data)
             return
-        self._room -= 5 + len(data)
+        self._remaining_buffer_bytes -= 5 + len(data)
         self._messages.append(data)
-        if self._room < 0:
+        if self._remaining_buffer_bytes < 0:
             self.abandon()
 
     def half_closed(self) -> None:
@@ -300,13 +311,13 @@ class _Held:
 
     def release(self) -> None:
         """Ends the wait because it has succeeded."""
-        self._hand_over(self._on_release)
+        self._replay_to_handler(self._on_release)
 
     def abandon(self) -> None:
         """Ends the wait because it has failed, or because the buffer is full."""
-        self._hand_over(self._on_abandon)
+        self._replay_to_handler(self._on_abandon)
 
-    def _hand_over(self, open_: Callable[[], StreamHandler]) -> None:
+    def _replay_to_handler(self, open_: Callable[[], StreamHandler]) -> None:
         messages, self._messages = self._messages, []
         if self._handler is not None or not _is_open(self.stream):
             return
@@ -323,7 +334,7 @@ class _Held:
             raise
 
 
-class Refused:
+class RejectedStreamHandler:
     """The handler of a rejected stream, which ignores all further input."""
 
     def message(self, data: bytes) -> None:
@@ -341,20 +352,20 @@ class Refused:
 
 def _reject(stream: ServerStream, status: Status) -> StreamHandler:
     stream.finish(status)
-    return Refused()
+    return RejectedStreamHandler()
 
 
 def _is_open(stream: ServerStream) -> bool:
     return not stream.closed and stream.ending is None
 
 
-def _wants_leader(head: RequestHead) -> bool:
-    return head.metadata.get(_HAS_LEADER) == b"true"
+def _requires_leader(head: RequestHead) -> bool:
+    return head.metadata.get(_REQUIRE_LEADER_HEADER) == b"true"
 
 
-def _learner_may(path: str, message: bytes) -> bool:
-    if path != _RANGE:
-        return path in _FOR_LEARNERS
+def _is_allowed_on_learner(path: str, message: bytes) -> bool:
+    if path != _RANGE_PATH:
+        return path in _LEARNER_METHODS
     try:
         return RangeRequest.FromString(message).serializable
     except DecodeError:

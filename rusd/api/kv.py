@@ -8,17 +8,21 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.authenticator import Identities, identity_of
-from rusd.api.decode import parsed
-from rusd.api.read_scheduler import report, run_sliced, share
-from rusd.api.slow_log import SlowReads
+from rusd.api.authenticator import Authenticator, identity_of
+from rusd.api.decode import parse_calls
+from rusd.api.read_scheduler import (
+    current_read_scheduler,
+    report_internal_error,
+    run_incremental_read,
+)
+from rusd.api.slow_log import SlowReadLog
 from rusd.api.validate import (
-    SHORT_TXN,
+    SMALL_TXN_BYTES,
     check_delete_range,
     check_put,
     check_range,
     check_txn,
-    has_many_parts,
+    has_too_many_fields,
 )
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
@@ -48,7 +52,7 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, ServerStream, StreamMethod, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.KV/"
-_RANGE: Final = _SERVICE + "Range"
+_RANGE_PATH: Final = _SERVICE + "Range"
 
 # The point read test. A serialized RangeRequest that has only a key of 1 to 127 bytes is
 #
@@ -63,35 +67,35 @@ _VARINT_LIMIT: Final = 128
 _SERIALIZABLE_FIELD: Final = b"\x38\x01"
 
 
-class KV:
+class KVService:
     """Implements `etcdserverpb.KV`. Each unary handler gets all calls of one event loop
     iteration.
     """
 
     def __init__(
         self,
-        pipeline: Proposer,
+        proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         reads: Reads,
         compactor: Compactor,
         headers: Headers,
-        slow: SlowReads,
+        slow_log: SlowReadLog,
         max_request_bytes: int,
         max_txn_ops: int,
-        identities: Identities,
+        authenticator: Authenticator,
     ) -> None:
-        self._identities, self._rights = identities, identities.rights
-        self._auth = self._rights.store
-        self._pipeline, self._compactor, self._headers = pipeline, compactor, headers
-        self._slow, self._reads, self._replica = slow, reads, replica
+        self._authenticator, self._authorizer = authenticator, authenticator.authorizer
+        self._auth_store = self._authorizer.store
+        self._pipeline, self._compactor, self._headers = proposer, compactor, headers
+        self._slow_log, self._reads, self._replica = slow_log, reads, replica
         self._keyspace = keyspace
         self._max_request_bytes, self._max_txn_ops = max_request_bytes, max_txn_ops
 
     def methods(self) -> list[UnaryMethod | StreamMethod]:
         """Returns the service's gRPC methods."""
         return [
-            UnaryMethod(_RANGE, self.range),
+            UnaryMethod(_RANGE_PATH, self.range),
             StreamMethod(_SERVICE + "RangeStream", self._open_range_stream),
             UnaryMethod(_SERVICE + "Put", self.put),
             UnaryMethod(_SERVICE + "DeleteRange", self.delete_range),
@@ -101,15 +105,15 @@ class KV:
 
     def put(self, calls: list[Call]) -> None:
         """Validates and proposes Put calls."""
-        propose, most = self._pipeline.propose, self._max_request_bytes
+        propose, max_request_bytes = self._pipeline.propose, self._max_request_bytes
         for connection, stream, _, message in calls:
             try:
                 request = parse_put(message)
             except DecodeError:
-                connection.fail(stream, errors.MALFORMED)
+                connection.fail(stream, errors.MALFORMED_REQUEST)
                 continue
             error = None if isinstance(request, PlainPut) else check_put(request)
-            if error is None and len(message) > most:
+            if error is None and len(message) > max_request_bytes:
                 error = errors.REQUEST_TOO_LARGE
             if error is None:
                 propose(Kind.PUT, message, request, connection, stream)
@@ -122,38 +126,38 @@ class KV:
         only voter.
         """
         if not self._replica.is_only_voter:
-            calls = self._confirm(calls)
-        self._ranges(calls)
+            calls = self._defer_linearizable(calls)
+        self._serve_ranges(calls)
 
-    def _confirm(self, calls: list[Call]) -> list[Call]:
+    def _defer_linearizable(self, calls: list[Call]) -> list[Call]:
         """Returns the serializable calls, and defers the linearizable ones.
 
         Those are served once a quorum has confirmed the commit index and this member has applied
         it.
         """
-        local: list[Call] = []
-        others: list[Call] = []
+        serializable: list[Call] = []
+        linearizable: list[Call] = []
         for call in calls:
-            (local if _is_serializable(call[3]) else others).append(call)
-        if others:
+            (serializable if _is_serializable(call[3]) else linearizable).append(call)
+        if linearizable:
 
             def done(error: Exception | None) -> None:
                 if error is None:
-                    self._ranges(others)
+                    self._serve_ranges(linearizable)
                     return
                 status = errors.status_of(error)
-                for connection, stream, _, _ in others:
+                for connection, stream, _, _ in linearizable:
                     connection.fail(stream, status)
 
             self._reads.wait(done)
-        return local
+        return serializable
 
-    def _ranges(self, calls: list[Call]) -> None:
+    def _serve_ranges(self, calls: list[Call]) -> None:
         """Serves Range calls from the applied state. The point reads among them see one
         revision.
         """
-        if self._auth.enabled:
-            calls = self._identities.readable(_RANGE, calls, self._check)
+        if self._auth_store.enabled:
+            calls = self._authenticator.authorize_reads(_RANGE_PATH, calls, self._authorize_range)
         keyspace = self._keyspace
         get = keyspace.get
         header = self._headers.at(keyspace.revision)
@@ -163,61 +167,65 @@ class KV:
             # third of their cost.
             try:
                 if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
-                    item = get(message[2:])
+                    encoded_kv = get(message[2:])
                 elif (
                     size > 4
                     and message[0] == _KEY_TAG
                     and message[1] == size - 4 < _VARINT_LIMIT
                     and message[-2:] == _SERIALIZABLE_FIELD
                 ):
-                    item = get(message[2:-2])
+                    encoded_kv = get(message[2:-2])
                 elif connection.may_make(stream):
-                    self._range(connection, stream, message)
+                    self._serve_general_range(connection, stream, message)
                     continue
                 else:
-                    again = partial(self._ranges, [(connection, stream, head, message)])
-                    connection.defer(stream, again)
+                    retry = partial(self._serve_ranges, [(connection, stream, head, message)])
+                    connection.defer(stream, retry)
                     continue
             except DamagedTableError as error:
                 keyspace.on_damage(error)
                 connection.fail(stream, errors.CORRUPT)
                 continue
-            connection.reply(stream, header if item is None else header + item + b"\x20\x01")
+            connection.reply(
+                stream, header if encoded_kv is None else header + encoded_kv + b"\x20\x01"
+            )
         keyspace.counters.ranges += len(calls)
 
-    def _check(self, identity: Identity | None, message: bytes) -> None:
+    def _authorize_range(self, identity: Identity | None, message: bytes) -> None:
         """Raises `AuthError` if the caller may not read a range. An invalid request passes."""
         size = len(message)
         if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:
-            self._auth.check(identity, READ, message[2:], b"")
+            self._auth_store.check(identity, READ, message[2:], b"")
             return
         try:
             request = RangeRequest.FromString(message)
         except DecodeError:
             return
         if check_range(request) is None:
-            self._rights.range(identity, request)
+            self._authorizer.range(identity, request)
 
-    def _range(self, connection: Client, stream: int, message: bytes) -> None:
+    def _serve_general_range(self, connection: Client, stream: int, message: bytes) -> None:
         try:
             request = RangeRequest.FromString(message)
         except DecodeError:
-            connection.fail(stream, errors.MALFORMED)
+            connection.fail(stream, errors.MALFORMED_REQUEST)
             return
         error = check_range(request)
         if error is not None:
             connection.fail(stream, error)
             return
-        began = time.monotonic()
+        started_at = time.monotonic()
 
         def done(response: bytes) -> None:
             connection.reply(stream, response)
-            self._slow.check(request, began, len(response))
+            self._slow_log.log_if_slow(request, started_at, len(response))
 
         keyspace = self._keyspace
-        run_sliced(self._read(request), connection, stream, done, keyspace.on_damage)
+        run_incremental_read(
+            self._read_range(request), connection, stream, done, keyspace.on_damage
+        )
 
-    def _read(self, request: RangeRequest) -> Slices:
+    def _read_range(self, request: RangeRequest) -> Slices:
         # Built when the read starts, which may be later, so that it has the revision being read.
         header = self._headers.at(self._keyspace.revision)
         return (yield from read_range(self._keyspace, request, header=header))
@@ -229,16 +237,23 @@ class KV:
 
     def _open_range_stream(self, stream: ServerStream) -> "_RangeStream":
         return _RangeStream(
-            stream, self._keyspace, self._headers, self._replica, self._reads, self._check_stream
+            stream,
+            self._keyspace,
+            self._headers,
+            self._replica,
+            self._reads,
+            self._authorize_range_stream,
         )
 
-    def _check_stream(self, stream: ServerStream, request: RangeRequest) -> None:
-        if self._auth.enabled:
-            self._rights.range(self._identities.of_stream(stream), request)
+    def _authorize_range_stream(self, stream: ServerStream, request: RangeRequest) -> None:
+        if self._auth_store.enabled:
+            self._authorizer.range(self._authenticator.identify_stream(stream), request)
 
     def delete_range(self, calls: list[Call]) -> None:
         """Validates and proposes DeleteRange calls."""
-        for connection, stream, message, request in parsed(calls, DeleteRangeRequest.FromString):
+        for connection, stream, message, request in parse_calls(
+            calls, DeleteRangeRequest.FromString
+        ):
             error = check_delete_range(request)
             if error is None and len(message) > self._max_request_bytes:
                 error = errors.REQUEST_TOO_LARGE
@@ -253,20 +268,20 @@ class KV:
         A read-only transaction whose compares cover many keys is proposed too.
         """
         propose = self._pipeline.propose
-        most, most_ops = self._max_request_bytes, self._max_txn_ops
+        max_request_bytes, max_txn_ops = self._max_request_bytes, self._max_txn_ops
         for connection, stream, _, message in calls:
             # Like `parse_txn`, but a message that would be slow to parse is rejected first.
-            plan: Txn | None = known_txn(message, most_ops)
+            plan: Txn | None = known_txn(message, max_txn_ops)
             if plan is None:
-                if len(message) > SHORT_TXN and has_many_parts(message, most_ops):
+                if len(message) > SMALL_TXN_BYTES and has_too_many_fields(message, max_txn_ops):
                     connection.fail(stream, errors.TOO_MANY_OPS)
                     continue
                 try:
                     plan = Plan(TxnRequest.FromString(message))
                 except DecodeError:
-                    connection.fail(stream, errors.MALFORMED)
+                    connection.fail(stream, errors.MALFORMED_REQUEST)
                     continue
-            error = check_txn(plan, most_ops) if isinstance(plan, Plan) else None
+            error = check_txn(plan, max_txn_ops) if isinstance(plan, Plan) else None
             if error is not None:
                 connection.fail(stream, error)
             elif isinstance(plan, Plan) and plan.read_only:
@@ -275,14 +290,14 @@ class KV:
                 elif plan.serializable or self._replica.is_only_voter:
                     self._read_only_txn(connection, stream, plan)
                 else:
-                    self._reads.wait(partial(self._confirmed_txn, connection, stream, plan))
-            elif len(message) > most:
+                    self._reads.wait(partial(self._on_txn_read_index, connection, stream, plan))
+            elif len(message) > max_request_bytes:
                 connection.fail(stream, errors.REQUEST_TOO_LARGE)
             else:
                 propose(Kind.TXN, message, plan, connection, stream)
         self._pipeline.flush()
 
-    def _confirmed_txn(
+    def _on_txn_read_index(
         self, connection: Client, stream: int, plan: Plan, error: Exception | None
     ) -> None:
         if error is None:
@@ -291,23 +306,25 @@ class KV:
             connection.fail(stream, errors.status_of(error))
 
     def _read_only_txn(self, connection: Client, stream: int, plan: Plan) -> None:
-        if self._auth.enabled:
+        if self._auth_store.enabled:
             try:
-                self._rights.txn(identity_of(connection), plan)
+                self._authorizer.txn(identity_of(connection), plan)
             except AuthError as error:
                 connection.fail(stream, errors.status_of(error))
                 return
         keyspace = self._keyspace
         read = self._with_header(read_only_txn(keyspace, plan))
         reply = partial(connection.reply, stream)
-        run_sliced(read, connection, stream, reply, keyspace.on_damage)
+        run_incremental_read(read, connection, stream, reply, keyspace.on_damage)
 
     def compact(self, calls: list[Call]) -> None:
         """Proposes Compact calls. With `physical`, the response waits for physical compaction."""
-        for connection, stream, message, request in parsed(calls, CompactionRequest.FromString):
+        for connection, stream, message, request in parse_calls(
+            calls, CompactionRequest.FromString
+        ):
             caller: Caller = connection
             if request.physical:
-                caller = _AfterSweep(connection, self._compactor)
+                caller = _PhysicalCompactionWaiter(connection, self._compactor)
             self._pipeline.propose(Kind.COMPACT, message, request, caller, stream)
 
 
@@ -323,15 +340,15 @@ def _is_serializable(message: bytes) -> bool:
     return request.serializable or check_range(request) is not None
 
 
-_SORTED_STREAM: Final = Status(
+_STREAM_SORT_UNSUPPORTED: Final = Status(
     Code.UNIMPLEMENTED, "RangeStream does not support custom sort orders"
 )
-_FILTERED_STREAM: Final = Status(
+_STREAM_FILTER_UNSUPPORTED: Final = Status(
     Code.UNIMPLEMENTED, "RangeStream does not support revision filters"
 )
 
 
-_STREAMED_ORDERS: Final = {
+_STREAMABLE_SORT_ORDERS: Final = {
     (RangeRequest.ASCEND, RangeRequest.KEY),
     *((RangeRequest.NONE, target) for target in RangeRequest.SortTarget.values()),
 }
@@ -339,10 +356,10 @@ _STREAMED_ORDERS: Final = {
 
 def _check_range_stream(request: RangeRequest) -> Status | None:
     error = check_range(request)
-    if error is None and (request.sort_order, request.sort_target) not in _STREAMED_ORDERS:
-        error = _SORTED_STREAM
-    if error is None and _filters(request):
-        error = _FILTERED_STREAM
+    if error is None and (request.sort_order, request.sort_target) not in _STREAMABLE_SORT_ORDERS:
+        error = _STREAM_SORT_UNSUPPORTED
+    if error is None and _has_revision_filters(request):
+        error = _STREAM_FILTER_UNSUPPORTED
     return error
 
 
@@ -360,7 +377,7 @@ class _RangeStream:
     ) -> None:
         """`check` raises `AuthError` if the stream's user may not read the range."""
         self._stream, self._keyspace, self._headers = stream, keyspace, headers
-        self._check = check
+        self._authorize = check
         self._replica, self._reads = replica, reads
         self._header = b""
         self._chunks: Generator[bytes, None, bytes] | None = None
@@ -370,30 +387,30 @@ class _RangeStream:
         try:
             request = RangeRequest.FromString(data)
         except DecodeError:
-            self._stream.finish(errors.MALFORMED)
+            self._stream.finish(errors.MALFORMED_REQUEST)
             return
         error = _check_range_stream(request)
         if error is not None:
             self._stream.finish(error)
             return
         if request.serializable or self._replica.is_only_voter:
-            self._begin(request, None)
+            self._start_read(request, None)
         else:
-            self._reads.wait(partial(self._begin, request))
+            self._reads.wait(partial(self._start_read, request))
 
-    def _begin(self, request: RangeRequest, refusal: Exception | None) -> None:
-        if refusal is not None:
-            self._stream.finish(errors.status_of(refusal))
+    def _start_read(self, request: RangeRequest, read_error: Exception | None) -> None:
+        if read_error is not None:
+            self._stream.finish(errors.status_of(read_error))
             return
         try:
-            self._check(self._stream, request)
+            self._authorize(self._stream, request)
         except AuthError as error:
             self._stream.finish(errors.status_of(error))
             return
         if not self._closed:
             self._header = self._headers.at(self._keyspace.revision)
             self._chunks = stream_range(self._keyspace, request)
-            self._step()
+            self._send_next_chunk()
 
     def half_closed(self) -> None:
         pass
@@ -408,9 +425,9 @@ class _RangeStream:
     def _schedule(self) -> None:
         if not self._scheduled:
             self._scheduled = True
-            share().go_on(self._step)
+            current_read_scheduler().schedule_next_step(self._send_next_chunk)
 
-    def _step(self) -> None:
+    def _send_next_chunk(self) -> None:
         """Sends one chunk. If the stream is congested, `writable` resumes it later."""
         self._scheduled = False
         if self._chunks is None or self._stream.congested:
@@ -428,9 +445,9 @@ class _RangeStream:
             self._chunks = None
             self._keyspace.on_damage(error)
             self._stream.finish(errors.CORRUPT)
-        except Exception as defect:
+        except Exception as unexpected:
             self._chunks = None
-            report(defect)
+            report_internal_error(unexpected)
             self._stream.finish(errors.INTERNAL)
         else:
             if chunk:
@@ -441,7 +458,7 @@ class _RangeStream:
         self._stream.send(b"\x0a", varint(len(response)), response)
 
 
-def _filters(request: RangeRequest) -> bool:
+def _has_revision_filters(request: RangeRequest) -> bool:
     return bool(
         request.min_mod_revision
         or request.max_mod_revision
@@ -450,7 +467,7 @@ def _filters(request: RangeRequest) -> bool:
     )
 
 
-class _AfterSweep:
+class _PhysicalCompactionWaiter:
     """Delays the response to a Compact call until physical compaction has finished."""
 
     def __init__(self, caller: Caller, compactor: Compactor) -> None:

@@ -8,9 +8,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.authenticator import Identities, StreamUser, identity_of
-from rusd.api.decode import parsed
-from rusd.api.read_scheduler import run_sliced
+from rusd.api.authenticator import Authenticator, StreamIdentity, identity_of
+from rusd.api.decode import parse_calls
+from rusd.api.read_scheduler import run_incremental_read
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
@@ -36,10 +36,10 @@ from rusd.wire.grpc import Status
 from rusd.wire.service import Call, Client, ServerStream, StreamMethod, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Lease/"
-_MOST_OWED: Final = 10_000
+_MAX_DEFERRED_RESPONSES: Final = 10_000
 """Limit on the responses that a keep-alive stream defers while its client does not read."""
 
-_MOST_PENDING: Final = 100_000
+_MAX_PENDING_RENEWALS: Final = 100_000
 """Limit on a stream's renewals in flight."""
 
 _random_bits: Final = SystemRandom().getrandbits
@@ -50,30 +50,30 @@ class LeaseService:
 
     def __init__(
         self,
-        pipeline: Proposer,
+        proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         reads: Reads,
-        renewals: Renewals,
+        renewer: Renewals,
         lessor: Lessor,
-        leases: LeaseExpiry,
+        expirer: LeaseExpiry,
         headers: Headers,
         min_ttl: int,
-        identities: Identities,
+        authenticator: Authenticator,
     ) -> None:
         """`min_ttl` is in seconds. A shorter TTL in a grant is raised to it."""
-        self.identities, self.rights = identities, identities.rights
-        self.auth = self.rights.store
-        self.lessor, self.leases, self.renewals = lessor, leases, renewals
+        self.authenticator, self.authorizer = authenticator, authenticator.authorizer
+        self.auth_store = self.authorizer.store
+        self.lessor, self.expirer, self.renewer = lessor, expirer, renewer
         self.replica, self._keyspace, self._reads = replica, keyspace, reads
-        self._pipeline, self._headers, self._min_ttl = pipeline, headers, min_ttl
-        self.streams: set[KeepAlive] = set()
-        self.auth.on_change.append(self._check_again)
+        self._pipeline, self._headers, self._min_ttl = proposer, headers, min_ttl
+        self.streams: set[KeepAliveStream] = set()
+        self.auth_store.on_change.append(self._recheck_permissions)
 
-    def _check_again(self) -> None:
+    def _recheck_permissions(self) -> None:
         """Ends the keep-alive streams whose callers are not valid users, after an auth change."""
         for stream in list(self.streams):
-            stream.check_again()
+            stream.recheck_permissions()
 
     def stop(self) -> None:
         """Ends all keep-alive streams at shutdown, so that their clients reconnect."""
@@ -86,7 +86,7 @@ class LeaseService:
             UnaryMethod(_SERVICE + "LeaseGrant", self.grant),
             UnaryMethod(_SERVICE + "LeaseRevoke", self.revoke),
             UnaryMethod(_SERVICE + "LeaseTimeToLive", self.time_to_live),
-            UnaryMethod(_SERVICE + "LeaseLeases", self.leases_),
+            UnaryMethod(_SERVICE + "LeaseLeases", self.list_leases),
             StreamMethod(_SERVICE + "LeaseKeepAlive", self.open_keep_alive),
         ]
 
@@ -96,36 +96,42 @@ class LeaseService:
 
     def grant(self, calls: list[Call]) -> None:
         """Proposes LeaseGrant calls, with a random lease ID if the client chose none."""
-        for connection, stream, message, request in parsed(calls, LeaseGrantRequest.FromString):
+        for connection, stream, message, request in parse_calls(
+            calls, LeaseGrantRequest.FromString
+        ):
             if request.TTL > MAX_TTL:
                 connection.fail(stream, errors.LEASE_TTL_TOO_LARGE)
                 continue
             # Every member must grant the same lease, so ID and TTL are fixed before proposing.
             ttl = max(request.TTL, self._min_ttl)
             if not request.ID or ttl != request.TTL:
-                request.ID, request.TTL = request.ID or self._free_id(), ttl
+                request.ID, request.TTL = request.ID or self._unused_lease_id(), ttl
                 message = request.SerializeToString()
             self._pipeline.propose(Kind.LEASE_GRANT, message, request, connection, stream)
 
-    def _free_id(self) -> int:
+    def _unused_lease_id(self) -> int:
         while (lease := _random_bits(63)) == 0 or lease in self.lessor:
             pass
         return lease
 
     def revoke(self, calls: list[Call]) -> None:
         """Proposes LeaseRevoke calls."""
-        for connection, stream, message, request in parsed(calls, LeaseRevokeRequest.FromString):
+        for connection, stream, message, request in parse_calls(
+            calls, LeaseRevokeRequest.FromString
+        ):
             self._pipeline.propose(Kind.LEASE_REVOKE, message, request, connection, stream)
 
     def time_to_live(self, calls: list[Call]) -> None:
         """Serves LeaseTimeToLive calls with the remaining TTL according to the leader."""
-        for connection, stream, _, request in parsed(calls, LeaseTimeToLiveRequest.FromString):
+        for connection, stream, _, request in parse_calls(calls, LeaseTimeToLiveRequest.FromString):
             if self.replica.is_only_voter:
-                self._show(connection, stream, time_to_live(self.lessor, request))
+                self._reply_time_to_live(connection, stream, time_to_live(self.lessor, request))
             else:
-                self.renewals.time_to_live(request, partial(self._show, connection, stream))
+                self.renewer.time_to_live(
+                    request, partial(self._reply_time_to_live, connection, stream)
+                )
 
-    def _show(
+    def _reply_time_to_live(
         self, connection: Client, stream: int, response: LeaseTimeToLiveResponse | Exception
     ) -> None:
         if isinstance(response, Exception):
@@ -135,35 +141,37 @@ class LeaseService:
         def show(_: None) -> None:
             connection.reply(stream, self.header() + response.SerializeToString())
 
-        if self.auth.enabled and response.keys:
-            self._check_keys(connection, stream, [response.keys], show)
+        if self.auth_store.enabled and response.keys:
+            self._authorize_keys(connection, stream, [response.keys], show)
         else:
             show(None)
 
-    def _check_keys(
+    def _authorize_keys(
         self,
         connection: Client,
         stream: int,
         keys: Iterable[Iterable[bytes]],
-        show: Callable[[None], None],
+        respond: Callable[[None], None],
     ) -> None:
         """Calls `respond` if the caller may read all attached keys, and otherwise fails
         the call.
         """
-        check = self.rights.shown(identity_of(connection), keys)
-        run_sliced(check, connection, stream, show, self._keyspace.on_damage)
+        check = self.authorizer.shown(identity_of(connection), keys)
+        run_incremental_read(check, connection, stream, respond, self._keyspace.on_damage)
 
-    def leases_(self, calls: list[Call]) -> None:
+    def list_leases(self, calls: list[Call]) -> None:
         """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
-        for connection, stream, _, _ in parsed(calls, LeaseLeasesRequest.FromString):
+        for connection, stream, _, _ in parse_calls(calls, LeaseLeasesRequest.FromString):
             if self.replica.is_only_voter:
-                self._list(connection, stream, None)
+                self._reply_lease_list(connection, stream, None)
             else:
-                self._reads.wait(partial(self._list, connection, stream))
+                self._reads.wait(partial(self._reply_lease_list, connection, stream))
 
-    def _list(self, connection: Client, stream: int, refusal: Exception | None) -> None:
-        if refusal is not None:
-            connection.fail(stream, errors.status_of(refusal))
+    def _reply_lease_list(
+        self, connection: Client, stream: int, read_error: Exception | None
+    ) -> None:
+        if read_error is not None:
+            connection.fail(stream, errors.status_of(read_error))
             return
         ids = self.lessor.ids()
 
@@ -171,28 +179,30 @@ class LeaseService:
             connection.reply(stream, self.header() + body)
 
         def show(_: None) -> None:
-            run_sliced(_listed(ids), connection, stream, reply, self._keyspace.on_damage)
+            run_incremental_read(
+                _encode_lease_list(ids), connection, stream, reply, self._keyspace.on_damage
+            )
 
-        if self.auth.enabled:
-            self._check_keys(connection, stream, self._key_lists(ids), show)
+        if self.auth_store.enabled:
+            self._authorize_keys(connection, stream, self._attached_keys(ids), show)
         else:
             show(None)
 
-    def _key_lists(self, ids: list[int]) -> Iterator[tuple[bytes, ...]]:
+    def _attached_keys(self, ids: list[int]) -> Iterator[tuple[bytes, ...]]:
         """Lazily yields the attached keys of each lease that still exists."""
         for lease in ids:
             if lease in self.lessor:
                 yield tuple(self.lessor.get(lease).keys)
 
-    def open_keep_alive(self, stream: ServerStream) -> "KeepAlive":
+    def open_keep_alive(self, stream: ServerStream) -> "KeepAliveStream":
         """Returns the handler for a new LeaseKeepAlive stream."""
-        opened = KeepAlive(self, stream)
+        opened = KeepAliveStream(self, stream)
         self.streams.add(opened)
         return opened
 
 
 @lru_cache(maxsize=16384)
-def _renewed(lease: int, ttl: int) -> bytes:
+def _encode_keep_alive_response(lease: int, ttl: int) -> bytes:
     """Encodes the body of a LeaseKeepAliveResponse. Cached, since the same leases renew
     repeatedly.
     """
@@ -200,33 +210,33 @@ def _renewed(lease: int, ttl: int) -> bytes:
     return body + b"\x18" + signed_varint(ttl) if ttl else body
 
 
-def _listed(ids: list[int]) -> Generator[None, None, bytes]:
+def _encode_lease_list(ids: list[int]) -> Generator[None, None, bytes]:
     parts: list[bytes] = []
-    for begin in range(0, len(ids), _SLICE):
-        leases = [LeaseStatus(ID=lease) for lease in ids[begin : begin + _SLICE]]
+    for begin in range(0, len(ids), _LEASES_PER_STEP):
+        leases = [LeaseStatus(ID=lease) for lease in ids[begin : begin + _LEASES_PER_STEP]]
         parts.append(LeaseLeasesResponse(leases=leases).SerializeToString())
-        if begin + _SLICE < len(ids):
+        if begin + _LEASES_PER_STEP < len(ids):
             yield
     return b"".join(parts)
 
 
-_SLICE: Final = 1000
+_LEASES_PER_STEP: Final = 1000
 """Leases encoded per step: about a millisecond."""
 
 
-class KeepAlive:
+class KeepAliveStream:
     """The handler of a LeaseKeepAlive stream. It survives a password change, so no lock is lost."""
 
     def __init__(self, service: LeaseService, stream: ServerStream) -> None:
         self._stream, self._streams = stream, service.streams
-        self._lessor, self._leases = service.lessor, service.leases
-        self._replica, self._renewals = service.replica, service.renewals
+        self._lessor, self._expirer = service.lessor, service.expirer
+        self._replica, self._renewer = service.replica, service.renewer
         self._header: Callable[[], bytes] = service.header
-        self._user = StreamUser(service.identities, stream)
-        self._rights, self._auth = service.rights, service.auth
-        self._owed: dict[int, None] = {}
+        self._user = StreamIdentity(service.authenticator, stream)
+        self._authorizer, self._auth_store = service.authorizer, service.auth_store
+        self._deferred_leases: dict[int, None] = {}
         """Leases whose responses are deferred until the client reads."""
-        self._pending = 0
+        self._pending_renewals = 0
         self._half_closed = False
 
     def finish(self, status: Status | None = None) -> None:
@@ -240,7 +250,7 @@ class KeepAlive:
         try:
             lease = LeaseKeepAliveRequest.FromString(data).ID
         except DecodeError:
-            self.finish(errors.MALFORMED)
+            self.finish(errors.MALFORMED_REQUEST)
             return
         self._renew(lease)
 
@@ -250,34 +260,34 @@ class KeepAlive:
 
     def closed(self) -> None:
         self._streams.discard(self)
-        self._owed.clear()
+        self._deferred_leases.clear()
 
     def writable(self) -> None:
-        owed, self._owed = self._owed, {}
-        for lease in owed:
+        deferred, self._deferred_leases = self._deferred_leases, {}
+        for lease in deferred:
             self._renew(lease)
         self._finish_if_done()
 
     # From the auth store.
 
-    def check_again(self) -> None:
+    def recheck_permissions(self) -> None:
         """Ends the stream unless its caller is a valid user. Auth may have been enabled since it
         opened.
         """
-        if not self._auth.enabled:
+        if not self._auth_store.enabled:
             return
         try:
-            self._rights.user(self._user.identity())
+            self._authorizer.user(self._user.identity())
         except PermissionDeniedError:
             self.finish(errors.PERMISSION_DENIED)
         except AuthError:
-            self.finish(errors.LOGIN_ENDED)
+            self.finish(errors.LOGIN_EXPIRED)
 
     # From the proposer, once a checkpoint that restores a lease's full TTL is applied.
 
     def reply(self, tag: int, _message: bytes, /) -> None:
         """Resumes the renewal of the lease whose ID is `tag`."""
-        self._pending -= 1
+        self._pending_renewals -= 1
         self._renew(tag)
         self._finish_if_done()
 
@@ -286,51 +296,51 @@ class KeepAlive:
         self.finish(status)
 
     def _renew(self, lease: int) -> None:
-        if self._pending >= _MOST_PENDING:
+        if self._pending_renewals >= _MAX_PENDING_RENEWALS:
             self.finish(errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        if self._auth.enabled and not self._may_renew(lease):
+        if self._auth_store.enabled and not self._may_renew(lease):
             return
         if not self._replica.is_only_voter:
-            self._pending += 1
-            self._renewals.renew(lease, partial(self._renewed_by_leader, lease))
+            self._pending_renewals += 1
+            self._renewer.renew(lease, partial(self._on_renewed_by_leader, lease))
             return
         try:
             found = self._lessor.renew(lease)
         except NoSuchLeaseError:
-            self._answer(lease, 0)
+            self._send_response(lease, 0)
             return
         if found.logged_in_full:
-            self._answer(lease, found.ttl)
+            self._send_response(lease, found.ttl)
         else:
-            self._pending += 1
-            self._leases.restore(found, self)
+            self._pending_renewals += 1
+            self._expirer.restore(found, self)
 
     def _may_renew(self, lease: int) -> bool:
         """Returns whether the stream's user may renew a lease, and ends the stream if not."""
         try:
-            self._rights.lease(self._user.identity(), lease)
+            self._authorizer.lease(self._user.identity(), lease)
         except AuthError as error:
             self.finish(errors.status_of(error))
             return False
         return True
 
-    def _renewed_by_leader(self, lease: int, ttl: int | Exception) -> None:
-        self._pending -= 1
+    def _on_renewed_by_leader(self, lease: int, ttl: int | Exception) -> None:
+        self._pending_renewals -= 1
         if isinstance(ttl, Exception):
             self.finish(errors.status_of(ttl))
             return
-        self._answer(lease, ttl)
+        self._send_response(lease, ttl)
         self._finish_if_done()
 
-    def _answer(self, lease: int, ttl: int) -> None:
+    def _send_response(self, lease: int, ttl: int) -> None:
         if self._stream.congested:
-            self._owed[lease] = None
-            if len(self._owed) > _MOST_OWED:
+            self._deferred_leases[lease] = None
+            if len(self._deferred_leases) > _MAX_DEFERRED_RESPONSES:
                 self.finish(errors.REQUEST_TOO_MANY_REQUESTS)
             return
-        self._stream.send(self._header(), _renewed(lease, ttl))
+        self._stream.send(self._header(), _encode_keep_alive_response(lease, ttl))
 
     def _finish_if_done(self) -> None:
-        if self._half_closed and not self._pending and not self._owed:
+        if self._half_closed and not self._pending_renewals and not self._deferred_leases:
             self.finish()

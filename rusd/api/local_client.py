@@ -20,36 +20,36 @@ from rusd.wire.service import RequestHead, ServerStream
 
 M = TypeVar("M", bound=Message)
 
-_MOST_QUEUED: Final = 64
+_MAX_QUEUED_RESPONSES: Final = 64
 """A watch is congested once this many of its responses are unread."""
 
 
-class CallError(Exception):
+class LocalCallError(Exception):
     """A call made on a client's behalf failed. The message is etcd's."""
 
 
-class InnerClient:
+class LocalClient:
     """Calls this member's services on behalf of one client. Its methods raise `LocalCallError`."""
 
-    def __init__(self, calls: Loopback, stream: ServerStream) -> None:
+    def __init__(self, channel: Loopback, stream: ServerStream) -> None:
         """`stream` is the client's call, whose credentials are forwarded."""
-        self._calls, self._metadata = calls, stream.head.metadata
+        self._channel, self._metadata = channel, stream.head.metadata
         self._origin = Origin(stream.connection.common_name)
 
     async def _call(self, path: bytes, request: Message, response: type[M]) -> M:
         """Makes a unary call and returns its response."""
         future: asyncio.Future[bytes | Status] = asyncio.get_running_loop().create_future()
 
-        def answered(answer: bytes | Status) -> None:
+        def on_result(result: bytes | Status) -> None:
             if not future.done():
-                future.set_result(answer)
+                future.set_result(result)
 
         head = RequestHead(path, self._metadata)
-        self._calls.call(head, request.SerializeToString(), answered, self._origin)
-        answer = await future
-        if isinstance(answer, Status):
-            raise CallError(answer.message)
-        return response.FromString(answer)
+        self._channel.call(head, request.SerializeToString(), on_result, self._origin)
+        result = await future
+        if isinstance(result, Status):
+            raise LocalCallError(result.message)
+        return response.FromString(result)
 
     async def range(self, request: rpc.RangeRequest) -> rpc.RangeResponse:
         """Calls KV.Range."""
@@ -64,14 +64,14 @@ class InnerClient:
         request = rpc.DeleteRangeRequest(key=key)
         return await self._call(b"/etcdserverpb.KV/DeleteRange", request, rpc.DeleteRangeResponse)
 
-    async def grant(self, seconds: int) -> int:
+    async def grant_lease(self, seconds: int) -> int:
         """Grants a lease with a TTL of `seconds`, and returns its ID."""
         request = rpc.LeaseGrantRequest(TTL=seconds)
         path = b"/etcdserverpb.Lease/LeaseGrant"
         return (await self._call(path, request, rpc.LeaseGrantResponse)).ID
 
-    async def events(
-        self, *creates: rpc.WatchCreateRequest
+    async def watch_events(
+        self, *create_requests: rpc.WatchCreateRequest
     ) -> AsyncGenerator[tuple[rpc.ResponseHeader, Event], None]:
         """Opens watchers, and yields their events. Returns if the next events were compacted."""
         head = RequestHead(b"/etcdserverpb.Watch/Watch", self._metadata)
@@ -81,16 +81,16 @@ class InnerClient:
             if stream is not None:
                 stream.drained()
 
-        queue = _Responses(resume)
+        queue = _WatchResponseQueue(resume)
 
         def begin() -> None:
             nonlocal stream
-            stream = self._calls.stream(head, queue, self._origin)
-            for create in creates:
+            stream = self._channel.stream(head, queue, self._origin)
+            for create in create_requests:
                 stream.message(rpc.WatchRequest(create_request=create).SerializeToString())
 
         try:
-            await self._calls.in_turn(begin)
+            await self._channel.in_turn(begin)
             while True:
                 response = await queue.get()
                 for event in response.events:
@@ -98,53 +98,53 @@ class InnerClient:
                 if response.canceled and response.compact_revision:
                     return
                 if response.canceled:
-                    raise CallError(_plain(response.cancel_reason))
+                    raise LocalCallError(_cancel_message(response.cancel_reason))
         finally:
             if stream is not None:
                 stream.cancel()
 
 
-def _plain(reason: str) -> str:
+def _cancel_message(reason: str) -> str:
     """Extracts the message from a cancel reason of the form "rpc error: code = ... desc = ..."."""
     return reason.rpartition(" desc = ")[2]
 
 
-class _Responses:
+class _WatchResponseQueue:
     """Queues the responses of a local watch stream, with backpressure."""
 
     def __init__(self, on_drained: Callable[[], None]) -> None:
-        self._queue: asyncio.Queue[rpc.WatchResponse | CallError] = asyncio.Queue()
-        self._full = False
+        self._queue: asyncio.Queue[rpc.WatchResponse | LocalCallError] = asyncio.Queue()
+        self._was_congested = False
         self.drained = on_drained
 
     @property
     def congested(self) -> bool:
-        self._full = self._queue.qsize() >= _MOST_QUEUED
-        return self._full
+        self._was_congested = self._queue.qsize() >= _MAX_QUEUED_RESPONSES
+        return self._was_congested
 
     def message(self, data: bytes, /) -> None:
         self._queue.put_nowait(rpc.WatchResponse.FromString(data))
 
     def finished(self, status: Status | None, /) -> None:
-        self._queue.put_nowait(CallError((status or errors.WATCH_CANCELED).message))
+        self._queue.put_nowait(LocalCallError((status or errors.WATCH_CANCELED).message))
 
     async def get(self) -> rpc.WatchResponse:
         """Returns the next response. Raises `LocalCallError` if the stream has ended."""
         response = await self._queue.get()
-        if self._full and not self.congested:
+        if self._was_congested and not self.congested:
             self.drained()
-        if isinstance(response, CallError):
+        if isinstance(response, LocalCallError):
             raise response
         return response
 
 
-async def first_event(
-    client: InnerClient, kind: Event.EventType, *creates: rpc.WatchCreateRequest
+async def wait_for_event(
+    client: LocalClient, kind: Event.EventType, *create_requests: rpc.WatchCreateRequest
 ) -> tuple[rpc.ResponseHeader, Event] | None:
     """Waits for the first event of a type on any of the watches; None if it may have been
     compacted.
     """
-    async with aclosing(client.events(*creates)) as events:
+    async with aclosing(client.watch_events(*create_requests)) as events:
         async for header, event in events:
             if event.type == kind:
                 return header, event

@@ -2,9 +2,9 @@
 
 from typing import Final
 
-from rusd.api.async_handlers import CallTasks, Send
-from rusd.api.concurrency import take_place, wait_turn
-from rusd.api.local_client import CallError, InnerClient
+from rusd.api.async_handlers import HandlerTasks, SendResponse
+from rusd.api.concurrency import enqueue_waiter, wait_until_first
+from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.pb.lock_pb2 import LockRequest, LockResponse, UnlockRequest, UnlockResponse
 from rusd.wire.inprocess import Loopback
 from rusd.wire.service import StreamMethod
@@ -12,11 +12,11 @@ from rusd.wire.service import StreamMethod
 _SERVICE: Final = "/v3lockpb.Lock/"
 
 
-class Lock:
+class LockService:
     """Implements `v3lockpb.Lock` on top of this member's KV, Lease and Watch services."""
 
     def __init__(self, channel: Loopback) -> None:
-        self.tasks = CallTasks(channel)
+        self.tasks = HandlerTasks(channel)
 
     def methods(self) -> list[StreamMethod]:
         """Returns the service's gRPC methods."""
@@ -26,12 +26,14 @@ class Lock:
             method(_SERVICE + "Unlock", UnlockRequest, self._unlock),
         ]
 
-    async def _lock(self, client: InnerClient, request: LockRequest, send: Send) -> None:
-        place = await take_place(client, request.name, request.lease, b"")
-        header = await wait_turn(client, place)
+    async def _lock(self, client: LocalClient, request: LockRequest, send: SendResponse) -> None:
+        waiter = await enqueue_waiter(client, request.name, request.lease, b"")
+        header = await wait_until_first(client, waiter)
         if header is None:
-            raise CallError("mutex: session is expired")
-        await send(LockResponse(header=header, key=place.key))
+            raise LocalCallError("mutex: session is expired")
+        await send(LockResponse(header=header, key=waiter.key))
 
-    async def _unlock(self, client: InnerClient, request: UnlockRequest, send: Send) -> None:
+    async def _unlock(
+        self, client: LocalClient, request: UnlockRequest, send: SendResponse
+    ) -> None:
         await send(UnlockResponse(header=(await client.delete(request.key)).header))

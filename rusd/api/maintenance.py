@@ -8,8 +8,8 @@ from typing import Final
 
 import rusd
 from rusd.api import errors
-from rusd.api.decode import parsed
-from rusd.api.read_scheduler import run_sliced
+from rusd.api.decode import parse_calls
+from rusd.api.read_scheduler import run_incremental_read
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmentation
 from rusd.maintenance.quota import DEFAULT
@@ -33,15 +33,15 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Maintenance/"
-_HASH_SECONDS: Final = exponential(0.01, 2, 15)
+_HASH_DURATION_BUCKETS_S: Final = exponential(0.01, 2, 15)
 
 
-class Maintenance:
+class MaintenanceService:
     """Implements `etcdserverpb.Maintenance`, except for Snapshot (see `rusd.api.snapshot`)."""
 
     def __init__(
         self,
-        pipeline: Proposer,
+        proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
@@ -54,16 +54,16 @@ class Maintenance:
         quota: int,
     ) -> None:
         """`quota` is --quota-backend-bytes."""
-        self._pipeline, self._replica = pipeline, replica
+        self._pipeline, self._replica = proposer, replica
         self._keyspace, self._membership, self._alarms = keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
-        self._defragmentation, self._headers = defragmentation, headers
+        self._defragmenter, self._headers = defragmentation, headers
         self._quota = quota or DEFAULT
         self._transfer = transfer
-        self._transfers = Tasks()
-        self.hashes = Histogram(_HASH_SECONDS)
+        self._transfer_tasks = Tasks()
+        self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
         """Duration of Hash calls in seconds, including the wait for physical compaction."""
-        self.hashes_at = Histogram(_HASH_SECONDS)
+        self.hash_kv_durations = Histogram(_HASH_DURATION_BUCKETS_S)
         """Duration of HashKV calls in seconds."""
 
     def methods(self) -> list[UnaryMethod]:
@@ -85,7 +85,7 @@ class Maintenance:
     def revision(self) -> int:
         return self._keyspace.revision
 
-    def state(self) -> rpc.StatusResponse:
+    def status_response(self) -> rpc.StatusResponse:
         """Returns this member's StatusResponse, without a header."""
         replica = self._replica
         raw = replica.raw
@@ -110,11 +110,11 @@ class Maintenance:
 
     def status(self, calls: list[Call]) -> None:
         """Serves Status calls from local state."""
-        answer = self._header() + self.state().SerializeToString()
-        for connection, stream, _, _ in parsed(calls, rpc.StatusRequest.FromString):
-            connection.reply(stream, answer)
+        response = self._header() + self.status_response().SerializeToString()
+        for connection, stream, _, _ in parse_calls(calls, rpc.StatusRequest.FromString):
+            connection.reply(stream, response)
 
-    def alarms(self, kind: int = rpc.NONE) -> bytes:
+    def encode_alarms(self, kind: int = rpc.NONE) -> bytes:
         """Encodes an AlarmResponse body with the active alarms of one type, or of all types for
         NONE.
         """
@@ -124,15 +124,15 @@ class Maintenance:
         """Handles Alarm calls: lists alarms from local state, and proposes activation or
         deactivation.
         """
-        for connection, stream, message, request in parsed(calls, rpc.AlarmRequest.FromString):
+        for connection, stream, message, request in parse_calls(calls, rpc.AlarmRequest.FromString):
             if request.action == rpc.AlarmRequest.GET:
-                connection.reply(stream, self._header() + self.alarms(request.alarm))
+                connection.reply(stream, self._header() + self.encode_alarms(request.alarm))
             else:
                 self._pipeline.propose(Kind.ALARM, message, request, connection, stream)
 
     def downgrade(self, calls: list[Call]) -> None:
         """Rejects Downgrade calls. For rusd's rollback, see `rusd.membership.upgrade_finalizer`."""
-        for connection, stream, _, request in parsed(calls, rpc.DowngradeRequest.FromString):
+        for connection, stream, _, request in parse_calls(calls, rpc.DowngradeRequest.FromString):
             if request.action in (rpc.DowngradeRequest.VALIDATE, rpc.DowngradeRequest.ENABLE):
                 connection.fail(stream, errors.NOTHING_TO_DOWNGRADE)
             elif request.action == rpc.DowngradeRequest.CANCEL:
@@ -145,52 +145,58 @@ class Maintenance:
 
         etcd hashes its backend file instead.
         """
-        for connection, stream, _, _ in parsed(calls, rpc.HashRequest.FromString):
-            hashing = hash_history(self._keyspace, 0)
-            run = self._hash(hashing, connection, stream, _hash_response, self.hashes)
+        for connection, stream, _, _ in parse_calls(calls, rpc.HashRequest.FromString):
+            hash_steps = hash_history(self._keyspace, 0)
+            run = self._hash_runner(
+                hash_steps, connection, stream, _hash_response, self.hash_durations
+            )
             self._compactor.when_swept(run, partial(_fail_corrupt, connection, stream))
 
     def hash_kv(self, calls: list[Call]) -> None:
         """Serves HashKV calls: hashes all keys at a revision. Compaction does not change the
         result.
         """
-        for connection, stream, _, request in parsed(calls, rpc.HashKVRequest.FromString):
-            hashing = hash_keys(self._keyspace, request.revision)
-            self._hash(hashing, connection, stream, _hash_kv_response, self.hashes_at)()
+        for connection, stream, _, request in parse_calls(calls, rpc.HashKVRequest.FromString):
+            hash_steps = hash_keys(self._keyspace, request.revision)
+            self._hash_runner(
+                hash_steps, connection, stream, _hash_kv_response, self.hash_kv_durations
+            )()
 
-    def _hash(
+    def _hash_runner(
         self,
-        hashing: Generator[None, None, HashResult],
+        hash_steps: Generator[None, None, HashResult],
         client: Client,
         tag: int,
         respond: Callable[[HashResult], rpc.HashResponse | rpc.HashKVResponse],
-        times: Histogram,
+        durations: Histogram,
     ) -> Callable[[], None]:
         """Returns a function that starts computing a hash incrementally, and then responds to the
         call.
         """
-        began = monotonic()
+        started_at = monotonic()
 
         def done(result: HashResult) -> None:
-            times.observe(monotonic() - began)
+            durations.observe(monotonic() - started_at)
             client.reply(tag, self._header() + respond(result).SerializeToString())
 
-        return partial(run_sliced, hashing, client, tag, done, self._keyspace.on_damage)
+        return partial(
+            run_incremental_read, hash_steps, client, tag, done, self._keyspace.on_damage
+        )
 
     def defragment(self, calls: list[Call]) -> None:
         """Handles Defragment calls with an online RocksDB compaction, which concurrent
         calls share.
         """
-        for connection, stream, _, _ in parsed(calls, rpc.DefragmentRequest.FromString):
-            done = self._defragmentation.start()
-            done.add_done_callback(partial(_answer_defragment, connection, stream))
+        for connection, stream, _, _ in parse_calls(calls, rpc.DefragmentRequest.FromString):
+            done = self._defragmenter.start()
+            done.add_done_callback(partial(_on_defragment_done, connection, stream))
 
     def move_leader(self, calls: list[Call]) -> None:
         """Handles MoveLeader calls, each of which responds when its leader transfer has
         finished.
         """
-        for connection, stream, _, request in parsed(calls, rpc.MoveLeaderRequest.FromString):
-            self._transfers.start(self._move_leader(connection, stream, request.targetID))
+        for connection, stream, _, request in parse_calls(calls, rpc.MoveLeaderRequest.FromString):
+            self._transfer_tasks.start(self._move_leader(connection, stream, request.targetID))
 
     async def _move_leader(self, caller: Caller, tag: int, target: int) -> None:
         try:
@@ -218,7 +224,7 @@ def _fail_corrupt(caller: Caller, tag: int, _: DamagedTableError) -> None:
     caller.fail(tag, errors.CORRUPT)
 
 
-def _answer_defragment(caller: Caller, tag: int, future: "asyncio.Future[None]") -> None:
+def _on_defragment_done(caller: Caller, tag: int, future: "asyncio.Future[None]") -> None:
     error = future.exception()
     if error is None:
         # etcd sends no header here.

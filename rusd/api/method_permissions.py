@@ -7,18 +7,18 @@ from rusd.auth.store import Identity
 from rusd.statemachine.authorizer import Rights
 
 
-class Need(Enum):
+class AccessLevel(Enum):
     """Who may call a gRPC method, and when that is checked."""
 
-    NOTHING = auto()
+    PUBLIC = auto()
     """No login is required, and an invalid token is ignored."""
-    READ = auto()
+    DEFERRED_READ = auto()
     """Like `PER_REQUEST`, but the token is resolved when the read is served, not on arrival."""
-    OWN = auto()
+    PER_REQUEST = auto()
     """Checked for each request, by the service or by the state machine when it applies it."""
-    INNER = auto()
+    DELEGATED = auto()
     """Any user may call. The calls that the service makes on the user's behalf are checked too."""
-    USER = auto()
+    ANY_USER = auto()
     """Any user may call."""
     ROOT = auto()
     """Only users with the role root may call."""
@@ -26,86 +26,88 @@ class Need(Enum):
 
 # As in etcd since the fixes of CVE-2026-33413: earlier versions let any client list the members,
 # raise alarms and compact.
-NEEDS: Final = {
-    "/etcdserverpb.KV/Range": Need.READ,
-    "/etcdserverpb.KV/RangeStream": Need.OWN,
-    "/etcdserverpb.KV/Put": Need.OWN,
-    "/etcdserverpb.KV/DeleteRange": Need.OWN,
-    "/etcdserverpb.KV/Txn": Need.OWN,
-    "/etcdserverpb.KV/Compact": Need.OWN,
-    "/etcdserverpb.Watch/Watch": Need.OWN,
-    "/etcdserverpb.Lease/LeaseGrant": Need.USER,
-    "/etcdserverpb.Lease/LeaseRevoke": Need.OWN,
-    "/etcdserverpb.Lease/LeaseKeepAlive": Need.USER,
-    "/etcdserverpb.Lease/LeaseTimeToLive": Need.USER,
-    "/etcdserverpb.Lease/LeaseLeases": Need.USER,
-    "/etcdserverpb.Cluster/MemberList": Need.USER,
-    "/etcdserverpb.Cluster/MemberAdd": Need.ROOT,
-    "/etcdserverpb.Cluster/MemberRemove": Need.ROOT,
-    "/etcdserverpb.Cluster/MemberUpdate": Need.ROOT,
-    "/etcdserverpb.Cluster/MemberPromote": Need.ROOT,
+ACCESS_LEVELS: Final = {
+    "/etcdserverpb.KV/Range": AccessLevel.DEFERRED_READ,
+    "/etcdserverpb.KV/RangeStream": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.KV/Put": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.KV/DeleteRange": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.KV/Txn": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.KV/Compact": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Watch/Watch": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Lease/LeaseGrant": AccessLevel.ANY_USER,
+    "/etcdserverpb.Lease/LeaseRevoke": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Lease/LeaseKeepAlive": AccessLevel.ANY_USER,
+    "/etcdserverpb.Lease/LeaseTimeToLive": AccessLevel.ANY_USER,
+    "/etcdserverpb.Lease/LeaseLeases": AccessLevel.ANY_USER,
+    "/etcdserverpb.Cluster/MemberList": AccessLevel.ANY_USER,
+    "/etcdserverpb.Cluster/MemberAdd": AccessLevel.ROOT,
+    "/etcdserverpb.Cluster/MemberRemove": AccessLevel.ROOT,
+    "/etcdserverpb.Cluster/MemberUpdate": AccessLevel.ROOT,
+    "/etcdserverpb.Cluster/MemberPromote": AccessLevel.ROOT,
     # Any user may list alarms. Raising or clearing one requires root, checked when it is applied.
-    "/etcdserverpb.Maintenance/Alarm": Need.USER,
-    "/etcdserverpb.Maintenance/Status": Need.USER,  # for root only before etcd 3.7.1
-    "/etcdserverpb.Maintenance/Defragment": Need.ROOT,
-    "/etcdserverpb.Maintenance/Hash": Need.ROOT,
-    "/etcdserverpb.Maintenance/HashKV": Need.ROOT,
-    "/etcdserverpb.Maintenance/Snapshot": Need.ROOT,
-    "/etcdserverpb.Maintenance/MoveLeader": Need.ROOT,
-    "/etcdserverpb.Maintenance/Downgrade": Need.ROOT,
-    "/rusd.Overview/Members": Need.USER,  # as Status and MemberList
-    "/rusd.Overview/Finalize": Need.ROOT,
-    "/etcdserverpb.Auth/Authenticate": Need.NOTHING,
-    "/etcdserverpb.Auth/AuthEnable": Need.OWN,
-    "/etcdserverpb.Auth/AuthDisable": Need.OWN,
-    "/etcdserverpb.Auth/AuthStatus": Need.OWN,  # for any client; for root only before etcd 3.6
-    "/etcdserverpb.Auth/UserAdd": Need.OWN,
-    "/etcdserverpb.Auth/UserGet": Need.OWN,
-    "/etcdserverpb.Auth/UserList": Need.OWN,
-    "/etcdserverpb.Auth/UserDelete": Need.OWN,
-    "/etcdserverpb.Auth/UserChangePassword": Need.OWN,
-    "/etcdserverpb.Auth/UserGrantRole": Need.OWN,
-    "/etcdserverpb.Auth/UserRevokeRole": Need.OWN,
-    "/etcdserverpb.Auth/RoleAdd": Need.OWN,
-    "/etcdserverpb.Auth/RoleGet": Need.OWN,
-    "/etcdserverpb.Auth/RoleList": Need.OWN,
-    "/etcdserverpb.Auth/RoleDelete": Need.OWN,
-    "/etcdserverpb.Auth/RoleGrantPermission": Need.OWN,
-    "/etcdserverpb.Auth/RoleRevokePermission": Need.OWN,
+    "/etcdserverpb.Maintenance/Alarm": AccessLevel.ANY_USER,
+    "/etcdserverpb.Maintenance/Status": AccessLevel.ANY_USER,  # for root only before etcd 3.7.1
+    "/etcdserverpb.Maintenance/Defragment": AccessLevel.ROOT,
+    "/etcdserverpb.Maintenance/Hash": AccessLevel.ROOT,
+    "/etcdserverpb.Maintenance/HashKV": AccessLevel.ROOT,
+    "/etcdserverpb.Maintenance/Snapshot": AccessLevel.ROOT,
+    "/etcdserverpb.Maintenance/MoveLeader": AccessLevel.ROOT,
+    "/etcdserverpb.Maintenance/Downgrade": AccessLevel.ROOT,
+    "/rusd.Overview/Members": AccessLevel.ANY_USER,  # as Status and MemberList
+    "/rusd.Overview/Finalize": AccessLevel.ROOT,
+    "/etcdserverpb.Auth/Authenticate": AccessLevel.PUBLIC,
+    "/etcdserverpb.Auth/AuthEnable": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/AuthDisable": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/AuthStatus": AccessLevel.PER_REQUEST,  # for any client; for root only before etcd 3.6
+    "/etcdserverpb.Auth/UserAdd": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/UserGet": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/UserList": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/UserDelete": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/UserChangePassword": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/UserGrantRole": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/UserRevokeRole": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/RoleAdd": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/RoleGet": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/RoleList": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/RoleDelete": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/RoleGrantPermission": AccessLevel.PER_REQUEST,
+    "/etcdserverpb.Auth/RoleRevokePermission": AccessLevel.PER_REQUEST,
     # Each requires read permission for the range that it queries.
-    "/rusd.Insight/Usage": Need.OWN,
-    "/rusd.Insight/Top": Need.OWN,
-    "/rusd.Insight/History": Need.OWN,
-    "/rusd.Insight/Diff": Need.OWN,
-    "/rusd.Insight/Search": Need.OWN,
-    "/rusd.Insight/KeysAt": Need.OWN,
-    "/rusd.Insight/ArchivedHistory": Need.OWN,
-    "/rusd.Insight/RevisionAt": Need.USER,
-    "/rusd.Insight/Yaml": Need.USER,
+    "/rusd.Insight/Usage": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/Top": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/History": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/Diff": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/Search": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/KeysAt": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/ArchivedHistory": AccessLevel.PER_REQUEST,
+    "/rusd.Insight/RevisionAt": AccessLevel.ANY_USER,
+    "/rusd.Insight/Yaml": AccessLevel.ANY_USER,
     # These call the services above with the caller's token.
-    "/v3lockpb.Lock/Lock": Need.INNER,
-    "/v3lockpb.Lock/Unlock": Need.INNER,
-    "/v3electionpb.Election/Campaign": Need.INNER,
-    "/v3electionpb.Election/Proclaim": Need.INNER,
-    "/v3electionpb.Election/Leader": Need.INNER,
-    "/v3electionpb.Election/Observe": Need.INNER,
-    "/v3electionpb.Election/Resign": Need.INNER,
+    "/v3lockpb.Lock/Lock": AccessLevel.DELEGATED,
+    "/v3lockpb.Lock/Unlock": AccessLevel.DELEGATED,
+    "/v3electionpb.Election/Campaign": AccessLevel.DELEGATED,
+    "/v3electionpb.Election/Proclaim": AccessLevel.DELEGATED,
+    "/v3electionpb.Election/Leader": AccessLevel.DELEGATED,
+    "/v3electionpb.Election/Observe": AccessLevel.DELEGATED,
+    "/v3electionpb.Election/Resign": AccessLevel.DELEGATED,
     # These reveal no stored data.
-    "/grpc.health.v1.Health/Check": Need.NOTHING,
-    "/grpc.health.v1.Health/Watch": Need.NOTHING,
+    "/grpc.health.v1.Health/Check": AccessLevel.PUBLIC,
+    "/grpc.health.v1.Health/Watch": AccessLevel.PUBLIC,
 }
 
 
-def need(path: str) -> Need:
+def access_level_of(path: str) -> AccessLevel:
     """Returns the access level of the gRPC method at `path`."""
-    return NEEDS.get(path, Need.ROOT)
+    return ACCESS_LEVELS.get(path, AccessLevel.ROOT)
 
 
-def check(rights: Rights, need: Need, identity: Identity | None) -> None:
+def check_access_level(
+    authorizer: Rights, access_level: AccessLevel, identity: Identity | None
+) -> None:
     """Raises an `AuthError` if the access level requires a user or root, and the caller is
     not one.
     """
-    if need in (Need.USER, Need.INNER):
-        rights.user(identity)
-    elif need is Need.ROOT:
-        rights.admin(identity)
+    if access_level in (AccessLevel.ANY_USER, AccessLevel.DELEGATED):
+        authorizer.user(identity)
+    elif access_level is AccessLevel.ROOT:
+        authorizer.admin(identity)

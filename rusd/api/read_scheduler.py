@@ -16,72 +16,76 @@ from rusd.wire.service import Client
 
 T = TypeVar("T")
 
-_TURN: Final = 0.004
+_READ_BUDGET_S: Final = 0.004
 """Time for long reads per event loop iteration. The last step may overrun it."""
 
 
-class Share:
+class ReadScheduler:
     """Runs the steps of one event loop's long reads within a time budget per iteration."""
 
     def __init__(self) -> None:
-        self._fresh: deque[Callable[[], None]] = deque()
+        self._new_reads: deque[Callable[[], None]] = deque()
         """Reads that have not started. They have priority, because they may be short."""
-        self._begun: deque[Callable[[], None]] = deque()
-        self._until = 0.0
+        self._running_reads: deque[Callable[[], None]] = deque()
+        self._deadline = 0.0
         """When this iteration's budget runs out; 0 if the iteration has had no long read."""
 
-    def begin(self, read: Callable[[], None]) -> None:
+    def start(self, read: Callable[[], None]) -> None:
         """Runs the first step of a read: immediately if the budget allows, and otherwise later."""
-        if not self._until:
-            self._until = monotonic() + _TURN
-            asyncio.get_running_loop().call_soon(self._next_turn)
-        if self._fresh or monotonic() > self._until:
-            self._fresh.append(read)
+        if not self._deadline:
+            self._deadline = monotonic() + _READ_BUDGET_S
+            asyncio.get_running_loop().call_soon(self._run_iteration)
+        if self._new_reads or monotonic() > self._deadline:
+            self._new_reads.append(read)
         else:
             read()
 
-    def go_on(self, read: Callable[[], None]) -> None:
+    def schedule_next_step(self, read: Callable[[], None]) -> None:
         """Schedules the next step of a read for a later event loop iteration."""
-        self._begun.append(read)
-        if not self._until:
-            self._until = monotonic()  # run nothing more in this iteration
-            asyncio.get_running_loop().call_soon(self._next_turn)
+        self._running_reads.append(read)
+        if not self._deadline:
+            self._deadline = monotonic()  # run nothing more in this iteration
+            asyncio.get_running_loop().call_soon(self._run_iteration)
 
-    def _next_turn(self) -> None:
-        fresh, begun = self._fresh, self._begun
-        self._until = until = monotonic() + _TURN if fresh or begun else 0.0
-        if not until:
+    def _run_iteration(self) -> None:
+        new_reads, running_reads = self._new_reads, self._running_reads
+        self._deadline = deadline = (
+            monotonic() + _READ_BUDGET_S if new_reads or running_reads else 0.0
+        )
+        if not deadline:
             return
         # Run at least one of each kind, so that neither starves.
-        for reads in (begun, fresh):
+        for reads in (running_reads, new_reads):
             if reads:
                 reads.popleft()()
-        for reads in (fresh, begun):
+        for reads in (new_reads, running_reads):
             for _ in range(len(reads)):
-                if monotonic() > until:
+                if monotonic() > deadline:
                     break
                 reads.popleft()()
-        asyncio.get_running_loop().call_soon(self._next_turn)
+        asyncio.get_running_loop().call_soon(self._run_iteration)
 
 
-_SHARES: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, Share]] = WeakKeyDictionary()
+_SCHEDULERS: Final[WeakKeyDictionary[asyncio.AbstractEventLoop, ReadScheduler]] = (
+    WeakKeyDictionary()
+)
 
 
-def share() -> Share:
+def current_read_scheduler() -> ReadScheduler:
     """Returns the read scheduler of the running event loop."""
     loop = asyncio.get_running_loop()
-    found = _SHARES.get(loop)
-    if found is None:
-        found = _SHARES[loop] = Share()
-    return found
+    scheduler = _SCHEDULERS.get(loop)
+    if scheduler is None:
+        scheduler = _SCHEDULERS[loop] = ReadScheduler()
+    return scheduler
 
 
-def run_sliced(
-    slices: Generator[None, None, T],
+def run_incremental_read(
+    steps: Generator[None, None, T],
     client: Client,
     tag: int,
     done: Callable[[T], None],
-    on_damage: Callable[[DamagedTableError], None],
+    on_corruption: Callable[[DamagedTableError], None],
 ) -> None:
     """Runs an incremental read for the call `tag`, and passes its result to `done`.
 
@@ -89,39 +93,41 @@ def run_sliced(
     cancelled. An error fails the call; corruption is also passed to `on_corruption`.
     """
     if client.may_make(tag):
-        share().begin(partial(_run, slices, client, tag, done, on_damage))
+        current_read_scheduler().start(partial(_run_step, steps, client, tag, done, on_corruption))
     else:
-        client.defer(tag, partial(run_sliced, slices, client, tag, done, on_damage))
+        client.defer(tag, partial(run_incremental_read, steps, client, tag, done, on_corruption))
 
 
-def _run(
-    slices: Generator[None, None, T],
+def _run_step(
+    steps: Generator[None, None, T],
     client: Client,
     tag: int,
     done: Callable[[T], None],
-    on_damage: Callable[[DamagedTableError], None],
+    on_corruption: Callable[[DamagedTableError], None],
 ) -> None:
     if not client.wants(tag):
-        slices.close()
+        steps.close()
         client.fail(tag, CANCELED)
         return
     try:
-        next(slices)
+        next(steps)
     except StopIteration as finished:
         done(finished.value)
     except (KeyspaceError, AuthError, AnswerTooLargeError) as error:
         client.fail(tag, status_of(error))
     except DamagedTableError as error:
-        on_damage(error)
+        on_corruption(error)
         client.fail(tag, CORRUPT)
-    except Exception as defect:
-        report(defect)
+    except Exception as unexpected:
+        report_internal_error(unexpected)
         client.fail(tag, INTERNAL)
     else:
-        share().go_on(partial(_run, slices, client, tag, done, on_damage))
+        current_read_scheduler().schedule_next_step(
+            partial(_run_step, steps, client, tag, done, on_corruption)
+        )
 
 
-def report(defect: Exception) -> None:
+def report_internal_error(unexpected: Exception) -> None:
     """Logs an unexpected exception from a read, through the event loop's exception handler."""
-    context = {"message": "a read failed", "exception": defect}
+    context = {"message": "a read failed", "exception": unexpected}
     asyncio.get_running_loop().call_exception_handler(context)

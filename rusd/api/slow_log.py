@@ -7,24 +7,24 @@ from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.runtime.log import Logger
 
 
-class SlowReads:
+class SlowReadLog:
     """Logs reads that took longer than --warning-unary-request-duration."""
 
     def __init__(self, threshold: float, log: Logger) -> None:
-        self._threshold, self._log = threshold, log
+        self._threshold_s, self._log = threshold, log
 
-    def check(self, request: RangeRequest, began: float, size: int) -> None:
+    def log_if_slow(self, request: RangeRequest, started_at: float, response_bytes: int) -> None:
         """Logs a range if it was slow. `started_at` is monotonic time in seconds."""
-        took = time.monotonic() - began
-        if took > self._threshold:
+        took = time.monotonic() - started_at
+        if took > self._threshold_s:
             self._log.warn(
                 "request stats",
                 took=format_duration(took),
-                expected_duration=format_duration(self._threshold),
+                expected_duration=format_duration(self._threshold_s),
                 key=request.key,
                 range_end=request.range_end,
                 limit=request.limit,
                 revision=request.revision,
                 count_only=request.count_only,
-                response_size=size,
+                response_size=response_bytes,
             )

@@ -19,50 +19,50 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import LoopbackStream
 from rusd.wire.service import ServerStream, StreamMethod
 
-_BLOCK_BYTES: Final = 256 << 10
+_GRPC_BLOB_BYTES: Final = 256 << 10
 """Payload per gRPC message. With etcd's 32 KiB, a Python client needs twice the CPU time."""
-_LINE_BYTES: Final = 32 << 10
+_GATEWAY_BLOB_BYTES: Final = 32 << 10
 """Payload per message through the JSON gateway, as in etcd: clients limit the length of a line."""
-_PIECE_BYTES: Final = 1 << 20
+_READ_CHUNK_BYTES: Final = 1 << 20
 """Bytes read from the backup at a time. Sending them takes the event loop under a millisecond."""
-_PATIENCE: Final = 600.0
+_IDLE_TIMEOUT_S: Final = 600.0
 """A client that reads nothing for this long is disconnected, since its backup holds disk space."""
-_LEAST_RATE: Final = 256 << 10
+_MIN_RATE_BYTES_PER_S: Final = 256 << 10
 """The slowest acceptable client. An open backup keeps compacted data on disk."""
-_PATIENCE_WHEN_WAITED_FOR: Final = 10.0
+_CONTENDED_IDLE_TIMEOUT_S: Final = 10.0
 """Replaces `_IDLE_TIMEOUT_S` while other clients are queued."""
-_FEW: Final = 4
+_CONTENDED_QUEUE_LENGTH: Final = 4
 """With more queued clients than this, the idle timeout shrinks in proportion."""
-_LOOK: Final = 1.0
+_IDLE_POLL_INTERVAL_S: Final = 1.0
 """How often an idle client is checked."""
 
 
-class _TooSlowError(Exception):
+class _ClientTooSlowError(Exception):
     """The client reads its snapshot too slowly, or not at all."""
 
 
-class BackupService:
+class SnapshotService:
     """Implements the Snapshot RPC, and records when the last backup completed."""
 
-    def __init__(self, backups: Backups, last_file: Path, log: Logger) -> None:
+    def __init__(self, producer: Backups, last_backup_file: Path, log: Logger) -> None:
         """`last_backup_file` stores `last_backup_time` across restarts."""
-        self.backups, self.log = backups, log
-        self.streams: set[BackupStream] = set()
+        self.producer, self.log = producer, log
+        self.streams: set[SnapshotStream] = set()
         self.durations = Histogram(exponential(0.01, 2, 17))
         """Duration of completed backups, in seconds."""
-        self.last = 0
+        self.last_backup_time = 0
         """Unix time at which the last backup completed; 0 if none is known."""
-        self._last_file = last_file
+        self._last_backup_file = last_backup_file
         with suppress(OSError, ValueError):
-            self.last = min(int(last_file.read_bytes()), int(time.time()))
+            self.last_backup_time = min(int(last_backup_file.read_bytes()), int(time.time()))
 
     def record_backup(self) -> None:
         """Sets `last_backup_time` to now. The file is not fsynced: losing it only causes a
         warning.
         """
-        self.last = int(time.time())
+        self.last_backup_time = int(time.time())
         with suppress(OSError):
-            self._last_file.write_bytes(b"%d\n" % self.last)
+            self._last_backup_file.write_bytes(b"%d\n" % self.last_backup_time)
 
     def methods(self) -> list[StreamMethod]:
         """Returns the Snapshot gRPC method."""
@@ -73,16 +73,16 @@ class BackupService:
         tasks = [task for stream in list(self.streams) if (task := stream.stop()) is not None]
         if tasks:
             await asyncio.wait(tasks)
-        self.backups.stop()
+        self.producer.stop()
 
-    def _open(self, stream: ServerStream) -> "BackupStream":
-        return BackupStream(self, stream)
+    def _open(self, stream: ServerStream) -> "SnapshotStream":
+        return SnapshotStream(self, stream)
 
 
-class BackupStream:
+class SnapshotStream:
     """The handler of one Snapshot call. It sends the backup, followed by its SHA-256."""
 
-    def __init__(self, service: BackupService, stream: ServerStream) -> None:
+    def __init__(self, service: SnapshotService, stream: ServerStream) -> None:
         self._service, self._stream = service, stream
         self._task: asyncio.Task[None] | None = None
         self._drained = asyncio.Event()
@@ -91,7 +91,7 @@ class BackupStream:
         try:
             SnapshotRequest.FromString(data)
         except DecodeError:
-            self._stream.finish(errors.MALFORMED)
+            self._stream.finish(errors.MALFORMED_REQUEST)
             return
         if self._task is None:
             self._service.streams.add(self)
@@ -117,19 +117,21 @@ class BackupStream:
 
     async def _run(self) -> None:
         log, loop = self._service.log, asyncio.get_running_loop()
-        began = loop.time()
+        started_at = loop.time()
         try:
-            async with self._service.backups.open() as backup:
+            async with self._service.producer.open() as backup:
                 fields = {"total-bytes": backup.size, "storage-version": SCHEMA_VERSION}
                 log.info("sending database snapshot to client", **fields)
                 await self._send(backup)
-                self._service.durations.observe(loop.time() - began)
+                self._service.durations.observe(loop.time() - started_at)
                 self._service.record_backup()
-                log.info("sent database snapshot to client", **fields, took=loop.time() - began)
+                log.info(
+                    "sent database snapshot to client", **fields, took=loop.time() - started_at
+                )
             self._stream.finish()
         except TooManyBackupsError:
             self._stream.finish(errors.REQUEST_TOO_MANY_REQUESTS)
-        except (BackupError, _TooSlowError) as error:
+        except (BackupError, _ClientTooSlowError) as error:
             log.warn("failed to send database snapshot to client", error=error)
             self._stream.finish(Status(Code.UNKNOWN, f"rusd: snapshot failed: {error}"))
         except Exception as error:
@@ -142,21 +144,23 @@ class BackupStream:
         digest, remaining = sha256(), backup.size
 
         def read() -> bytes:
-            piece = backup.read(min(_PIECE_BYTES, remaining))
-            digest.update(piece)
-            return piece
+            chunk = backup.read(min(_READ_CHUNK_BYTES, remaining))
+            digest.update(chunk)
+            return chunk
 
         loop = asyncio.get_running_loop()
-        until = loop.time() + _PATIENCE + backup.size / _LEAST_RATE
-        most = _LINE_BYTES if isinstance(self._stream, LoopbackStream) else _BLOCK_BYTES
+        deadline = loop.time() + _IDLE_TIMEOUT_S + backup.size / _MIN_RATE_BYTES_PER_S
+        blob_bytes = (
+            _GATEWAY_BLOB_BYTES if isinstance(self._stream, LoopbackStream) else _GRPC_BLOB_BYTES
+        )
         while remaining:
-            if loop.time() > until:
-                taken = backup.size - remaining
-                text = f"the client has read only {taken} of {backup.size} bytes in time"
-                raise _TooSlowError(text)
-            piece = await self._service.backups.run(read)
-            for start in range(0, len(piece), most):
-                block = piece[start : start + most]
+            if loop.time() > deadline:
+                sent_bytes = backup.size - remaining
+                text = f"the client has read only {sent_bytes} of {backup.size} bytes in time"
+                raise _ClientTooSlowError(text)
+            chunk = await self._service.producer.run(read)
+            for start in range(0, len(chunk), blob_bytes):
+                block = chunk[start : start + blob_bytes]
                 remaining -= len(block)
                 self._send_block(block, remaining)
             await self._drain()
@@ -174,15 +178,19 @@ class BackupStream:
         while self._stream.congested:
             self._drained.clear()
             try:
-                await asyncio.wait_for(self._drained.wait(), _LOOK)
+                await asyncio.wait_for(self._drained.wait(), _IDLE_POLL_INTERVAL_S)
                 waited = 0.0
             except TimeoutError:
-                waited += _LOOK
-                if waited >= _patience(self._service.backups.waiting):
+                waited += _IDLE_POLL_INTERVAL_S
+                if waited >= _idle_timeout_s(self._service.producer.waiting):
                     text = f"the client has read nothing for {waited:.0f} s"
-                    raise _TooSlowError(text) from None
+                    raise _ClientTooSlowError(text) from None
 
 
-def _patience(waiting: int) -> float:
+def _idle_timeout_s(queued_clients: int) -> float:
     """Returns the idle timeout in seconds, given the number of queued clients."""
-    return _PATIENCE_WHEN_WAITED_FOR * min(1.0, _FEW / waiting) if waiting else _PATIENCE
+    return (
+        _CONTENDED_IDLE_TIMEOUT_S * min(1.0, _CONTENDED_QUEUE_LENGTH / queued_clients)
+        if queued_clients
+        else _IDLE_TIMEOUT_S
+    )

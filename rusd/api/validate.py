@@ -37,26 +37,26 @@ def check_delete_range(request: DeleteRangeRequest) -> Status | None:
     return None if request.key else errors.EMPTY_KEY
 
 
-SHORT_TXN: Final = 4096
+SMALL_TXN_BYTES: Final = 4096
 """A transaction up to this size needs no `has_too_many_fields`: it parses in a few milliseconds."""
-_PARTS: Final = 32
+_MAX_FIELDS_PER_OP: Final = 32
 """Protobuf fields allowed per permitted operation. Three full lists need six."""
 
 
-def has_many_parts(message: bytes, max_operations: int) -> bool:
+def has_too_many_fields(message: bytes, max_operations: int) -> bool:
     """Returns whether a serialized TxnRequest has far more compares and operations than allowed.
 
     This guards the parser: 2 MB of empty operations would take seconds. Returns False for a
     malformed message.
     """
-    left = _PARTS * max_operations
+    remaining_fields = _MAX_FIELDS_PER_OP * max_operations
     spans = [(0, len(message), False)]
     try:
         while spans:
             position, end, is_operation = spans.pop()
             while position < end:
-                left -= 1
-                if left < 0:
+                remaining_fields -= 1
+                if remaining_fields < 0:
                     return True
                 tag, position = varint_at(message, position, 10)
                 kind = tag & 7
@@ -68,13 +68,13 @@ def has_many_parts(message: bytes, max_operations: int) -> bool:
                         spans.append((position, position + size, not is_operation))
                     position += size
                 else:
-                    position += _FIXED.get(kind, 0)
+                    position += _FIXED_FIELD_BYTES.get(kind, 0)
     except IndexError:
         pass
     return False
 
 
-_FIXED: Final = {1: 8, 5: 4}
+_FIXED_FIELD_BYTES: Final = {1: 8, 5: 4}
 """Size in bytes by protobuf wire type. The fields of a group are counted individually."""
 
 
@@ -96,7 +96,7 @@ def _check_operations(plan: Plan, max_operations: int) -> Status | None:
             return errors.EMPTY_KEY
     for branch in (success, failure):
         for kind, request in branch:
-            check = _CHECKS.get(kind)
+            check = _CHECK_BY_OP_KIND.get(kind)
             if check is not None:
                 error = check(request)
             elif kind == TXN:
@@ -108,14 +108,14 @@ def _check_operations(plan: Plan, max_operations: int) -> Status | None:
     return None
 
 
-_CHECKS: Final[dict[int, Callable[[Any], Status | None]]] = {
+_CHECK_BY_OP_KIND: Final[dict[int, Callable[[Any], Status | None]]] = {
     PUT: check_put,
     RANGE: check_range,
     DELETE_RANGE: check_delete_range,
 }
 
 
-class _Effects:
+class _WriteSet:
     """Keys that a branch puts, and ranges that it deletes."""
 
     def __init__(self) -> None:
@@ -128,8 +128,8 @@ def _check_overlaps(plan: Plan) -> Status | None:
     if len(plan.success) < 2 and len(plan.failure) < 2 and not plan.nests:
         return None
     try:
-        _effects(plan.success)
-        _effects(plan.failure)
+        _collect_write_set(plan.success)
+        _collect_write_set(plan.failure)
     except _OverlapError:
         return errors.DUPLICATE_KEY
     return None
@@ -139,34 +139,40 @@ class _OverlapError(Exception):
     """One execution of a transaction could put a key twice, or put and delete it."""
 
 
-def _effects(operations: list[Operation]) -> _Effects:
+def _collect_write_set(operations: list[Operation]) -> _WriteSet:
     """Collects the puts and deletes of a branch. Raises `_OverlapError` if they conflict."""
-    total = _Effects()
-    total.deletes = [_deleted(request) for kind, request in operations if kind == DELETE_RANGE]
+    total = _WriteSet()
+    total.deletes = [
+        _deleted_range(request) for kind, request in operations if kind == DELETE_RANGE
+    ]
     for kind, plan in operations:
         if kind == TXN:
             # Only one of the two branches runs, so they may overlap with each other.
-            branches = _effects(plan.success), _effects(plan.failure)
+            branches = _collect_write_set(plan.success), _collect_write_set(plan.failure)
             puts = branches[0].puts | branches[1].puts
-            if not puts.isdisjoint(total.puts) or _overlap(puts, total.deletes):
+            if not puts.isdisjoint(total.puts) or _any_put_is_deleted(puts, total.deletes):
                 raise _OverlapError
             total.puts |= puts
             total.deletes += branches[0].deletes + branches[1].deletes
-    own = [request.key for kind, request in operations if kind == PUT]
-    puts = set(own)
-    if len(puts) < len(own) or not puts.isdisjoint(total.puts) or _overlap(puts, total.deletes):
+    direct_puts = [request.key for kind, request in operations if kind == PUT]
+    puts = set(direct_puts)
+    if (
+        len(puts) < len(direct_puts)
+        or not puts.isdisjoint(total.puts)
+        or _any_put_is_deleted(puts, total.deletes)
+    ):
         raise _OverlapError
     total.puts |= puts
     return total
 
 
-def _deleted(request: DeleteRangeRequest) -> tuple[bytes, bytes | None]:
+def _deleted_range(request: DeleteRangeRequest) -> tuple[bytes, bytes | None]:
     if not request.range_end:
         return request.key, request.key + b"\x00"
     return request.key, None if request.range_end == b"\x00" else request.range_end
 
 
-def _overlap(puts: set[bytes], deletes: list[tuple[bytes, bytes | None]]) -> bool:
+def _any_put_is_deleted(puts: set[bytes], deletes: list[tuple[bytes, bytes | None]]) -> bool:
     if not puts or not deletes:
         return False
     keys = SortedList(puts)

@@ -8,7 +8,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.api.authenticator import Identities, StreamUser
+from rusd.api.authenticator import Authenticator, StreamIdentity
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
@@ -20,39 +20,39 @@ from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
 from rusd.wire.service import ServerStream, StreamMethod
 
-_NO_ID: Final = -1
+_NO_WATCH_ID: Final = -1
 """The watch ID in responses that are not for one particular watcher."""
 
-_NOTIFIED: Final = 500
+_PROGRESS_BATCH_WATCHERS: Final = 500
 """Watchers checked for a progress notification per event loop iteration: 2 ms."""
-_FRAGMENT: Final = b"\x38\x01"
-_EMPTY_RANGE: Final = "mvcc: watcher range is empty"
-_DUPLICATE_ID: Final = "mvcc: duplicate watch ID provided on the WatchStream"
+_FRAGMENT_FIELD: Final = b"\x38\x01"
+_EMPTY_RANGE_REASON: Final = "mvcc: watcher range is empty"
+_DUPLICATE_ID_REASON: Final = "mvcc: duplicate watch ID provided on the WatchStream"
 
 
-class Watch:
+class WatchService:
     """Implements `etcdserverpb.Watch`, and sends periodic progress notifications."""
 
     def __init__(
         self,
         keyspace: Keyspace,
-        watchers: Watchers,
+        hub: Watchers,
         headers: Headers,
         max_response_bytes: int,
         progress_interval: float,
-        identities: Identities,
+        authenticator: Authenticator,
     ) -> None:
         """Watchers that ask for fragments get them above `max_response_bytes`.
 
         `progress_interval` is in seconds.
         """
-        self.keyspace, self.watchers, self.headers = keyspace, watchers, headers
+        self.keyspace, self.hub, self.headers = keyspace, hub, headers
         self.max_response_bytes = max_response_bytes
-        self.identities = identities
+        self.authenticator = authenticator
         self.streams: set[WatchStream] = set()
-        identities.store.on_change.append(self._check_again)
-        identities.store.on_invalidate.append(self._invalidate)
-        self._interval = progress_interval
+        authenticator.store.on_change.append(self._recheck_permissions)
+        authenticator.store.on_invalidate.append(self._on_tokens_revoked)
+        self._progress_interval_s = progress_interval
         self._loop = asyncio.get_running_loop()
         self._loop.call_later(progress_interval, self._notify_progress)
 
@@ -70,41 +70,44 @@ class Watch:
         self.streams.add(opened)
         return opened
 
-    def _check_again(self) -> None:
+    def _recheck_permissions(self) -> None:
         """Cancels watchers whose users have lost read permission. etcd lets them continue."""
         for stream in list(self.streams):
-            stream.check_again()
+            stream.recheck_permissions()
 
-    def _invalidate(self, user: str) -> None:
+    def _on_tokens_revoked(self, user: str) -> None:
         """Ends the streams of a user whose tokens were revoked."""
         for stream in list(self.streams):
-            stream.invalidate(user)
+            stream.on_tokens_revoked(user)
 
     def _notify_progress(self) -> None:
-        self._loop.call_later(self._interval, self._notify_progress)
+        self._loop.call_later(self._progress_interval_s, self._notify_progress)
         streams = list(self.streams)
-        self._tell(chain.from_iterable(map(WatchStream.notify_progress, streams)))
+        self._send_progress_batch(chain.from_iterable(map(WatchStream.notify_progress, streams)))
 
-    def _tell(self, watchers: Iterator[None]) -> None:
+    def _send_progress_batch(self, watchers: Iterator[None]) -> None:
         """Sends one batch of progress notifications, and schedules the next if any remain."""
-        if sum(1 for _ in islice(watchers, _NOTIFIED)) == _NOTIFIED:
-            self._loop.call_soon(self._tell, watchers)
+        if sum(1 for _ in islice(watchers, _PROGRESS_BATCH_WATCHERS)) == _PROGRESS_BATCH_WATCHERS:
+            self._loop.call_soon(self._send_progress_batch, watchers)
 
 
 class WatchStream:
     """The handler of one Watch stream, which may carry any number of watchers."""
 
-    def __init__(self, service: Watch, stream: ServerStream) -> None:
+    def __init__(self, service: WatchService, stream: ServerStream) -> None:
         self._service, self._stream = service, stream
-        self._keyspace, self._watchers = service.keyspace, service.watchers
+        self._keyspace, self._hub = service.keyspace, service.hub
         self._headers = service.headers
-        self._user, self._auth = StreamUser(service.identities, stream), service.identities.store
-        self._by_id: dict[int, Watcher] = {}
+        self._user, self._auth_store = (
+            StreamIdentity(service.authenticator, stream),
+            service.authenticator.store,
+        )
+        self._watchers_by_id: dict[int, Watcher] = {}
         self._id_fields: dict[int, bytes] = {}
         self._next_id = 0
-        self._progress_since: int | None = None
+        self._progress_requested_at_revision: int | None = None
         """The revision at which the client requested progress, while that request is pending."""
-        self._future: dict[int, int] = {}
+        self._future_start_revisions: dict[int, int] = {}
         """Start revisions, by watch ID, that were beyond the synced revision when last checked."""
         self._header_revision, self._header = 0, b""
 
@@ -115,7 +118,7 @@ class WatchStream:
 
     @property
     def watchers(self) -> list[Watcher]:
-        return list(self._by_id.values())
+        return list(self._watchers_by_id.values())
 
     # From the client.
 
@@ -123,41 +126,41 @@ class WatchStream:
         try:
             request = WatchRequest.FromString(data)
         except DecodeError:
-            self._end()
-            self._stream.finish(errors.MALFORMED)
+            self._remove_all_watchers()
+            self._stream.finish(errors.MALFORMED_REQUEST)
             return
         match request.WhichOneof("request_union"):
             case "create_request":
-                self._create(request.create_request)
+                self._create_watcher(request.create_request)
             case "cancel_request":
-                self._cancel(request.cancel_request.watch_id)
+                self._cancel_watcher(request.cancel_request.watch_id)
             case "progress_request":
-                if not self._auth.enabled or self._user.name:
-                    self._progress_since = self._keyspace.revision
-                    self._answer_progress()
+                if not self._auth_store.enabled or self._user.name:
+                    self._progress_requested_at_revision = self._keyspace.revision
+                    self._respond_to_progress_request()
 
     def stop(self, status: Status) -> None:
         """Removes all watchers, and ends the stream with `status`."""
-        self._end()
+        self._remove_all_watchers()
         self._stream.finish(status)
 
     def half_closed(self) -> None:
         """Does nothing: as in etcd, watchers continue after the client stops sending."""
 
     def closed(self) -> None:
-        self._end()
+        self._remove_all_watchers()
 
     def writable(self) -> None:
-        self._watchers.writable(self)
+        self._hub.writable(self)
 
-    def _end(self) -> None:
-        self._progress_since = None
+    def _remove_all_watchers(self) -> None:
+        self._progress_requested_at_revision = None
         self._service.streams.discard(self)
-        watchers, self._by_id = self._by_id, {}
+        watchers, self._watchers_by_id = self._watchers_by_id, {}
         if watchers:
-            self._watchers.remove_all(self, watchers.values())
+            self._hub.remove_all(self, watchers.values())
 
-    def _create(self, request: WatchCreateRequest) -> None:
+    def _create_watcher(self, request: WatchCreateRequest) -> None:
         key = request.key or b"\x00"
         end: bytes | None = request.range_end
         if not end:
@@ -167,19 +170,23 @@ class WatchStream:
         reason = ""
         if request.start_revision < 0:
             reason = errors.COMPACTED.message
-        elif self._auth.enabled and (refusal := self._refusal(key, request.range_end)):
-            reason = refusal
+        elif self._auth_store.enabled and (
+            permission_error := self._permission_error(key, request.range_end)
+        ):
+            reason = permission_error
         elif end is not None and end <= key:
-            reason = _EMPTY_RANGE
-        elif request.watch_id and request.watch_id in self._by_id:
-            reason = _DUPLICATE_ID
+            reason = _EMPTY_RANGE_REASON
+        elif request.watch_id and request.watch_id in self._watchers_by_id:
+            reason = _DUPLICATE_ID_REASON
         if reason:
             self._respond(
-                WatchResponse(watch_id=_NO_ID, created=True, canceled=True, cancel_reason=reason)
+                WatchResponse(
+                    watch_id=_NO_WATCH_ID, created=True, canceled=True, cancel_reason=reason
+                )
             )
             return
         watcher = Watcher(
-            self._new_id(request.watch_id),
+            self._allocate_watch_id(request.watch_id),
             Selection(
                 key,
                 end,
@@ -192,69 +199,69 @@ class WatchStream:
             request.fragment,
             request.progress_notify,
         )
-        self._by_id[watcher.id] = watcher
+        self._watchers_by_id[watcher.id] = watcher
         self._id_fields[watcher.id] = b"\x10" + signed_varint(watcher.id) if watcher.id else b""
-        if request.start_revision > self._watchers.settled:
-            self._future[watcher.id] = request.start_revision
+        if request.start_revision > self._hub.settled:
+            self._future_start_revisions[watcher.id] = request.start_revision
         self._respond(WatchResponse(watch_id=watcher.id, created=True))
-        self._watchers.add(watcher)
+        self._hub.add(watcher)
 
-    def _refusal(self, key: bytes, range_end: bytes) -> str:
+    def _permission_error(self, key: bytes, range_end: bytes) -> str:
         """Returns the cancel reason if the stream's user may not watch a range, and
         otherwise "".
         """
         try:
-            self._auth.check(self._user.identity(), READ, key, range_end)
+            self._auth_store.check(self._user.identity(), READ, key, range_end)
         except AuthError as error:
-            return _reason(error)
+            return _cancel_reason(error)
         return ""
 
-    def _new_id(self, wanted: int) -> int:
-        if wanted:
-            return wanted
-        while self._next_id in self._by_id:
+    def _allocate_watch_id(self, requested_id: int) -> int:
+        if requested_id:
+            return requested_id
+        while self._next_id in self._watchers_by_id:
             self._next_id += 1
         self._next_id += 1
         return self._next_id - 1
 
-    def _cancel(self, watch_id: int, reason: str = "") -> None:
-        watcher = self._by_id.pop(watch_id, None)
+    def _cancel_watcher(self, watch_id: int, reason: str = "") -> None:
+        watcher = self._watchers_by_id.pop(watch_id, None)
         if watcher is None:
             return
-        self._forget(watch_id)
-        self._watchers.remove(watcher)
+        self._release_watch_id(watch_id)
+        self._hub.remove(watcher)
         self._respond(WatchResponse(watch_id=watch_id, canceled=True, cancel_reason=reason))
 
-    def _forget(self, watch_id: int) -> None:
+    def _release_watch_id(self, watch_id: int) -> None:
         del self._id_fields[watch_id]
-        self._future.pop(watch_id, None)
+        self._future_start_revisions.pop(watch_id, None)
 
     # From the auth store.
 
-    def check_again(self) -> None:
+    def recheck_permissions(self) -> None:
         """Cancels the watchers whose user has lost read permission, which clients treat as
         permanent.
 
         If a new login may help, it ends the stream instead, and the client resumes.
         """
-        if not self._auth.enabled or not self._by_id:
+        if not self._auth_store.enabled or not self._watchers_by_id:
             return
         try:
             identity = self._user.identity()
-            for watcher in list(self._by_id.values()):
-                selection = watcher.selection
-                end = b"\x00" if selection.end is None else selection.end
+            for watcher in list(self._watchers_by_id.values()):
+                event_filter = watcher.selection
+                end = b"\x00" if event_filter.end is None else event_filter.end
                 try:
-                    self._auth.check(identity, READ, selection.start, end)
+                    self._auth_store.check(identity, READ, event_filter.start, end)
                 except PermissionDeniedError as error:
-                    self._cancel(watcher.id, _reason(error))
+                    self._cancel_watcher(watcher.id, _cancel_reason(error))
         except AuthError:
-            self.stop(errors.LOGIN_ENDED)
+            self.stop(errors.LOGIN_EXPIRED)
 
-    def invalidate(self, user: str) -> None:
+    def on_tokens_revoked(self, user: str) -> None:
         """Ends the stream if it authenticated with a token of `user`, whose tokens were revoked."""
         if self._user.name == user and self._user.has_token:
-            self.stop(errors.LOGIN_ENDED)
+            self.stop(errors.LOGIN_EXPIRED)
 
     # From the keyspace.
 
@@ -285,79 +292,81 @@ class WatchStream:
         if watcher.fragment and len(piece.events) > self._service.max_response_bytes:
             *parts, last = fragments(piece.events, self._service.max_response_bytes)
             for part in parts:
-                self._stream.send(header, id_field, _FRAGMENT, part)
+                self._stream.send(header, id_field, _FRAGMENT_FIELD, part)
             self._stream.send(header, id_field, last)
         else:
             self._stream.send(header, id_field, piece.events)
 
     def compacted(self, watcher: Watcher, revision: int, /) -> None:
         """Cancels a watcher whose next events were compacted."""
-        del self._by_id[watcher.id]
-        self._forget(watcher.id)
+        del self._watchers_by_id[watcher.id]
+        self._release_watch_id(watcher.id)
         # etcd's header has no revision here.
         response = WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=revision)
-        self._respond(response, at=0)
+        self._respond(response, revision=0)
 
     def damaged(self, watcher: Watcher, /) -> None:
         """Cancels a watcher whose next events are corrupt in the backend."""
-        del self._by_id[watcher.id]
-        self._forget(watcher.id)
+        del self._watchers_by_id[watcher.id]
+        self._release_watch_id(watcher.id)
         reason = errors.CORRUPT.message
         self._respond(WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason))
 
     def caught_up(self) -> None:
         """Retries a progress request that was waiting for the stream's watchers, if any."""
-        self._answer_progress()
+        self._respond_to_progress_request()
 
     def notify_progress(self) -> Iterator[None]:
         """Sends the synced revision to each idle watcher with `progress_notify`. Yields per
         watcher.
         """
-        self._pass_starts(self._watchers.settled)
-        for watcher in list(self._by_id.values()):
-            settled = self._watchers.settled
+        self._drop_reached_start_revisions(self._hub.settled)
+        for watcher in list(self._watchers_by_id.values()):
+            synced_revision = self._hub.settled
             if (
                 watcher.progress
                 and watcher.live
                 and not watcher.active
-                and watcher.next_revision <= settled + 1
-                and watcher.id not in self._future
+                and watcher.next_revision <= synced_revision + 1
+                and watcher.id not in self._future_start_revisions
             ):
-                self._respond(WatchResponse(watch_id=watcher.id), settled)
+                self._respond(WatchResponse(watch_id=watcher.id), synced_revision)
             watcher.active = False
             yield
 
-    def _answer_progress(self) -> None:
+    def _respond_to_progress_request(self) -> None:
         """Responds to a pending progress request, once all watchers have received all earlier
         events.
         """
-        if self._progress_since is None or self._watchers.lags(self):
+        if self._progress_requested_at_revision is None or self._hub.lags(self):
             return
-        settled = self._watchers.settled
-        if settled < self._progress_since or self._watchers.delivering:
-            self._watchers.ask(self)
+        synced_revision = self._hub.settled
+        if synced_revision < self._progress_requested_at_revision or self._hub.delivering:
+            self._hub.ask(self)
             return
-        self._progress_since = None
-        self._pass_starts(settled)
+        self._progress_requested_at_revision = None
+        self._drop_reached_start_revisions(synced_revision)
         # The response applies to all watchers. One may start at a later revision, for example after
         # its client moved to a lagging member, and the response would then be below what that
         # client has seen. etcd sends no response in that case.
-        if not self._future:
-            self._respond(WatchResponse(watch_id=_NO_ID), settled)
+        if not self._future_start_revisions:
+            self._respond(WatchResponse(watch_id=_NO_WATCH_ID), synced_revision)
 
-    def _pass_starts(self, revision: int) -> None:
+    def _drop_reached_start_revisions(self, revision: int) -> None:
         """Stops tracking the future start revisions that `revision` has reached."""
-        if self._future:
-            self._future = {
-                watch_id: start for watch_id, start in self._future.items() if start > revision
+        if self._future_start_revisions:
+            self._future_start_revisions = {
+                watch_id: start
+                for watch_id, start in self._future_start_revisions.items()
+                if start > revision
             }
 
-    def _respond(self, response: WatchResponse, at: int | None = None) -> None:
-        header = self._headers.at(self._keyspace.revision if at is None else at)
+    def _respond(self, response: WatchResponse, revision: int | None = None) -> None:
+        header = self._headers.at(self._keyspace.revision if revision is None else revision)
         self._stream.send(header, response.SerializeToString())
 
 
-def _reason(error: AuthError) -> str:
+def _cancel_reason(error: AuthError) -> str:
     """Formats an error as Go's gRPC does, which is how etcd fills in a watcher's cancel reason."""
     status = errors.status_of(error)
     code = status.code.name.title().replace("_", "")

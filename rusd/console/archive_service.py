@@ -5,8 +5,8 @@ backup.
 from typing import Final
 
 from rusd.api import errors
-from rusd.api.authenticator import Identities, identity_of
-from rusd.api.decode import parsed
+from rusd.api.authenticator import Authenticator, identity_of
+from rusd.api.decode import parse_calls
 from rusd.auth.errors import AuthError
 from rusd.auth.store import Identity
 from rusd.backup.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
@@ -32,7 +32,7 @@ class PastService:
         queries: QueryClient,
         keyspace: Keyspace,
         headers: Headers,
-        identities: Identities,
+        identities: Authenticator,
     ) -> None:
         self._queries, self._keyspace = queries, keyspace
         self._headers, self._auth = headers, identities.store
@@ -53,14 +53,16 @@ class PastService:
 
     def keys_at(self, calls: list[Call]) -> None:
         """Handles Insight.KeysAt, which returns a key range as of a past time or revision."""
-        for caller, tag, message, request in parsed(calls, pb.KeysAtRequest.FromString):
+        for caller, tag, message, request in parse_calls(calls, pb.KeysAtRequest.FromString):
             self._begin(caller, tag, KEYS_AT, message, key_range(request.key, request.range_end))
 
     def history(self, calls: list[Call]) -> None:
         """Handles Insight.ArchivedHistory, which returns a key's revisions, including compacted
         ones.
         """
-        for caller, tag, message, request in parsed(calls, pb.ArchivedHistoryRequest.FromString):
+        for caller, tag, message, request in parse_calls(
+            calls, pb.ArchivedHistoryRequest.FromString
+        ):
             if request.key:
                 self._begin(caller, tag, HISTORY, message, key_range(request.key))
             else:

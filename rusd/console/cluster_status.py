@@ -7,9 +7,9 @@ from collections.abc import Sequence
 from typing import Final
 
 import rusd
-from rusd.api.decode import parsed
-from rusd.api.maintenance import Maintenance
-from rusd.api.snapshot import BackupService
+from rusd.api.decode import parse_calls
+from rusd.api.maintenance import MaintenanceService
+from rusd.api.snapshot import SnapshotService
 from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest, steps
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
@@ -36,7 +36,7 @@ class Overview:
 
     def __init__(
         self,
-        maintenance: Maintenance,
+        maintenance: MaintenanceService,
         membership: Membership,
         peers: Peers,
         headers: Headers,
@@ -44,7 +44,7 @@ class Overview:
         level: Level,
         acts: Acts,
         diagnostics: Sequence[Source],
-        backup: BackupService,
+        backup: SnapshotService,
         archiver: Archiver,
     ) -> None:
         """Registers the STATUS peer method.
@@ -70,14 +70,14 @@ class Overview:
     def members(self, calls: list[Call]) -> None:
         """Handles Overview.Members. Calls that arrive together share one query of the peers."""
         callers = [
-            (client, tag) for client, tag, _, _ in parsed(calls, pb.MembersRequest.FromString)
+            (client, tag) for client, tag, _, _ in parse_calls(calls, pb.MembersRequest.FromString)
         ]
         if callers:
             self._tasks.start(self._answer(callers))
 
     def finalize(self, calls: list[Call]) -> None:
         """Handles Overview.Finalize, which finalizes an upgrade and so rules out a rollback."""
-        for client, tag, _, _ in parsed(calls, pb.FinalizeRequest.FromString):
+        for client, tag, _, _ in parse_calls(calls, pb.FinalizeRequest.FromString):
             self._tasks.start(self._finalize(client, tag))
 
     async def _finalize(self, client: Client, tag: int) -> None:
@@ -92,7 +92,7 @@ class Overview:
     async def _answer(self, callers: list[tuple[Client, int]]) -> None:
         members = sorted(self._membership.members.values(), key=lambda member: member.ID)
         states = await asyncio.gather(*map(self._ask, members))
-        alarms = AlarmResponse.FromString(self._maintenance.alarms()).alarms
+        alarms = AlarmResponse.FromString(self._maintenance.encode_alarms()).alarms
         level = self._level.number
         release = newest([rusd.__version__, *[each.rusd_version for each in states]])
         step = next(steps(states, level, release), "")
@@ -132,9 +132,9 @@ class Overview:
             findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
             checks=[each.value for each in Check if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),
-            last_backup=self._backup.last,
+            last_backup=self._backup.last_backup_time,
             interpreted=not rusd.is_compiled(),
         )
         if (archive := self._archiver.report()) is not None:
             report.archive.CopyFrom(archive)
-        return self._maintenance.state().SerializeToString() + report.SerializeToString()
+        return self._maintenance.status_response().SerializeToString() + report.SerializeToString()

@@ -11,10 +11,10 @@ from typing import Final
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.api.authenticator import Identities, identity_of
-from rusd.api.decode import parsed
-from rusd.api.read_scheduler import run_sliced
-from rusd.api.watch import Watch, WatchStream
+from rusd.api.authenticator import Authenticator, identity_of
+from rusd.api.decode import parse_calls
+from rusd.api.read_scheduler import run_incremental_read
+from rusd.api.watch import WatchService, WatchStream
 from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import TokenAheadError
 from rusd.auth.store import Identity
@@ -74,9 +74,9 @@ class Insight:
         keyspace: Keyspace,
         reads: Reads,
         times: RevisionTimes,
-        watch: Watch,
+        watch: WatchService,
         headers: Headers,
-        identities: Identities,
+        identities: Authenticator,
     ) -> None:
         self._keyspace, self._replica, self._reads = keyspace, replica, reads
         self._times, self._watch, self._headers = times, watch, headers
@@ -118,7 +118,7 @@ class Insight:
             header = self._headers.at(self._keyspace.revision)
             caller.reply(tag, header + response.SerializeToString())
 
-        run_sliced(answer, caller, tag, done, self._keyspace.on_damage)
+        run_incremental_read(answer, caller, tag, done, self._keyspace.on_damage)
 
     def _run_linearizable(
         self, caller: Client, tag: int, answer: Generator[None, None, Message]
@@ -142,7 +142,7 @@ class Insight:
 
     def usage(self, calls: list[Call]) -> None:
         """Handles Insight.Usage, which returns key counts and sizes by prefix."""
-        for caller, tag, _, request in parsed(calls, pb.UsageRequest.FromString):
+        for caller, tag, _, request in parse_calls(calls, pb.UsageRequest.FromString):
             if self._may_read(caller, tag, prefix_range(request.grouping.prefix)):
                 self._run(caller, tag, self._usage(request))
 
@@ -170,7 +170,7 @@ class Insight:
         """Handles Insight.Top, which samples requests for an interval and returns the busiest
         prefixes and clients.
         """
-        for caller, tag, _, request in parsed(calls, pb.TopRequest.FromString):
+        for caller, tag, _, request in parse_calls(calls, pb.TopRequest.FromString):
             if self._may_read(caller, tag, prefix_range(request.grouping.prefix)):
                 wanted = request.milliseconds or 1000
                 seconds = max(_LEAST_MILLISECONDS, min(wanted, _MOST_MILLISECONDS)) / 1000
@@ -211,7 +211,7 @@ class Insight:
                 remote = getattr(each.client, "remote", "")  # internal calls have none
                 _count(each, weight, (total, group, clients[address(remote)], users[user]))
                 continue
-            watchers = self._watch.watchers.at(each.key)
+            watchers = self._watch.hub.at(each.key)
             some = list(islice(watchers, _MOST_WATCHERS))
             told = len(some) + sum(1 for _ in watchers)
             _count(each, weight * told, (total, group))
@@ -254,7 +254,7 @@ class Insight:
         if not self._auth.enabled:
             return b""
         try:
-            identity: Identity | None = self._identities.of(sample.client, sample.head)
+            identity: Identity | None = self._identities.identify_call(sample.client, sample.head)
         except (AuthError, TokenAheadError):
             return b""
         return identity.user.encode() if identity is not None else b""
@@ -263,7 +263,7 @@ class Insight:
 
     def history(self, calls: list[Call]) -> None:
         """Handles Insight.History, which returns a key's revisions, newest first."""
-        for caller, tag, _, request in parsed(calls, pb.HistoryRequest.FromString):
+        for caller, tag, _, request in parse_calls(calls, pb.HistoryRequest.FromString):
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
             elif self._may_read(caller, tag, key_range(request.key)):
@@ -300,7 +300,7 @@ class Insight:
         """Handles Insight.Diff, which returns the keys that differ between two revisions
         or times.
         """
-        for caller, tag, _, request in parsed(calls, pb.DiffRequest.FromString):
+        for caller, tag, _, request in parse_calls(calls, pb.DiffRequest.FromString):
             if self._may_read(caller, tag, prefix_range(request.prefix)):
                 self._run_linearizable(caller, tag, self._diff(request))
 
@@ -334,7 +334,7 @@ class Insight:
 
     def search(self, calls: list[Call]) -> None:
         """Handles Insight.Search, which finds keys by substrings."""
-        for caller, tag, _, request in parsed(calls, pb.SearchRequest.FromString):
+        for caller, tag, _, request in parse_calls(calls, pb.SearchRequest.FromString):
             keys = key_range(request.key, request.range_end)
             if not request.key:
                 caller.fail(tag, errors.EMPTY_KEY)
@@ -353,7 +353,7 @@ class Insight:
 
     def revision_at(self, calls: list[Call]) -> None:
         """Handles Insight.RevisionAt, which maps a time to a revision."""
-        for caller, tag, _, request in parsed(calls, pb.Moment.FromString):
+        for caller, tag, _, request in parse_calls(calls, pb.Moment.FromString):
             try:
                 response = pb.RevisionAtResponse(revision=self._revision(request))
             except UnknownTimeError as error:

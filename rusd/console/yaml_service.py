@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final
 
 from rusd.api import errors
-from rusd.api.decode import parsed
+from rusd.api.decode import parse_calls
 from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from rusd.wire.service import Call, Client, UnaryMethod
 
@@ -34,7 +34,7 @@ class Objects:
 
     def yaml(self, calls: list[Call]) -> None:
         """Handles Insight.Yaml. Rejects a request if it is too large or the queue is full."""
-        for client, tag, message, request in parsed(calls, YamlRequest.FromString):
+        for client, tag, message, request in parse_calls(calls, YamlRequest.FromString):
             if len(message) > _MOST_BYTES:
                 client.fail(tag, errors.TOO_LARGE_FOR_YAML)
             elif self._waiting >= _MOST_WAITING:

@@ -7,13 +7,13 @@ from functools import partial
 from socket import socket
 from typing import TYPE_CHECKING, Final
 
-from rusd.api.http.access_control import Front
-from rusd.api.http.debug_vars import variables
-from rusd.api.http.health import starting
-from rusd.api.http.lazy_handler import LateHandler
-from rusd.api.http.router import Http, browsers_to, get_only, version
-from rusd.api.interceptors import Refused
-from rusd.api.method_permissions import NEEDS
+from rusd.api.http.access_control import HostAndCorsFilter
+from rusd.api.http.debug_vars import debug_vars_handler
+from rusd.api.http.health import startup_routes
+from rusd.api.http.lazy_handler import LazyHandler
+from rusd.api.http.router import HttpRouter, get_only, handle_version, redirect_browsers_to
+from rusd.api.interceptors import RejectedStreamHandler
+from rusd.api.method_permissions import ACCESS_LEVELS
 from rusd.auth.token_provider import Provider
 from rusd.config import Config, ConfigError
 from rusd.config.listen_addresses import Place, places
@@ -92,15 +92,15 @@ class Ports:
         pages = {
             **monitored,
             **console,
-            "/version": version,
-            "/debug/vars": variables(member.raw),
+            "/version": handle_version,
+            "/debug/vars": debug_vars_handler(member.raw),
         }
         self.pages = tuple(pages)
         """The HTTP paths of the client port, excluding those of the JSON gateway."""
         methods = services.guarded()
         self._server = server = Server(
             methods if tracing is None else tracing.streams(methods),
-            _front(config, Http(pages).handle, services.loopback, thread, log).handle,
+            _front(config, HttpRouter(pages).handle, services.loopback, thread, log).handle,
             _limits(config),
             standard_logger(log, "rusd.wire"),
             services.loopback,
@@ -114,7 +114,7 @@ class Ports:
                 server.turn.tally.failed,
             )
             recent.start([*self._exposition.families, *requests])
-        self._monitoring = Server((), Http(monitored).handle, _limits(config), server.log)
+        self._monitoring = Server((), HttpRouter(monitored).handle, _limits(config), server.log)
 
     def _families(self) -> list[Family]:
         member, services, config = self._member, self._services, self._config
@@ -269,12 +269,12 @@ class StartupPorts:
     def _server(self) -> Server:
         def reject(stream: ServerStream) -> StreamHandler:
             stream.finish(Status(Code.UNAVAILABLE, f"rusd: not serving: {self._wait.reason}"))
-            return Refused()
+            return RejectedStreamHandler()
 
-        pages = starting(lambda: (self._wait.reason, self._wait.needs_attention))
-        methods = [StreamMethod(path, reject) for path in NEEDS]
+        pages = startup_routes(lambda: (self._wait.reason, self._wait.needs_attention))
+        methods = [StreamMethod(path, reject) for path in ACCESS_LEVELS]
         log = standard_logger(self._log, "rusd.wire")
-        self._servers.append(Server(methods, Http(pages).handle, _limits(self._config), log))
+        self._servers.append(Server(methods, HttpRouter(pages).handle, _limits(self._config), log))
         return self._servers[-1]
 
 
@@ -296,8 +296,8 @@ def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
     def failed(error: Exception) -> None:
         log.error("failed to load the console", error=error)
 
-    handle = LateHandler(load, thread, failed).handle
-    return {"/": browsers_to("console"), "/console": handle, "/console/": handle}
+    handle = LazyHandler(load, thread, failed).handle
+    return {"/": redirect_browsers_to("console"), "/console": handle, "/console/": handle}
 
 
 def _front(
@@ -306,22 +306,22 @@ def _front(
     channel: Loopback,
     thread: Executor,
     log: Logger,
-) -> Front:
+) -> HostAndCorsFilter:
     """Returns the client port's handler for plain HTTP: host and CORS checks, then the JSON gateway
     or `pages`.
     """
 
     def load() -> Callable[[], HttpHandler]:
-        from rusd.api.http.gateway import Gateway
+        from rusd.api.http.gateway import JsonGateway
 
-        return lambda: Gateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD).handle
+        return lambda: JsonGateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD).handle
 
     def failed(error: Exception) -> None:
         log.error("failed to load the JSON gateway", error=error)
 
-    gateway = LateHandler(load, thread, failed).handle if config.enable_grpc_gateway else None
+    gateway = LazyHandler(load, thread, failed).handle if config.enable_grpc_gateway else None
     names = {url.host for url in config.advertise_client_urls}
-    return Front(config.host_whitelist, config.cors, gateway, others, names)
+    return HostAndCorsFilter(config.host_whitelist, config.cors, gateway, others, names)
 
 
 def tracing_for(config: Config, log: Logger) -> "Tracing | None":

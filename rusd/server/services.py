@@ -4,19 +4,19 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from rusd.api.auth import AuthService
-from rusd.api.authenticator import Identities
-from rusd.api.cluster import Cluster
-from rusd.api.election import Election
-from rusd.api.grpc_health import Health
-from rusd.api.http.health import Checks
-from rusd.api.interceptors import Gate
-from rusd.api.kv import KV
+from rusd.api.authenticator import Authenticator
+from rusd.api.cluster import ClusterService
+from rusd.api.election import ElectionService
+from rusd.api.grpc_health import HealthService
+from rusd.api.http.health import HealthChecks
+from rusd.api.interceptors import AdmissionInterceptor
+from rusd.api.kv import KVService
 from rusd.api.lease import LeaseService
-from rusd.api.lock import Lock
-from rusd.api.maintenance import Maintenance
-from rusd.api.slow_log import SlowReads
-from rusd.api.snapshot import BackupService
-from rusd.api.watch import Watch
+from rusd.api.lock import LockService
+from rusd.api.maintenance import MaintenanceService
+from rusd.api.slow_log import SlowReadLog
+from rusd.api.snapshot import SnapshotService
+from rusd.api.watch import WatchService
 from rusd.auth.password_hasher import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
 from rusd.backup.archive.query_client import QueryClient
 from rusd.backup.producer import Backups
@@ -55,22 +55,22 @@ class Services:
         """
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         reads.on_answered.append(dispatcher.flush)
-        self.identities = identities = Identities(
+        self.identities = identities = Authenticator(
             member.rights, member.authority, replica, dispatcher.add
         )
-        self.kv = KV(
+        self.kv = KVService(
             pipeline,
             replica,
             keyspace,
             reads,
             member.compactor,
             headers,
-            SlowReads(config.warning_unary_request_duration, log),
+            SlowReadLog(config.warning_unary_request_duration, log),
             config.max_request_bytes,
             config.max_txn_ops,
             identities,
         )
-        self.watch = Watch(
+        self.watch = WatchService(
             keyspace,
             member.watchers,
             headers,
@@ -90,7 +90,7 @@ class Services:
             member.min_lease_ttl,
             identities,
         )
-        self.maintenance = Maintenance(
+        self.maintenance = MaintenanceService(
             pipeline,
             replica,
             keyspace,
@@ -107,16 +107,16 @@ class Services:
         self.insight = Insight(
             sampler, replica, keyspace, reads, member.times, self.watch, headers, identities
         )
-        self.backup = BackupService(
+        self.backup = SnapshotService(
             Backups(member.engine), Path(config.data_dir, "member", "last-backup"), log
         )
         self._objects = Objects()
         queries = QueryClient(member.archiver, config.archive_key_file)
         self._past = PastService(queries, keyspace, headers, identities)
         self.passwords = Passwords(_bcrypt_cost(config, log))
-        self._locks, self._elections = Lock(self.loopback), Election(self.loopback)
-        self._health = Health()
-        self.checks = Checks(
+        self._locks, self._elections = LockService(self.loopback), ElectionService(self.loopback)
+        self._health = HealthService()
+        self.checks = HealthChecks(
             keyspace,
             membership,
             member.alarms,
@@ -125,7 +125,7 @@ class Services:
             member.damage,
             lambda: member.monitor.problem,
         )
-        self._gate = Gate(
+        self._gate = AdmissionInterceptor(
             replica, reads, membership, identities, dispatcher, config.election_timeout
         )
         replica.on_divergence.append(self._diverged)
@@ -150,7 +150,7 @@ class Services:
                 self.backup,
                 member.archiver,
             ).methods(),
-            *Cluster(member.reconfiguration, reads, headers).methods(),
+            *ClusterService(member.reconfiguration, reads, headers).methods(),
             *AuthService(
                 pipeline, keyspace, reads, member.authority, self.passwords, headers, log
             ).methods(),
@@ -162,11 +162,11 @@ class Services:
 
     def guarded(self) -> Sequence[UnaryMethod | StreamMethod]:
         """Returns the methods to serve, with admission checks on the streaming ones."""
-        return self._gate.guard(self.methods)
+        return self._gate.intercept_streams(self.methods)
 
     def _diverged(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:
-            self._health.refuse()
+            self._health.set_not_serving()
             self._end_streams()
 
     def _end_streams(self) -> None:

@@ -48,7 +48,7 @@ _OF_ETCD: Final = {
         errors.NO_PASSWORD_USER,
         errors.PASSWORD_TOO_LONG,
         errors.UNKNOWN_METHOD,
-        errors.MALFORMED,
+        errors.MALFORMED_REQUEST,
     )
 }
 """Errors that etcd also returns with a status code that otherwise indicates a bug."""

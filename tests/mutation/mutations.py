@@ -462,7 +462,7 @@ MUTATIONS: Final = {
     ),
     "diverged-streams": Mutation(
         "api/interceptors.py",
-        "if self._replica.divergence is not None and method.path not in _OF_DIVERGED:",
+        "if self._replica.divergence is not None and method.path not in _DIVERGED_MEMBER_METHODS:",
         "if False:",
         (
             "tests/unit/node/test_divergence.py::test_member_with_an_old_copy_of_its_disk_serves_no_clients",
@@ -798,8 +798,8 @@ MUTATIONS: Final = {
     # Requests.
     "held-unbounded": Mutation(
         "api/interceptors.py",
-        "self._room -= 5 + len(data)",
-        "self._room -= 0",
+        "self._remaining_buffer_bytes -= 5 + len(data)",
+        "self._remaining_buffer_bytes -= 0",
         ("tests/unit/api/test_interceptors.py",),
     ),
     "stale-read": Mutation(

@@ -14,14 +14,14 @@ from typing import Final
 
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
-_EVERY: Final = "*"
-_ALLOWED: Final = (
+_WILDCARD: Final = "*"
+_CORS_HEADERS: Final = (
     ("Access-Control-Allow-Headers", "accept, content-type, authorization"),
     ("Access-Control-Allow-Methods", "POST, GET, OPTIONS, PUT, DELETE"),
 )
 
 # etcd's text, because operators search for it.
-_MISDIRECTED: Final = """
+_UNKNOWN_HOST_MESSAGE: Final = """
 etcd received your request, but the Host header was unrecognized.
 
 To fix this, choose one of the following options:
@@ -34,12 +34,12 @@ This requirement has been added to help prevent "DNS Rebinding" attacks (CVE-201
 """
 
 
-_READING: Final = ("GET", "HEAD", "OPTIONS")
+_SAFE_METHODS: Final = ("GET", "HEAD", "OPTIONS")
 """These methods change nothing, and a page from another origin cannot read their responses."""
 _PERMISSION_DENIED: Final = 7
 
 
-class Front:
+class HostAndCorsFilter:
     """Enforces --host-whitelist and --cors, then passes a request to the gateway or the
     fallback.
     """
@@ -49,51 +49,53 @@ class Front:
         hosts: Collection[str],
         origins: Collection[str],
         gateway: HttpHandler | None,
-        others: HttpHandler,
+        fallback: HttpHandler,
         names: Collection[str] = (),
     ) -> None:
         """`hosts` is --host-whitelist, `origins` --cors, `names` the member's own host names."""
-        self._hosts = None if not hosts or _EVERY in hosts else frozenset(hosts)
-        self._origins, self._names = frozenset(origins), frozenset(names)
-        self._gateway, self._others = gateway, others
+        self._hosts = None if not hosts or _WILDCARD in hosts else frozenset(hosts)
+        self._origins, self._own_host_names = frozenset(origins), frozenset(names)
+        self._gateway, self._fallback = gateway, fallback
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Forwards a request, or rejects it with 421 (unknown host) or 403 (foreign origin)."""
-        host = _host(request.headers.get("host", ""))
+        host = _strip_port(request.headers.get("host", ""))
         if self._hosts is not None and not exchange.secure and host not in self._hosts:
-            text = _MISDIRECTED.format(host)
+            text = _UNKNOWN_HOST_MESSAGE.format(host)
             exchange.respond(HttpResponse(421, text.encode("latin-1", "replace")))
             return
         origin = request.headers.get("origin")
-        allowed = self._allowed(origin)
+        allowed = self._allowed_origin(origin)
         if allowed is not None:
-            exchange.headers += [*_ALLOWED, ("Access-Control-Allow-Origin", allowed)]
-        elif origin is not None and request.method not in _READING:
+            exchange.headers += [*_CORS_HEADERS, ("Access-Control-Allow-Origin", allowed)]
+        elif origin is not None and request.method not in _SAFE_METHODS:
             authority = request.headers.get("host", "")
-            if not _is_own(origin, authority) or not (exchange.secure or self._is_safe(host)):
-                exchange.respond(_refusal(origin))
+            if not _is_same_origin(origin, authority) or not (
+                exchange.secure or self._is_trusted_host(host)
+            ):
+                exchange.respond(_cors_rejection(origin))
                 return
         if request.method == "OPTIONS":
             exchange.respond(HttpResponse(200, b"", ""))
         elif request.path.startswith(("/v3/", "/v3beta/")) and self._gateway is not None:
             self._gateway(request, exchange)
         else:
-            self._others(request, exchange)
+            self._fallback(request, exchange)
 
-    def _allowed(self, origin: str | None) -> str | None:
+    def _allowed_origin(self, origin: str | None) -> str | None:
         """Returns the Access-Control-Allow-Origin value for an origin, or None if --cors excludes
         it.
         """
-        if _EVERY in self._origins:
-            return _EVERY
+        if _WILDCARD in self._origins:
+            return _WILDCARD
         return origin if origin in self._origins else None
 
-    def _is_safe(self, host: str) -> bool:
+    def _is_trusted_host(self, host: str) -> bool:
         """Returns whether a host name is safe from DNS rebinding.
 
         Without TLS, only the name distinguishes this member's pages from an attacker's.
         """
-        if "." not in host or host in self._names or self._hosts is not None:
+        if "." not in host or host in self._own_host_names or self._hosts is not None:
             return True
         try:
             ipaddress.ip_address(host)
@@ -102,20 +104,20 @@ class Front:
         return True
 
 
-def _is_own(origin: str, authority: str) -> bool:
+def _is_same_origin(origin: str, authority: str) -> bool:
     """Returns whether an origin matches the Host header, ignoring the scheme: a proxy may
     add TLS.
     """
     return bool(authority) and origin.partition("://")[2] == authority
 
 
-def _refusal(origin: str) -> HttpResponse:
+def _cors_rejection(origin: str) -> HttpResponse:
     text = f"cross-origin request from {origin} is not allowed: allow it with --cors={origin}"
     body = json.dumps({"code": _PERMISSION_DENIED, "message": text}).encode()
     return HttpResponse(403, body, "application/json")
 
 
-def _host(authority: str) -> str:
+def _strip_port(authority: str) -> str:
     """Strips the port from an authority: "h:1" gives "h", and "[::1]:1" gives "::1"."""
     name, colon, port = authority.rpartition(":")
     if colon and port.isdigit() and (":" not in name or name.endswith("]")):

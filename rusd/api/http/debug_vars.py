@@ -12,50 +12,52 @@ from rusd.raft.progress import ProgressState
 from rusd.raft.raw_node import RawNode
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
-_ROLES: Final = {
+_ETCD_ROLE_NAMES: Final = {
     Role.FOLLOWER: "StateFollower",
     Role.PRE_CANDIDATE: "StatePreCandidate",
     Role.CANDIDATE: "StateCandidate",
     Role.LEADER: "StateLeader",
 }
-_STATES: Final = {
+_ETCD_PROGRESS_STATE_NAMES: Final = {
     ProgressState.PROBE: "StateProbe",
     ProgressState.REPLICATE: "StateReplicate",
     ProgressState.SNAPSHOT: "StateSnapshot",
 }
 
 
-def variables(raw: RawNode) -> HttpHandler:
+def debug_vars_handler(raw: RawNode) -> HttpHandler:
     """Returns the /debug/vars handler, which prints one variable per line like Go's expvar."""
-    found: dict[str, Callable[[], object]] = {
+    readers: dict[str, Callable[[], object]] = {
         "cmdline": lambda: sys.orig_argv,
         "file_descriptor_limit": lambda: resource.getrlimit(resource.RLIMIT_NOFILE)[0],
-        "raft.status": lambda: _status(raw),
+        "raft.status": lambda: _raft_status(raw),
     }
 
     def show(_: HttpRequest, exchange: HttpExchange) -> None:
-        lines = [f"{json.dumps(name)}: {json.dumps(read())}" for name, read in found.items()]
+        lines = [f"{json.dumps(name)}: {json.dumps(read())}" for name, read in readers.items()]
         body = "{\n" + ",\n".join(lines) + "\n}\n"
         exchange.respond(HttpResponse(200, body.encode(), "application/json; charset=utf-8"))
 
     return get_only(show)
 
 
-def _status(raw: RawNode) -> dict[str, object]:
+def _raft_status(raw: RawNode) -> dict[str, object]:
     return {
         "id": f"{raw.id:x}",
         "term": raw.term,
         "vote": f"{raw.vote:x}",
         "commit": raw.commit,
         "lead": f"{raw.leader:x}",
-        "raftState": _ROLES[raw.role],
+        "raftState": _ETCD_ROLE_NAMES[raw.role],
         "applied": raw.applied,
         "progress": {
             f"{member:x}": {
                 "match": each.match,
                 "next": each.next,
                 # A leader sends nothing to itself; etcd shows StateReplicate for it.
-                "state": _STATES[ProgressState.REPLICATE if member == raw.id else each.state],
+                "state": _ETCD_PROGRESS_STATE_NAMES[
+                    ProgressState.REPLICATE if member == raw.id else each.state
+                ],
             }
             for member, each in raw.progress().items()
         },

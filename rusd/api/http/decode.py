@@ -24,70 +24,70 @@ class BadJsonError(Exception):
     """A request body is not valid JSON, or does not match the request's message type."""
 
 
-class _Pairs(list[tuple[str, Any]]):
+class _JsonObject(list[tuple[str, Any]]):
     """A JSON object as a list of (name, value) pairs, which preserves duplicate names."""
 
 
-class _Number(str):
+class _JsonNumber(str):
     """A JSON number that is not a small integer."""
 
     __slots__ = ()
 
 
-def _no_constant(name: str) -> NoReturn:
+def _reject_constant(name: str) -> NoReturn:
     """Rejects NaN and Infinity, which Python's `json` accepts although they are not JSON."""
     raise BadJsonError(f"unexpected {name}")
 
 
 _decoder: Final = json.JSONDecoder(
-    object_pairs_hook=_Pairs,
-    parse_int=lambda text: int(text) if len(text) < 20 else _Number(text),
-    parse_float=_Number,
-    parse_constant=_no_constant,
+    object_pairs_hook=_JsonObject,
+    parse_int=lambda text: int(text) if len(text) < 20 else _JsonNumber(text),
+    parse_float=_JsonNumber,
+    parse_constant=_reject_constant,
 )
-_DEEPEST: Final = 147
+_MAX_NESTING_DEPTH: Final = 147
 """The depth of a put in a transaction nested in 48 others.
 
 protobuf parses at most 100 levels of nesting, and a response has one more than its request.
 """
-_MOST_COMMAS: Final = 50_000
+_MAX_COMMAS: Final = 50_000
 """Bounds the number of values in a body. A transaction of 10,000 puts has 20,000 commas.
 
 Python's `json` holds the GIL while it parses a message, for up to 2 µs per value.
 """
-_space: Final = re.compile(r"[ \t\r\n]*").match
+_match_whitespace: Final = re.compile(r"[ \t\r\n]*").match
 
 
-def messages(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
+def decode_requests(descriptor: Descriptor, body: bytes) -> Iterator[bytes]:
     """Yields each JSON request in `body` as serialized protobuf. Raises `BadJsonError`."""
-    if body.count(b",") > _MOST_COMMAS:
-        raise BadJsonError(f"the request has more than {_MOST_COMMAS} values")
+    if body.count(b",") > _MAX_COMMAS:
+        raise BadJsonError(f"the request has more than {_MAX_COMMAS} values")
     text = body.decode("utf-8", "surrogateescape")
-    at = _after_space(text, 0)
-    while at < len(text):
-        message, end = _message(descriptor, text, at)
+    position = _skip_whitespace(text, 0)
+    while position < len(text):
+        message, end = _decode_message(descriptor, text, position)
         yield message
-        at = _after_space(text, end)
+        position = _skip_whitespace(text, end)
 
 
-def first_message(descriptor: Descriptor, body: bytes) -> bytes:
+def decode_first_request(descriptor: Descriptor, body: bytes) -> bytes:
     """Returns the first JSON request in `body` as serialized protobuf. Raises `BadJsonError`.
 
     As in etcd, an empty body is an empty request.
     """
-    return next(messages(descriptor, body), b"")
+    return next(decode_requests(descriptor, body), b"")
 
 
-def _after_space(text: str, at: int) -> int:
-    found = _space(text, at)
+def _skip_whitespace(text: str, position: int) -> int:
+    found = _match_whitespace(text, position)
     assert found is not None
     return found.end()
 
 
-def _message(descriptor: Descriptor, text: str, at: int) -> tuple[bytes, int]:
+def _decode_message(descriptor: Descriptor, text: str, position: int) -> tuple[bytes, int]:
     try:
-        value, end = _decoder.raw_decode(text, at)
-        text[at:end].encode()
+        value, end = _decoder.raw_decode(text, position)
+        text[position:end].encode()
     except json.JSONDecodeError as error:
         raise BadJsonError(str(error)) from None
     except UnicodeEncodeError:
@@ -95,19 +95,19 @@ def _message(descriptor: Descriptor, text: str, at: int) -> tuple[bytes, int]:
     except RecursionError:
         raise BadJsonError("exceeded max depth") from None
     message = GetMessageClass(descriptor)()
-    _fill(message, value, 0)
+    _fill_message(message, value, 0)
     return message.SerializeToString(), end
 
 
-def _fill(message: Message, value: object, depth: int) -> None:
+def _fill_message(message: Message, value: object, depth: int) -> None:
     """Sets a message's fields from a JSON object. `depth` counts the enclosing objects
     and lists.
     """
-    if not isinstance(value, _Pairs):
+    if not isinstance(value, _JsonObject):
         raise BadJsonError(f"{message.DESCRIPTOR.name} must be an object")
-    if depth > _DEEPEST:
+    if depth > _MAX_NESTING_DEPTH:
         raise BadJsonError("exceeded max depth")
-    fields = _fields(message.DESCRIPTOR)
+    fields = _fields_by_name(message.DESCRIPTOR)
     seen = set()
     for name, content in value:
         field = fields.get(name)
@@ -121,44 +121,44 @@ def _fill(message: Message, value: object, depth: int) -> None:
         oneof = field.containing_oneof
         if oneof is not None and message.WhichOneof(oneof.name) is not None:
             raise BadJsonError(f'"{name}": oneof {oneof.full_name} is already set')
-        _set(message, field, content, depth + 1)
+        _set_field(message, field, content, depth + 1)
 
 
 @cache
-def _fields(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
+def _fields_by_name(descriptor: Descriptor) -> dict[str, FieldDescriptor]:
     return {name: field for field in descriptor.fields for name in (field.json_name, field.name)}
 
 
-def _set(message: Message, field: FieldDescriptor, content: object, depth: int) -> None:
-    convert = _CONVERSIONS.get(field.type)
+def _set_field(message: Message, field: FieldDescriptor, content: object, depth: int) -> None:
+    convert = _CONVERTERS.get(field.type)
     if is_repeated(field):
         if type(content) is not list:
-            raise _invalid(field, content)
+            raise _invalid_value_error(field, content)
         target = getattr(message, field.name)
         for element in content:
             if convert is None:
-                _fill(target.add(), element, depth + 1)
-            elif (value := _converted(convert, field, element)) is not None:
+                _fill_message(target.add(), element, depth + 1)
+            elif (value := _convert_value(convert, field, element)) is not None:
                 target.append(value)
     elif convert is None:
         target = getattr(message, field.name)
         target.SetInParent()
-        _fill(target, content, depth)
-    elif (value := _converted(convert, field, content)) is not None:
+        _fill_message(target, content, depth)
+    elif (value := _convert_value(convert, field, content)) is not None:
         setattr(message, field.name, value)
 
 
-def _converted(
+def _convert_value(
     convert: Callable[[FieldDescriptor, Any], object], field: FieldDescriptor, content: object
 ) -> object:
     """Converts a JSON value to a field's type. Returns None for an unknown enum name."""
     try:
         return convert(field, content)
     except (ValueError, TypeError, ArithmeticError):
-        raise _invalid(field, content) from None
+        raise _invalid_value_error(field, content) from None
 
 
-def _invalid(field: FieldDescriptor, content: object) -> BadJsonError:
+def _invalid_value_error(field: FieldDescriptor, content: object) -> BadJsonError:
     # repr() of a deeply nested list could overflow the stack.
     shown = "a list or an object" if isinstance(content, list) else f"{content!r:.80}"
     return BadJsonError(f"invalid value for field {field.json_name}: {shown}")
@@ -166,14 +166,16 @@ def _invalid(field: FieldDescriptor, content: object) -> BadJsonError:
 
 # Each converter takes a value from `json`, and raises if it is invalid for the field.
 
-_number: Final = re.compile(r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?").fullmatch
+_match_json_number: Final = re.compile(
+    r"-?(?:0|[1-9][0-9]*)(?:\.[0-9]+)?(?:[eE][-+]?[0-9]+)?"
+).fullmatch
 
 
-def _integer(low: int, high: int) -> Callable[[FieldDescriptor, Any], int]:
+def _integer_converter(low: int, high: int) -> Callable[[FieldDescriptor, Any], int]:
     def convert(_field: FieldDescriptor, value: Any) -> int:
         number = value
         if isinstance(value, str):
-            if not _number(value):
+            if not _match_json_number(value):
                 raise ValueError(value)
             exact, exponent = Decimal(value), int(value.lower().partition("e")[2] or 0)
             # Checked first: int() of 1e999999999 would make a billion digits. etcd limits the
@@ -189,20 +191,20 @@ def _integer(low: int, high: int) -> Callable[[FieldDescriptor, Any], int]:
     return convert
 
 
-def _bool(_field: FieldDescriptor, value: Any) -> bool:
+def _convert_bool(_field: FieldDescriptor, value: Any) -> bool:
     if type(value) is not bool:
         raise ValueError(value)
     return value
 
 
-def _string(_field: FieldDescriptor, value: Any) -> str:
+def _convert_string(_field: FieldDescriptor, value: Any) -> str:
     if type(value) is not str:
         raise ValueError(value)
     value.encode()  # raises for a lone surrogate
     return value
 
 
-def _bytes(_field: FieldDescriptor, value: Any) -> bytes:
+def _convert_bytes(_field: FieldDescriptor, value: Any) -> bytes:
     """Decodes standard or URL-safe base64, padded or not. As in Go, line breaks are ignored."""
     if type(value) is not str:
         raise ValueError(value)
@@ -220,22 +222,22 @@ def _bytes(_field: FieldDescriptor, value: Any) -> bytes:
         raise ValueError(value) from error
 
 
-def _enum(field: FieldDescriptor, value: Any) -> int | None:
+def _convert_enum(field: FieldDescriptor, value: Any) -> int | None:
     if type(value) is str:
         assert field.enum_type is not None
         known = field.enum_type.values_by_name.get(value)
         return known.number if known is not None else None
-    return _integer(-(2**31), 2**31 - 1)(field, value)
+    return _integer_converter(-(2**31), 2**31 - 1)(field, value)
 
 
-_CONVERSIONS: Final[dict[int, Callable[[FieldDescriptor, Any], object]]] = {
-    FieldDescriptor.TYPE_INT64: _integer(-(2**63), 2**63 - 1),
-    FieldDescriptor.TYPE_UINT64: _integer(0, 2**64 - 1),
-    FieldDescriptor.TYPE_INT32: _integer(-(2**31), 2**31 - 1),
-    FieldDescriptor.TYPE_UINT32: _integer(0, 2**32 - 1),
-    FieldDescriptor.TYPE_BOOL: _bool,
-    FieldDescriptor.TYPE_STRING: _string,
-    FieldDescriptor.TYPE_BYTES: _bytes,
-    FieldDescriptor.TYPE_ENUM: _enum,
+_CONVERTERS: Final[dict[int, Callable[[FieldDescriptor, Any], object]]] = {
+    FieldDescriptor.TYPE_INT64: _integer_converter(-(2**63), 2**63 - 1),
+    FieldDescriptor.TYPE_UINT64: _integer_converter(0, 2**64 - 1),
+    FieldDescriptor.TYPE_INT32: _integer_converter(-(2**31), 2**31 - 1),
+    FieldDescriptor.TYPE_UINT32: _integer_converter(0, 2**32 - 1),
+    FieldDescriptor.TYPE_BOOL: _convert_bool,
+    FieldDescriptor.TYPE_STRING: _convert_string,
+    FieldDescriptor.TYPE_BYTES: _convert_bytes,
+    FieldDescriptor.TYPE_ENUM: _convert_enum,
 }
 """Converters for every field type that requests use, except messages."""

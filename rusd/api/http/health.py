@@ -19,17 +19,17 @@ from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
-Done = Callable[[str], None]
+CheckCallback = Callable[[str], None]
 """Called once with the reason why a check failed, or with "" if it passed."""
 
-Check = Callable[[Done], None]
+HealthCheck = Callable[[CheckCallback], None]
 
 _ALARMS: Final = ((NOSPACE, "NOSPACE"), (CORRUPT, "CORRUPT"))
-_DISK_SPACE: Final = "disk_space"
+_DISK_SPACE_CHECK: Final = "disk_space"
 """A check that etcd lacks. To match etcd's output, `verbose` lists it only when it fails."""
 
 
-class Checks:
+class HealthChecks:
     """Serves a running member's health endpoints, and counts their results for metrics."""
 
     def __init__(
@@ -39,51 +39,51 @@ class Checks:
         alarms: Alarms,
         replica: Replica,
         reads: Reads,
-        damage: Damage,
+        corruption_reporter: Damage,
         conflict: Callable[[], str],
     ) -> None:
         """`conflict` describes a history conflict or quorum loss that blocks this member."""
-        self._conflict = conflict
+        self._describe_conflict = conflict
         self._keyspace, self._membership = keyspace, membership
         self._alarms, self._replica = alarms, replica
-        self._reads, self._damage = reads, damage
-        self.answers: Counter[bool] = Counter()
+        self._reads, self._corruption_reporter = reads, corruption_reporter
+        self.health_counts: Counter[bool] = Counter()
         """The number of healthy (True) and unhealthy (False) /health responses."""
-        self.results: dict[tuple[str, str], bool] = {}
+        self.last_check_results: dict[tuple[str, str], bool] = {}
         """Whether each check passed when it last ran, by (endpoint name, check name)."""
-        self.outcomes: Counter[tuple[str, str, bool]] = Counter()
+        self.check_counts: Counter[tuple[str, str, bool]] = Counter()
         """The number of runs by (endpoint name, check name, passed)."""
 
     def routes(self) -> dict[str, HttpHandler]:
         """Returns the HTTP handlers by path, including one path per individual check."""
-        serializable: tuple[str, Check] = ("serializable_read", self._serializable_read)
-        checks: dict[str, tuple[tuple[str, Check], ...]] = {
+        serializable: tuple[str, HealthCheck] = ("serializable_read", self._check_serializable_read)
+        checks: dict[str, tuple[tuple[str, HealthCheck], ...]] = {
             "livez": (serializable,),
             "readyz": (
-                ("data_corruption", self._data_corruption),
+                ("data_corruption", self._check_data_corruption),
                 serializable,
-                ("linearizable_read", self._linearizable_read),
-                ("non_learner", self._non_learner),
-                (_DISK_SPACE, self._disk_space),
+                ("linearizable_read", self._check_linearizable_read),
+                ("non_learner", self._check_non_learner),
+                (_DISK_SPACE_CHECK, self._check_disk_space),
             ),
         }
-        routes: dict[str, HttpHandler] = {"/health": self._health}
-        for path, of_path in checks.items():
-            routes[f"/{path}"] = partial(self._checks, path, of_path)
-            for check in of_path:
+        routes: dict[str, HttpHandler] = {"/health": self._handle_health}
+        for path, path_checks in checks.items():
+            routes[f"/{path}"] = partial(self._handle_check_group, path, path_checks)
+            for check in path_checks:
                 # The path of an individual check ignores `exclude`.
-                routes[f"/{path}/{check[0]}"] = partial(self._run, path, (check,))
+                routes[f"/{path}/{check[0]}"] = partial(self._run_checks, path, (check,))
         return {path: get_only(handle) for path, handle in routes.items()}
 
     # /health.
 
-    def _health(self, request: HttpRequest, exchange: HttpExchange) -> None:
+    def _handle_health(self, request: HttpRequest, exchange: HttpExchange) -> None:
         query = parse_qs(request.query)
         excluded = query.get("exclude", ())
         serializable = query.get("serializable", ["false"])[0] == "true"
 
         def done(reason: str) -> None:
-            self.answers[not reason] += 1
+            self.health_counts[not reason] += 1
             body = {"health": "false" if reason else "true", "reason": reason}
             text = json.dumps(body, separators=(",", ":")).encode()
             exchange.respond(HttpResponse(503, text + b"\n") if reason else HttpResponse(200, text))
@@ -93,35 +93,35 @@ class Checks:
                 done(f"ALARM {name}")
                 return
         if self._replica.divergence is not None and "CORRUPT" not in excluded:
-            done(f"ALARM CORRUPT: {self._conflict() or errors.DIVERGED.message}")
+            done(f"ALARM CORRUPT: {self._describe_conflict() or errors.DIVERGED.message}")
             return
         # kubeadm's liveness probe excludes NOSPACE, since a restart frees no disk space.
         if self._replica.no_room is not None and "NOSPACE" not in excluded:
             done("NO ROOM FOR THE LOG")
         elif serializable:
-            self._serializable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
+            self._check_serializable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
         elif not self._replica.leader:
-            done(": ".join(filter(None, ("RAFT NO LEADER", self._conflict()))))
+            done(": ".join(filter(None, ("RAFT NO LEADER", self._describe_conflict()))))
         else:
-            self._linearizable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
+            self._check_linearizable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
 
     # /livez and /readyz.
 
-    def _checks(
+    def _handle_check_group(
         self,
         path: str,
-        checks: Sequence[tuple[str, Check]],
+        checks: Sequence[tuple[str, HealthCheck]],
         request: HttpRequest,
         exchange: HttpExchange,
     ) -> None:
         excluded = parse_qs(request.query).get("exclude", ())
         chosen = [check for check in checks if check[0] not in excluded]
-        self._run(path, chosen, request, exchange)
+        self._run_checks(path, chosen, request, exchange)
 
-    def _run(
+    def _run_checks(
         self,
         path: str,
-        checks: Sequence[tuple[str, Check]],
+        checks: Sequence[tuple[str, HealthCheck]],
         request: HttpRequest,
         exchange: HttpExchange,
     ) -> None:
@@ -129,32 +129,32 @@ class Checks:
 
         def done(name: str, reason: str) -> None:
             reasons[name] = reason
-            self.results[path, name] = not reason
-            self.outcomes[path, name, not reason] += 1
+            self.last_check_results[path, name] = not reason
+            self.check_counts[path, name, not reason] += 1
             if len(reasons) == len(checks):
-                exchange.respond(_report(reasons, request))
+                exchange.respond(_format_check_results(reasons, request))
 
         if not checks:
-            exchange.respond(_report(reasons, request))
+            exchange.respond(_format_check_results(reasons, request))
         for name, check in checks:
             check(partial(done, name))
 
     # The checks.
 
-    def _serializable_read(self, done: Done) -> None:
+    def _check_serializable_read(self, done: CheckCallback) -> None:
         keyspace = self._keyspace
         first = next(keyspace.live(b"", None), None)
         if first is not None:
             keyspace.get(first)
         done("")
 
-    def _linearizable_read(self, done: Done) -> None:
+    def _check_linearizable_read(self, done: CheckCallback) -> None:
         self._reads.wait(
             lambda error: done("" if error is None else errors.status_of(error).message)
         )
 
-    def _data_corruption(self, done: Done) -> None:
-        if self._damage.found:
+    def _check_data_corruption(self, done: CheckCallback) -> None:
+        if self._corruption_reporter.found:
             done("a read detected a corrupt data file")
         elif self._replica.divergence is not None:
             done(errors.DIVERGED.message)
@@ -162,14 +162,14 @@ class Checks:
             corrupt = CORRUPT in self._alarms
             done("alarm activated: CORRUPT" if corrupt else "")
 
-    def _non_learner(self, done: Done) -> None:
+    def _check_non_learner(self, done: CheckCallback) -> None:
         done("not supported for learner" if self._membership.is_learner else "")
 
-    def _disk_space(self, done: Done) -> None:
+    def _check_disk_space(self, done: CheckCallback) -> None:
         done("" if self._replica.no_room is None else errors.DISK_FULL.message)
 
 
-def starting(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
+def startup_routes(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
     """Returns the HTTP handlers, by path, to use before the process has opened its member.
 
     `status` returns why startup is waiting (empty if it is not), and whether an operator must act.
@@ -196,12 +196,12 @@ def starting(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:
     }
 
 
-def _report(reasons: dict[str, str], request: HttpRequest) -> HttpResponse:
+def _format_check_results(reasons: dict[str, str], request: HttpRequest) -> HttpResponse:
     failed = any(reasons.values())
     lines = [
         f"[-]{name} failed: {reason}\n" if reason else f"[+]{name} ok\n"
         for name, reason in reasons.items()
-        if reason or name != _DISK_SPACE
+        if reason or name != _DISK_SPACE_CHECK
     ]
     if failed:
         return HttpResponse(503, "".join((*lines, "\n")).encode())

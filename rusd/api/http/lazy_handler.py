@@ -7,26 +7,26 @@ from typing import Final
 
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 
-_FAILED: Final = HttpResponse(500, b"internal error\n")
+_LOAD_FAILED_RESPONSE: Final = HttpResponse(500, b"internal error\n")
 
 
-class LateHandler:
+class LazyHandler:
     """An HTTP handler that loads the real handler on first use, and queues requests meanwhile."""
 
     def __init__(
         self,
         load: Callable[[], Callable[[], HttpHandler]],
-        threads: Executor,
-        failed: Callable[[Exception], None],
+        executor: Executor,
+        on_error: Callable[[Exception], None],
     ) -> None:
         """`load` runs on a thread, and returns a factory that then creates the handler on the event
         loop.
 
         If either raises, `on_error` gets the exception and the next request tries again.
         """
-        self._load, self._threads, self._failed = load, threads, failed
+        self._load, self._executor, self._on_error = load, executor, on_error
         self._handler: HttpHandler | None = None
-        self._waiting: list[tuple[HttpRequest, HttpExchange]] = []
+        self._queued_requests: list[tuple[HttpRequest, HttpExchange]] = []
         """Holds at most one request per HTTP/1 connection or HTTP/2 stream."""
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
@@ -34,19 +34,19 @@ class LateHandler:
         if self._handler is not None:
             self._handler(request, exchange)
             return
-        self._waiting.append((request, exchange))
-        if len(self._waiting) == 1:
+        self._queued_requests.append((request, exchange))
+        if len(self._queued_requests) == 1:
             loop = asyncio.get_running_loop()
-            loop.run_in_executor(self._threads, self._load).add_done_callback(self._loaded)
+            loop.run_in_executor(self._executor, self._load).add_done_callback(self._on_loaded)
 
-    def _loaded(self, loaded: "asyncio.Future[Callable[[], HttpHandler]]") -> None:
-        waiting, self._waiting = self._waiting, []
+    def _on_loaded(self, loaded: "asyncio.Future[Callable[[], HttpHandler]]") -> None:
+        waiting, self._queued_requests = self._queued_requests, []
         try:
             self._handler = loaded.result()()
         except Exception as error:
-            self._failed(error)
+            self._on_error(error)
             for _, exchange in waiting:
-                exchange.respond(_FAILED)
+                exchange.respond(_LOAD_FAILED_RESPONSE)
             return
         for request, exchange in waiting:
             if not exchange.answered:  # else its client has disconnected

@@ -10,7 +10,7 @@ from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 _NOT_FOUND: Final = HttpResponse(404, b"404 page not found\n")
 
 
-class Http:
+class HttpRouter:
     """Dispatches an HTTP request to the handler for its path."""
 
     def __init__(self, routes: Mapping[str, HttpHandler]) -> None:
@@ -43,14 +43,16 @@ def get_only(handle: HttpHandler) -> HttpHandler:
     return guarded
 
 
-def browsers_to(place: str) -> HttpHandler:
+def redirect_browsers_to(location: str) -> HttpHandler:
     """Returns a handler that redirects browsers to `location`. Other clients get 404, as
     from etcd.
     """
 
     def lead(request: HttpRequest, exchange: HttpExchange) -> None:
         if request.method == "GET" and "text/html" in request.headers.get("accept", ""):
-            exchange.respond(HttpResponse(302, headers=(("Location", place), ("Vary", "Accept"))))
+            exchange.respond(
+                HttpResponse(302, headers=(("Location", location), ("Vary", "Accept")))
+            )
         else:
             exchange.respond(_NOT_FOUND)
 
@@ -58,7 +60,7 @@ def browsers_to(place: str) -> HttpHandler:
 
 
 @get_only
-def version(_: HttpRequest, exchange: HttpExchange) -> None:
+def handle_version(_: HttpRequest, exchange: HttpExchange) -> None:
     """Serves /version. The storage version is the same as the cluster version."""
     cluster = rusd.CLUSTER_VERSION
     versions = {"etcdserver": rusd.ETCD_VERSION, "etcdcluster": cluster, "storage": cluster}

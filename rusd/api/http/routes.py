@@ -7,7 +7,7 @@ from google.protobuf.descriptor import Descriptor, FileDescriptor
 
 from rusd.pb import election_pb2, insight_pb2, lock_pb2, overview_pb2, rpc_pb2
 
-_SERVICES: Final[tuple[FileDescriptor, ...]] = (
+_PROTO_FILES: Final[tuple[FileDescriptor, ...]] = (
     rpc_pb2.DESCRIPTOR,
     lock_pb2.DESCRIPTOR,
     election_pb2.DESCRIPTOR,
@@ -16,7 +16,7 @@ _SERVICES: Final[tuple[FileDescriptor, ...]] = (
 )
 
 # etcd's paths, and rusd's own, below /v3/.
-_PATHS: Final = {
+_PATHS_BY_METHOD: Final = {
     "etcdserverpb.KV": {
         "Range": ["kv/range"],
         "Put": ["kv/put"],
@@ -91,7 +91,7 @@ _PATHS: Final = {
 }
 
 
-class Route(NamedTuple):
+class GatewayRoute(NamedTuple):
     """The gRPC method behind a gateway path, with its message types and streaming mode."""
 
     method: bytes
@@ -102,13 +102,13 @@ class Route(NamedTuple):
     server_streaming: bool
 
 
-def _routes() -> Mapping[str, Route]:
+def _build_routes() -> Mapping[str, GatewayRoute]:
     found = {}
-    for file in _SERVICES:
+    for file in _PROTO_FILES:
         for service in file.services_by_name.values():
-            for name, paths in _PATHS.get(service.full_name, {}).items():
+            for name, paths in _PATHS_BY_METHOD.get(service.full_name, {}).items():
                 method = service.methods_by_name[name]
-                route = Route(
+                route = GatewayRoute(
                     f"/{service.full_name}/{name}".encode(),
                     method.input_type,
                     method.output_type,
@@ -119,5 +119,5 @@ def _routes() -> Mapping[str, Route]:
     return found
 
 
-ROUTES: Final = _routes()
+ROUTES: Final = _build_routes()
 """The routes by HTTP path. The caller replaces the prefix "/v3beta/" with "/v3/"."""

@@ -4,7 +4,7 @@ import os
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from rusd.api.snapshot import BackupService
+from rusd.api.snapshot import SnapshotService
 from rusd.maintenance.defrag import Defragmentation
 from rusd.maintenance.scrub import Scrubber
 from rusd.node.error_reporter import Damage
@@ -76,7 +76,7 @@ def disk_families(
     engine: Engine,
     applier: Applier,
     defragmentation: Defragmentation,
-    backup: BackupService,
+    backup: SnapshotService,
 ) -> list[Family]:
     """Returns the metrics of sizes on disk, of RocksDB, and of the latency of WAL fsync, backend
     commits, defragmentation and backups.

@@ -5,7 +5,7 @@ from typing import Final
 
 from google.protobuf.descriptor import MethodDescriptor
 
-from rusd.api.http.health import Checks
+from rusd.api.http.health import HealthChecks
 from rusd.pb.pool import POOL
 from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
 from rusd.wire.grpc import Code
@@ -154,23 +154,23 @@ def _labels(path: str) -> tuple[str, str, str]:
     return kind[client, server], service, method
 
 
-def check_families(checks: Checks) -> list[Family]:
+def check_families(checks: HealthChecks) -> list[Family]:
     """Returns the metrics of the results of /health, /livez and /readyz."""
     return [
         counter(
             "etcd_server_health_success",
             "Total number of successful /health checks.",
-            lambda: checks.answers[True],
+            lambda: checks.health_counts[True],
         ),
         counter(
             "etcd_server_health_failures",
             "Total number of failed /health checks.",
-            lambda: checks.answers[False],
+            lambda: checks.health_counts[False],
         ),
         gauge(
             "etcd_server_healthcheck",
             "Last result of each /livez and /readyz check: success (1) or failure (0).",
-            lambda: {key: float(succeeded) for key, succeeded in checks.results.items()},
+            lambda: {key: float(succeeded) for key, succeeded in checks.last_check_results.items()},
             ("type", "name"),
         ),
         counter(
@@ -182,6 +182,6 @@ def check_families(checks: Checks) -> list[Family]:
     ]
 
 
-def _outcomes(checks: Checks) -> Iterator[tuple[tuple[str, str, str], Value]]:
-    for (path, name, succeeded), number in checks.outcomes.items():
+def _outcomes(checks: HealthChecks) -> Iterator[tuple[tuple[str, str, str], Value]]:
+    for (path, name, succeeded), number in checks.check_counts.items():
         yield (path, name, "success" if succeeded else "error"), number

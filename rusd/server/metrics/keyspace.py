@@ -1,7 +1,7 @@
 """Metrics of the keyspace, its watchers and leases, and of compactions and hashes."""
 
-from rusd.api.maintenance import Maintenance
-from rusd.api.watch import Watch
+from rusd.api.maintenance import MaintenanceService
+from rusd.api.watch import WatchService
 from rusd.auth.store import AuthStore
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.keyspace import Keyspace
@@ -14,10 +14,10 @@ def keyspace_families(
     keyspace: Keyspace,
     auth_store: AuthStore,
     watchers: Watchers,
-    watch: Watch,
+    watch: WatchService,
     lessor: Lessor,
     compactor: Compactor,
-    maintenance: Maintenance,
+    maintenance: MaintenanceService,
 ) -> list[Family]:
     """Returns the metrics of the key-value store, watchers, leases, compaction and hashing."""
     counters = keyspace.counters
@@ -63,12 +63,12 @@ def keyspace_families(
         histogram(
             "etcd_mvcc_hash_duration_seconds",
             "Latency of the Hash RPC.",
-            lambda: maintenance.hashes,
+            lambda: maintenance.hash_durations,
         ),
         histogram(
             "etcd_mvcc_hash_rev_duration_seconds",
             "Latency of the HashKV RPC.",
-            lambda: maintenance.hashes_at,
+            lambda: maintenance.hash_kv_durations,
         ),
         *_watching(watchers, watch),
         *_leases(lessor),
@@ -76,7 +76,7 @@ def keyspace_families(
     ]
 
 
-def _watching(watchers: Watchers, watch: Watch) -> list[Family]:
+def _watching(watchers: Watchers, watch: WatchService) -> list[Family]:
     return [
         gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers.", lambda: len(watchers)),
         gauge(

@@ -3,8 +3,8 @@
 import logging
 from typing import Any, Final, cast
 
-from rusd.api.authenticator import Identities, identity_of
-from rusd.api.interceptors import Gate
+from rusd.api.authenticator import Authenticator, identity_of
+from rusd.api.interceptors import AdmissionInterceptor
 from rusd.wire.dispatcher import Turn
 from rusd.wire.service import (
     Call,
@@ -38,8 +38,10 @@ class Gated:
         self.opened: list[Handler] = []
         paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)
         self.turn = Turn([UnaryMethod(path, self._handle) for path in paths], logging.getLogger())
-        self.identities = Identities(member.rights, member.authority, member.replica, self.turn.add)
-        self.gate = Gate(
+        self.identities = Authenticator(
+            member.rights, member.authority, member.replica, self.turn.add
+        )
+        self.gate = AdmissionInterceptor(
             member.replica,
             member.reads,
             member.membership,
@@ -47,7 +49,9 @@ class Gated:
             self.turn,
             ELECTION_TIMEOUT,
         )
-        streams = self.gate.guard([StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT)])
+        streams = self.gate.intercept_streams(
+            [StreamMethod(path, self._open) for path in (WATCH, SNAPSHOT)]
+        )
         self.streams = {each.path: cast(StreamMethod, each) for each in streams}
 
     @staticmethod

@@ -268,7 +268,7 @@ async def test_watches_and_keep_alives_from_before_auth_was_on_end_unless_their_
         assert scene.keep_alive(known, OF_Z) == [1000]
         await scene.users.enable()
         # These clients may have a password that they had no reason to use before.
-        assert nobody.ended == idle.ended == busy.ended == [errors.LOGIN_ENDED]
+        assert nobody.ended == idle.ended == busy.ended == [errors.LOGIN_EXPIRED]
         assert not nobody.sent
         assert [each.canceled for each in user.responses()] == [True]
         assert not user.ended
@@ -303,7 +303,7 @@ async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
         assert scene.keep_alive(alive, OF_A) == [1000]
         request = AuthUserChangePasswordRequest(name="both", hashedPassword="another")
         assert isinstance(await scene.users.ask("root", Kind.USER_CHANGE_PASSWORD, request), bytes)
-        assert client.ended == [errors.LOGIN_ENDED], "Go's client logs in again and resumes"
+        assert client.ended == [errors.LOGIN_EXPIRED], "Go's client logs in again and resumes"
         assert not client.sent
         assert scene.keep_alive(alive, OF_A) == [1000], "no lock is lost"
         await scene.put(b"a")

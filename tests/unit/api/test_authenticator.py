@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import authenticator, errors
-from rusd.api.method_permissions import NEEDS, Need
+from rusd.api.method_permissions import ACCESS_LEVELS, AccessLevel
 from rusd.auth.simple_tokens import Login, SimpleTokens, digest
 from rusd.auth.store import Identity
 from rusd.pb.rpc_pb2 import PutRequest
@@ -151,7 +151,7 @@ async def test_an_identity_is_as_of_the_revision_of_now(tmp_path: Path) -> None:
     async with gated(tmp_path) as scene:
         token = {b"token": scene.log_in("both")}
         head = RequestHead(b"", token)
-        of = scene.identities.of
+        of = scene.identities.identify_call
         store = scene.users.store
         assert of(Recorder(), head) == Identity("both", store.revision)
         await scene.users.grant("reader", READ, b"x")
@@ -177,8 +177,8 @@ async def test_a_call_waits_for_a_token_that_another_member_has_just_given(tmp_p
 async def test_a_call_waits_for_no_token_for_long(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(authenticator, "_PATIENCE", 0.05)
-    monkeypatch.setattr(authenticator, "_MOST_PARKED", 2)
+    monkeypatch.setattr(authenticator, "_TOKEN_WAIT_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(authenticator, "_MAX_PARKED_CALLS", 2)
 
     async with gated(tmp_path) as scene:
         ahead = scene.member.replica.applied_index + 1000
@@ -193,9 +193,9 @@ async def test_a_call_waits_for_no_token_for_long(
 
 def test_the_table_has_every_method() -> None:
     """A forgotten or misspelled method would silently require root."""
-    assert set(NEEDS) == set(METHODS)
+    assert set(ACCESS_LEVELS) == set(METHODS)
 
 
 def test_only_what_asks_for_nothing_of_etcds_own_methods_is_a_login() -> None:
-    open_to_all = {path for path, need in NEEDS.items() if need is Need.NOTHING}
+    open_to_all = {path for path, need in ACCESS_LEVELS.items() if need is AccessLevel.PUBLIC}
     assert {path for path in open_to_all if "etcdserverpb" in path} == {AUTHENTICATE}

@@ -92,5 +92,5 @@ async def test_a_linearizable_list_waits_for_the_quorum(trio: Trio) -> None:
 def test_a_change_that_is_refused_has_etcds_error(
     error: type[Exception], code: int, text: str
 ) -> None:
-    assert isinstance(error(), errors.REPORTED)
+    assert isinstance(error(), errors.CLIENT_ERRORS)
     assert errors.status_of(error()) == Status(Code(code), f"etcdserver: {text}")

@@ -12,7 +12,7 @@ import pytest
 from google.protobuf.message import Message
 
 from rusd.api import errors, lock
-from rusd.api.local_client import CallError, InnerClient
+from rusd.api.local_client import LocalCallError, LocalClient
 from rusd.pb.election_pb2 import LeaderRequest, LeaderResponse
 from rusd.pb.lock_pb2 import LockRequest
 from rusd.pb.rpc_pb2 import CompactionRequest, LeaseGrantRequest, PutRequest, WatchCreateRequest
@@ -129,7 +129,7 @@ async def test_a_defect_ends_the_call_alone(
 
     async with serving(tmp_path) as scene:
         with monkeypatch.context() as patched:
-            patched.setattr(lock, "take_place", fail)
+            patched.setattr(lock, "enqueue_waiter", fail)
             client, _ = scene.lock(FIRST)
             await until(lambda: client.ended, "the end")
         assert client.ended == [errors.INTERNAL]
@@ -163,8 +163,8 @@ async def test_a_watch_ends_where_events_are_compacted_and_fails_where_it_is_ref
     async with serving(tmp_path) as scene:
         await scene.member.ask_all(*[PutRequest(key=b"a")] * 3)
         await scene.member.ask(CompactionRequest(revision=3))
-        client = InnerClient(scene.calls, RecordedStream().stream)
+        client = LocalClient(scene.calls, RecordedStream().stream)
         compacted = WatchCreateRequest(key=b"a", start_revision=1)
-        assert [each async for each in client.events(compacted)] == []
-        with pytest.raises(CallError, match="watcher range is empty"):
-            await anext(client.events(WatchCreateRequest(key=b"b", range_end=b"a")))
+        assert [each async for each in client.watch_events(compacted)] == []
+        with pytest.raises(LocalCallError, match="watcher range is empty"):
+            await anext(client.watch_events(WatchCreateRequest(key=b"b", range_end=b"a")))

@@ -86,24 +86,24 @@ async def test_streams_that_want_a_leader_end_when_there_was_none_for_three_elec
 
 async def test_streams_go_on_when_there_is_a_leader_in_time(trio: Trio) -> None:
     gated = Gated(trio[1])
-    gated.gate._patience = 60
+    gated.gate._no_leader_timeout_s = 60
     client, _ = gated.open(WATCH, WITH)
     for _ in range(2):  # each leaderless period has its own timeout
         await trio.depose(1)
-        timer = gated.gate._timer
+        timer = gated.gate._no_leader_timer
         assert timer is not None
         assert not timer.cancelled()
         trio.heal()
         await trio.elect(2)
         assert timer.cancelled()
         await trio.reset()
-        assert gated.gate._timer is None
+        assert gated.gate._no_leader_timer is None
         assert not client.ended
 
 
 async def test_a_stream_that_comes_between_two_leaders_waits_for_the_next(trio: Trio) -> None:
     gated = Gated(trio[1])
-    gated.gate._patience = gated.gate._grace = 60
+    gated.gate._no_leader_timeout_s = gated.gate._leader_grace_period_s = 60
     await trio.depose(1)
     (waits, handler), (gone, left), (greedy, floods) = (gated.open(WATCH, WITH) for _ in range(3))
     handler.message(b"first")
@@ -136,7 +136,7 @@ async def test_a_member_that_begins_without_a_leader_lets_streams_wait_for_one(t
 
 async def test_a_member_that_stops_sends_away_who_waits_for_a_leader(trio: Trio) -> None:
     gated = Gated(trio[1])
-    gated.gate._patience = gated.gate._grace = 60
+    gated.gate._no_leader_timeout_s = gated.gate._leader_grace_period_s = 60
     await trio.depose(1)
     waits, _handler = gated.open(WATCH, WITH)
     gated.gate.stop()

@@ -56,7 +56,7 @@ async def test_of_calls_that_arrive_together_each_gets_its_own_answer(tmp_path: 
             PutRequest(key=b"x", lease=99),
         )
         assert found[0].header.revision == 2
-        assert found[1:3] == [errors.EMPTY_KEY, errors.MALFORMED]
+        assert found[1:3] == [errors.EMPTY_KEY, errors.MALFORMED_REQUEST]
         assert (found[3].header.revision, found[3].prev_kv.value) == (3, b"1")
         assert found[4:] == [errors.REQUEST_TOO_LARGE, errors.LEASE_NOT_FOUND]
         found = await member.ask_all(
@@ -66,7 +66,7 @@ async def test_of_calls_that_arrive_together_each_gets_its_own_answer(tmp_path: 
             DeleteRangeRequest(key=b"a", range_end=b"b" * MAX_REQUEST),
         )
         assert (found[0].deleted, found[0].prev_kvs[0].value) == (1, b"2")
-        assert found[1:] == [errors.EMPTY_KEY, errors.MALFORMED, errors.REQUEST_TOO_LARGE]
+        assert found[1:] == [errors.EMPTY_KEY, errors.MALFORMED_REQUEST, errors.REQUEST_TOO_LARGE]
 
 
 async def test_ranges_of_every_length_of_key_find_their_key(tmp_path: Path) -> None:
@@ -137,7 +137,7 @@ async def test_a_physical_compaction_is_answered_when_its_work_is_done(tmp_path:
             errors.COMPACTED,
             errors.FUTURE_REV,
             errors.COMPACTED,
-            errors.MALFORMED,
+            errors.MALFORMED_REQUEST,
         ]
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.api.lease import KeepAlive
+from rusd.api.lease import KeepAliveStream
 from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
@@ -23,7 +23,7 @@ from tests.unit.running import CLUSTER_ID, MEMBER_ID, Recorder, Running, running
 from tests.unit.trio import Trio, three
 
 
-def keep_alive(member: Running) -> tuple[RecordedStream, KeepAlive]:
+def keep_alive(member: Running) -> tuple[RecordedStream, KeepAliveStream]:
     stream = RecordedStream()
     return stream, member.services.lease.open_keep_alive(stream.stream)
 
@@ -129,7 +129,7 @@ async def test_a_stream_of_a_member_that_finds_no_leader_ends_so(tmp_path: Path)
 
 
 async def test_renewals_that_wait_have_a_bound(trio: Trio, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("rusd.api.lease._MOST_PENDING", 10)
+    monkeypatch.setattr("rusd.api.lease._MAX_PENDING_RENEWALS", 10)
 
     stream, handler = keep_alive(trio[2])
     for _ in range(10):

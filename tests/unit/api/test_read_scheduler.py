@@ -5,7 +5,7 @@ from collections.abc import Generator
 from time import sleep
 
 from rusd.api import errors, read_scheduler
-from rusd.api.read_scheduler import run_sliced
+from rusd.api.read_scheduler import run_incremental_read
 from tests.unit.running import Recorder
 
 SLICE = 0.001
@@ -31,19 +31,19 @@ async def test_many_long_reads_hold_the_loop_no_longer_than_one() -> None:
         return 2
 
     for tag in range(200):
-        run_sliced(counted(), Recorder(), tag, done.append, lambda _: None)
+        run_incremental_read(counted(), Recorder(), tag, done.append, lambda _: None)
     while len(done) < 200:
         counts.append(0)
         await asyncio.sleep(0)
     assert sum(counts) == 400
     # One new and one continued read always get a slice.
-    assert max(counts) <= read_scheduler._TURN / SLICE + 2
+    assert max(counts) <= read_scheduler._READ_BUDGET_S / SLICE + 2
 
 
 async def test_a_short_read_passes_long_ones_that_have_begun() -> None:
     done: list[int] = []
     for length in (50, 50, 50, 0):
-        run_sliced(read(length), Recorder(), 1, done.append, lambda _: None)
+        run_incremental_read(read(length), Recorder(), 1, done.append, lambda _: None)
         await asyncio.sleep(0)
     while not done:
         await asyncio.sleep(0)
@@ -61,7 +61,7 @@ class Gone(Recorder):
 
 async def test_a_read_ends_with_its_client() -> None:
     client = Gone()
-    run_sliced(read(10**9), client, 1, lambda _: None, lambda _: None)
+    run_incremental_read(read(10**9), client, 1, lambda _: None, lambda _: None)
     await asyncio.sleep(0)
     client.present = False
     assert await client.answer() == errors.CANCELED

@@ -10,7 +10,7 @@ from unittest.mock import patch
 import pytest
 
 from rusd.api import errors, snapshot
-from rusd.api.snapshot import BackupService
+from rusd.api.snapshot import SnapshotService
 from rusd.backup.producer import Backups
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.log import Logger
@@ -21,11 +21,11 @@ from tests.unit.running import until
 
 
 @asynccontextmanager
-async def service(directory: Path, keys: int = 1500) -> AsyncIterator[BackupService]:
+async def service(directory: Path, keys: int = 1500) -> AsyncIterator[SnapshotService]:
     """Yields the snapshot service of a member with a few megabytes of data."""
     async with site(directory, SENDER) as member:
         member.fill(keys)
-        backup = BackupService(
+        backup = SnapshotService(
             Backups(member.engine), directory / "last-backup", Logger(outputs=())
         )
         try:
@@ -34,7 +34,7 @@ async def service(directory: Path, keys: int = 1500) -> AsyncIterator[BackupServ
             await backup.stop()
 
 
-def called(backup: BackupService, stream: RecordedStream) -> StreamHandler:
+def called(backup: SnapshotService, stream: RecordedStream) -> StreamHandler:
     """Starts a Snapshot call on `stream`, and returns its handler."""
     (method,) = backup.methods()
     handler = method.open(stream.stream)
@@ -84,8 +84,8 @@ async def test_clients_that_read_nothing_keep_nobody_from_a_backup(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Each open snapshot holds a file as large as the database, so only four may be open."""
-    monkeypatch.setattr(snapshot, "_LOOK", 0.002)
-    monkeypatch.setattr(snapshot, "_PATIENCE_WHEN_WAITED_FOR", 0.05)
+    monkeypatch.setattr(snapshot, "_IDLE_POLL_INTERVAL_S", 0.002)
+    monkeypatch.setattr(snapshot, "_CONTENDED_IDLE_TIMEOUT_S", 0.05)
     async with service(tmp_path, keys=10) as backup:
         idle = [RecordedStream() for _ in range(30)]
         for stream in idle[:4]:
@@ -106,8 +106,8 @@ async def test_clients_that_read_nothing_keep_nobody_from_a_backup(
 async def test_a_client_that_reads_too_slowly_is_told_and_frees_the_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(snapshot, "_PATIENCE", 0.05)
-    monkeypatch.setattr(snapshot, "_LEAST_RATE", 1 << 40)
+    monkeypatch.setattr(snapshot, "_IDLE_TIMEOUT_S", 0.05)
+    monkeypatch.setattr(snapshot, "_MIN_RATE_BYTES_PER_S", 1 << 40)
     async with service(tmp_path) as backup:
         slow = RecordedStream()
         slow.congested = True

@@ -9,7 +9,7 @@ from time import monotonic, time
 import pytest
 
 from rusd.api import errors, interceptors
-from rusd.api.method_permissions import Need, need
+from rusd.api.method_permissions import AccessLevel, access_level_of
 from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.simple_tokens import Login, SimpleTokens, digest
 from rusd.node.errors import TimedOutReadError
@@ -134,7 +134,7 @@ async def test_forged_token_with_a_future_index_opens_no_stream(tmp_path: Path, 
         streams = [each.path for each in member.services.methods if isinstance(each, StreamMethod)]
         assert SNAPSHOT in streams
         for path in streams:
-            if need(path) not in (Need.NOTHING, Need.OWN):
+            if access_level_of(path) not in (AccessLevel.PUBLIC, AccessLevel.PER_REQUEST):
                 client, _handler = _open(member, path, token)
                 await until(lambda client=client: client.ended or client.sent, path)
                 assert not client.sent

@@ -3,7 +3,7 @@
 from rusd.api import errors
 from rusd.api.validate import (
     check_txn,
-    has_many_parts,
+    has_too_many_fields,
 )
 from rusd.mvcc.txn import Plan
 from rusd.pb.rpc_pb2 import (
@@ -39,7 +39,7 @@ def test_only_a_flood_of_operations_is_refused_before_it_is_parsed() -> None:
     usual = TxnRequest(compare=[Compare(key=b"a")] * MOST, success=full, failure=full)
     nested = txn(txn(*full), *full)
     flood = txn(txn(*[RequestOp()] * 200))
-    assert not has_many_parts(usual.SerializeToString(), MOST)
-    assert not has_many_parts(TxnRequest(success=[nested]).SerializeToString(), MOST)
-    assert has_many_parts(TxnRequest(success=[flood]).SerializeToString(), MOST)
-    assert not has_many_parts(b"\xff" * 100, MOST)  # malformed: left for the parser to reject
+    assert not has_too_many_fields(usual.SerializeToString(), MOST)
+    assert not has_too_many_fields(TxnRequest(success=[nested]).SerializeToString(), MOST)
+    assert has_too_many_fields(TxnRequest(success=[flood]).SerializeToString(), MOST)
+    assert not has_too_many_fields(b"\xff" * 100, MOST)  # malformed: left for the parser to reject

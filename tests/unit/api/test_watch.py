@@ -113,7 +113,7 @@ async def test_quiet_watchers_that_want_it_are_told_how_far_the_keyspace_is(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """The notifications are spread over several event loop iterations."""
-    monkeypatch.setattr(rusd.api.watch, "_NOTIFIED", 1)
+    monkeypatch.setattr(rusd.api.watch, "_PROGRESS_BATCH_WATCHERS", 1)
 
     async with watching(tmp_path) as scene:
         scene.create(key=b"quiet", progress_notify=True)
@@ -144,7 +144,7 @@ async def test_a_stream_ends_alone_and_leaves_nothing_behind(tmp_path: Path) -> 
         (method,) = scene.service.methods()
         malformed = RecordedStream()
         method.open(malformed.stream).message(b"\xff\xff")
-        assert malformed.ended == [errors.MALFORMED]
+        assert malformed.ended == [errors.MALFORMED_REQUEST]
         scene.create(key=b"a")
         scene.stream.half_closed()
         assert (await scene.response()).created

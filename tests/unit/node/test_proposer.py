@@ -211,7 +211,7 @@ async def test_an_answer_that_is_too_large_undoes_its_transaction(
             for times in (2, 3)
         ]
         assert small.succeeded
-        assert too_large == errors.ANSWER_TOO_LARGE
+        assert too_large == errors.RESPONSE_TOO_LARGE
         assert b"t2" in member.keyspace.content.index
         assert b"t3" not in member.keyspace.content.index
         assert not member.applier.defects

@@ -15,8 +15,8 @@ async def test_what_is_no_message_fails_alone(tmp_path: Path) -> None:
             if isinstance(method, UnaryMethod):
                 caller = Recorder()
                 method.handle([call(caller, 1, b"\xff\xff")])
-                assert await caller.answer() == errors.MALFORMED, method.path
+                assert await caller.answer() == errors.MALFORMED_REQUEST, method.path
             else:
                 stream = RecordedStream()
                 method.open(stream.stream).message(b"\xff\xff")
-                assert stream.ended == [errors.MALFORMED], method.path
+                assert stream.ended == [errors.MALFORMED_REQUEST], method.path

@@ -4,7 +4,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from rusd.api.http.access_control import Front
+from rusd.api.http.access_control import HostAndCorsFilter
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 from tests.unit.api.http.test_gateway import Exchange
 
@@ -18,7 +18,7 @@ def others(_request: HttpRequest, exchange: HttpExchange) -> None:
 
 
 def asked(
-    front: Front, path: str, method: str = "POST", secure: bool = False, **headers: str
+    front: HostAndCorsFilter, path: str, method: str = "POST", secure: bool = False, **headers: str
 ) -> tuple[HttpResponse, dict[str, str]]:
     """Sends a request through the filter, and returns the response and the headers that
     it added.
@@ -39,7 +39,9 @@ def ask(
     secure: bool = False,
     **headers: str,
 ) -> tuple[HttpResponse, dict[str, str]]:
-    return asked(Front(hosts, origins, gateway, others), path, method, secure, **headers)
+    return asked(
+        HostAndCorsFilter(hosts, origins, gateway, others), path, method, secure, **headers
+    )
 
 
 @pytest.mark.parametrize(
@@ -55,7 +57,7 @@ def ask(
 )
 def test_where_requests_go(path: str, expected: bytes) -> None:
     assert ask(path)[0].body == expected
-    without = Front((), (), None, others)
+    without = HostAndCorsFilter((), (), None, others)
     assert asked(without, path)[0].body == b"others"
 
 
@@ -131,7 +133,7 @@ def test_pages_of_other_sites_change_nothing(
     origin: str | None, host: str, secure: bool, passes: bool
 ) -> None:
     headers = {"host": host} if origin is None else {"host": host, "origin": origin}
-    front = Front(("*",), (), gateway, others, ("etcd.example",))
+    front = HostAndCorsFilter(("*",), (), gateway, others, ("etcd.example",))
     for method, path in (("POST", "/v3/kv/put"), ("POST", "/other"), ("DELETE", "/other")):
         response, added = asked(front, path, method, secure, **headers)
         assert response.status == (200 if passes else 403)

@@ -10,7 +10,7 @@ from google.protobuf import json_format
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.api.http.decode import BadJsonError, first_message, messages
+from rusd.api.http.decode import BadJsonError, decode_first_request, decode_requests
 from rusd.api.http.encode import to_json
 from rusd.pb.rpc_pb2 import DESCRIPTOR, RangeRequest, TxnResponse, WatchRequest
 
@@ -19,12 +19,12 @@ RANGE = MESSAGES["RangeRequest"]
 
 
 def read(text: str) -> RangeRequest:
-    return RangeRequest.FromString(first_message(RANGE, text.encode()))
+    return RangeRequest.FromString(decode_first_request(RANGE, text.encode()))
 
 
 def complaint(text: str | bytes) -> str:
     with pytest.raises(BadJsonError) as caught:
-        first_message(RANGE, text if isinstance(text, bytes) else text.encode())
+        decode_first_request(RANGE, text if isinstance(text, bytes) else text.encode())
     return str(caught.value)
 
 
@@ -93,10 +93,10 @@ def test_too_deep_is_refused() -> None:
             TxnResponse(),
         )
         answer.responses.add().response_txn.CopyFrom(inner)
-    assert first_message(MESSAGES["TxnRequest"], request.encode())
+    assert decode_first_request(MESSAGES["TxnRequest"], request.encode())
     assert b'"revision":"2"' in to_json(MESSAGES["TxnResponse"], answer.SerializeToString())
     with pytest.raises(BadJsonError, match="exceeded max depth"):
-        first_message(
+        decode_first_request(
             MESSAGES["TxnRequest"], f'{{"success":[{{"request_txn":{request}}}]}}'.encode()
         )
 
@@ -104,18 +104,18 @@ def test_too_deep_is_refused() -> None:
 def test_one_of_several_fields() -> None:
     text = b'{"create_request":{},"cancelRequest":{}}'
     with pytest.raises(BadJsonError) as caught:
-        first_message(MESSAGES["WatchRequest"], text)
+        decode_first_request(MESSAGES["WatchRequest"], text)
     assert str(caught.value) == (
         '"cancelRequest": oneof etcdserverpb.WatchRequest.request_union is already set'
     )
     empty = WatchRequest.FromString(
-        first_message(MESSAGES["WatchRequest"], b'{"createRequest":{}}')
+        decode_first_request(MESSAGES["WatchRequest"], b'{"createRequest":{}}')
     )
     assert empty.WhichOneof("request_union") == "create_request"
 
 
 def test_requests_follow_each_other() -> None:
-    read_all = messages(RANGE, b' {"limit":1}{"limit":2}\n{"limit":3} {')
+    read_all = decode_requests(RANGE, b' {"limit":1}{"limit":2}\n{"limit":3} {')
     assert [RangeRequest.FromString(next(read_all)).limit for _ in range(3)] == [1, 2, 3]
     with pytest.raises(BadJsonError):
         next(read_all)
@@ -144,7 +144,7 @@ def test_what_protobuf_writes_is_read(request: RangeRequest, own_names: bool) ->
 @given(st.text(max_size=40) | st.text('{}[],:"\\truefalsn0e.-x \n', max_size=40))
 def test_any_text_is_a_request_or_an_error(text: str) -> None:
     with suppress(BadJsonError):
-        first_message(RANGE, text.encode("utf-8", "surrogatepass"))
+        decode_first_request(RANGE, text.encode("utf-8", "surrogatepass"))
 
 
 def test_a_response_has_names_strings_and_base64() -> None:

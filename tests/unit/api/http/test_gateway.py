@@ -6,7 +6,7 @@ import logging
 from concurrent.futures import ThreadPoolExecutor
 from typing import Any
 
-from rusd.api.http.gateway import Gateway
+from rusd.api.http.gateway import JsonGateway
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import PutRequest, PutResponse, RangeResponse, WatchResponse
 from rusd.wire.dispatcher import Turn
@@ -80,7 +80,7 @@ class Services:
             StreamMethod("/v3lockpb.Lock/Lock", self.open),
         ]
         self.calls = Loopback(self.turn, {method.path.encode(): method for method in streams})
-        self.gateway = Gateway(self.calls, ThreadPoolExecutor(1), 1_000_000)
+        self.gateway = JsonGateway(self.calls, ThreadPoolExecutor(1), 1_000_000)
         self.held: list[Call] = []
         self.streams: list[ServerStream] = []
         self.events: list[object] = []

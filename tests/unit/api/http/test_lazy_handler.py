@@ -5,7 +5,7 @@ import threading
 from collections.abc import Callable
 from concurrent.futures import ThreadPoolExecutor
 
-from rusd.api.http.lazy_handler import LateHandler
+from rusd.api.http.lazy_handler import LazyHandler
 from rusd.wire.http import HttpExchange, HttpHandler, HttpRequest, HttpResponse
 from tests.unit.api.http.test_gateway import Exchange
 
@@ -30,7 +30,7 @@ async def test_the_loop_goes_on_while_it_loads() -> None:
         return echo
 
     with ThreadPoolExecutor(1) as pool:
-        late = LateHandler(load, pool, errors.append)
+        late = LazyHandler(load, pool, errors.append)
         exchanges = [Exchange() for _ in range(4)]
         for number, exchange in enumerate(exchanges[:3]):
             late.handle(HttpRequest("POST", f"/v3/{number}"), exchange)
@@ -56,7 +56,7 @@ async def test_what_cannot_be_loaded_is_tried_again() -> None:
         return lambda: echo
 
     with ThreadPoolExecutor(1) as pool:
-        late = LateHandler(load, pool, seen.append)
+        late = LazyHandler(load, pool, seen.append)
         statuses = []
         for _ in range(2):
             exchange = Exchange()
