@@ -18,10 +18,10 @@ from rusd.auth.errors import (
     AuthNotEnabledError,
     NoPasswordUserError,
 )
-from rusd.auth.fair_queue import Source
-from rusd.auth.password_hasher import Passwords, check_length
-from rusd.auth.simple_tokens import Login, digest, new_secret
-from rusd.auth.store import Identity
+from rusd.auth.fair_queue import LoginSource
+from rusd.auth.password_hasher import PasswordHasher, check_password_length
+from rusd.auth.simple_tokens import TokenRecord, new_secret, secret_digest
+from rusd.auth.store import AuthIdentity
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.linearizable_read import Reads
 from rusd.node.proposer import Proposer
@@ -70,7 +70,7 @@ class AuthService:
         keyspace: Keyspace,
         reads: Reads,
         auth_applier: Authority,
-        hasher: Passwords,
+        hasher: PasswordHasher,
         headers: Headers,
         log: Logger,
     ) -> None:
@@ -119,7 +119,7 @@ class AuthService:
         self,
         name: str,
         parse: Callable[[bytes], _Request],
-        read: Callable[[Identity | None, _Request], _AuthResponse],
+        read: Callable[[AuthIdentity | None, _Request], _AuthResponse],
     ) -> UnaryMethod:
         def respond(
             caller: Caller, tag: int, request: _Request, read_error: Exception | None
@@ -140,14 +140,14 @@ class AuthService:
 
         return UnaryMethod(_SERVICE + name, handle)
 
-    def _status(self, _: Identity | None, __: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
+    def _status(self, _: AuthIdentity | None, __: rpc.AuthStatusRequest) -> rpc.AuthStatusResponse:
         """Any client may call AuthStatus, as in etcd since 3.6."""
         return rpc.AuthStatusResponse(
             enabled=self._store.enabled, authRevision=self._store.revision
         )
 
     def _user_get(
-        self, identity: Identity | None, request: rpc.AuthUserGetRequest
+        self, identity: AuthIdentity | None, request: rpc.AuthUserGetRequest
     ) -> rpc.AuthUserGetResponse:
         """Root may see any user; other users see only themselves."""
         if request.name != (identity.user if identity is not None else ""):
@@ -155,22 +155,22 @@ class AuthService:
         return rpc.AuthUserGetResponse(roles=self._store.roles_of(request.name))
 
     def _user_list(
-        self, identity: Identity | None, _: rpc.AuthUserListRequest
+        self, identity: AuthIdentity | None, _: rpc.AuthUserListRequest
     ) -> rpc.AuthUserListResponse:
         self._store.check_admin(identity)
         return rpc.AuthUserListResponse(users=self._store.users())
 
     def _role_get(
-        self, identity: Identity | None, request: rpc.AuthRoleGetRequest
+        self, identity: AuthIdentity | None, request: rpc.AuthRoleGetRequest
     ) -> rpc.AuthRoleGetResponse:
         """Root may see any role; other users see only roles that they have."""
-        user = None if identity is None else self._store.find(identity.user)
+        user = None if identity is None else self._store.find_user(identity.user)
         if user is None or request.role not in user.roles:
             self._store.check_admin(identity)
         return rpc.AuthRoleGetResponse(perm=self._store.permissions(request.role))
 
     def _role_list(
-        self, identity: Identity | None, _: rpc.AuthRoleListRequest
+        self, identity: AuthIdentity | None, _: rpc.AuthRoleListRequest
     ) -> rpc.AuthRoleListResponse:
         self._store.check_admin(identity)
         return rpc.AuthRoleListResponse(roles=self._store.roles())
@@ -196,7 +196,7 @@ class AuthService:
 
         def handle(calls: list[Call]) -> None:
             for connection, stream, _, request in parse_calls(calls, parse):
-                if isinstance(request, rpc.AuthenticateRequest) and self._hasher.refuses(
+                if isinstance(request, rpc.AuthenticateRequest) and self._hasher.would_reject(
                     self._login_source(connection, request.name)
                 ):
                     # Reject without starting a task, so that a login flood costs the event loop
@@ -222,8 +222,8 @@ class AuthService:
         request.hashedPassword = ""
         if request.password:
             await self._check_may_set_password(caller, request.password)
-            user = self._store.find(request.name)
-            if user and await self._hasher.is_same(request.password, user.password):
+            user = self._store.find_user(request.name)
+            if user and await self._hasher.is_unchanged(request.password, user.password):
                 # Configuration management sets the same password repeatedly. Keeping the hash keeps
                 # the user's tokens valid.
                 request.hashedPassword = user.password.decode()
@@ -234,7 +234,7 @@ class AuthService:
 
     async def _check_may_set_password(self, caller: Caller, password: str) -> None:
         """Raises unless the password is short enough and the caller is root, before bcrypt runs."""
-        check_length(password)
+        check_password_length(password)
         await self._reads.confirm()
         self._store.check_admin(identity_of(caller))
 
@@ -259,28 +259,28 @@ class AuthService:
         except AuthError as error:
             if not isinstance(error, AuthNotEnabledError):
                 # Do not log an unknown name: it may be a password, typed in place of the name.
-                logged_name = name if self._store.find(name) is not None else "(unknown)"
+                logged_name = name if self._store.find_user(name) is not None else "(unknown)"
                 self._log.warn("invalid authentication was requested", user=logged_name)
             raise
-        if tokens.signs:
+        if tokens.signs_tokens:
             identity = self._store.identity(name)
             token = await asyncio.to_thread(tokens.sign, identity)
             header = self._headers.at(self._keyspace.revision)
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
             return
         secret = new_secret()
-        login = Login(name, digest(secret), sha256(hashed).digest())
+        login = TokenRecord(name, secret_digest(secret), sha256(hashed).digest())
         responder = _LoginResponder(caller, secret)
         self._pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, responder, tag)
 
-    def _login_source(self, caller: Caller, name: str) -> Source:
+    def _login_source(self, caller: Caller, name: str) -> LoginSource:
         remote = getattr(caller, "remote", "")
-        return Source(network(remote), name if self._store.find(name) is not None else "")
+        return LoginSource(network(remote), name if self._store.find_user(name) is not None else "")
 
-    async def _verify_password(self, name: str, password: str, source: Source) -> bytes:
+    async def _verify_password(self, name: str, password: str, source: LoginSource) -> bytes:
         """Verifies a user's password, and returns the stored hash. Raises `AuthError`."""
         hashed = self._password_hash(name)
-        if not await self._hasher.matches(password, hashed, source) or hashed is None:
+        if not await self._hasher.verify(password, hashed, source) or hashed is None:
             raise AuthFailedError
         if self._password_hash(name) != hashed:
             raise AuthFailedError  # the password changed while it was being verified
@@ -290,7 +290,7 @@ class AuthService:
         """Returns a user's password hash, or None for an unknown user. Raises `AuthError`."""
         if not self._store.enabled:
             raise AuthNotEnabledError
-        user = self._store.find(name)
+        user = self._store.find_user(name)
         if user is None:
             return None
         if user.options.no_password:

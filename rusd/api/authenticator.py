@@ -9,7 +9,7 @@ from rusd.api import errors, method_permissions
 from rusd.api.method_permissions import AccessLevel
 from rusd.auth.errors import AuthError, InvalidAuthTokenError
 from rusd.auth.simple_tokens import TokenAheadError
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.node.replica import Replica
 from rusd.statemachine.apply_auth import Authority
 from rusd.statemachine.authorizer import Rights
@@ -43,7 +43,7 @@ class AuthenticatedClient:
 
     __slots__ = ("common_name", "defer", "fail", "identity", "may_make", "reply", "wants")
 
-    def __init__(self, connection: Client, identity: Identity | None) -> None:
+    def __init__(self, connection: Client, identity: AuthIdentity | None) -> None:
         self.identity, self.common_name = identity, connection.common_name
         self.may_make, self.defer = connection.may_make, connection.defer
         self.wants = connection.wants
@@ -61,7 +61,7 @@ class StreamIdentity:
         self.name = ""
         """Empty until the user is known."""
 
-    def identity(self) -> Identity | None:
+    def identity(self) -> AuthIdentity | None:
         """Returns the user's current identity, or None if anonymous. Raises
         `InvalidAuthTokenError`.
         """
@@ -81,7 +81,7 @@ class StreamIdentity:
         return _TOKEN_HEADER in metadata or _AUTHORIZATION_HEADER in metadata
 
 
-def identity_of(caller: object) -> Identity | None:
+def identity_of(caller: object) -> AuthIdentity | None:
     """Returns a caller's identity; None if it is anonymous or called while auth was disabled."""
     return getattr(caller, "identity", None)
 
@@ -102,8 +102,8 @@ class Authenticator:
         self.authorizer = authorizer
         self.store = store = self.authorizer.store
         self._auth_applier, self._replica = auth_applier, replica
-        self._token_cache: dict[bytes, Identity] = {}
-        self._permitted_reads: dict[Identity | None, set[bytes]] = {}
+        self._token_cache: dict[bytes, AuthIdentity] = {}
+        self._permitted_reads: dict[AuthIdentity | None, set[bytes]] = {}
         self._token_cache_expires_at = 0.0
         self._parked_calls: list[tuple[float, int, str, Call]] = []
         """Calls that wait for their token: (deadline, the token's log index, method path, call)."""
@@ -201,7 +201,7 @@ class Authenticator:
             )
         return None
 
-    def identify_stream(self, stream: ServerStream) -> Identity | None:
+    def identify_stream(self, stream: ServerStream) -> AuthIdentity | None:
         """Returns the identity that opened a stream; None if anonymous or auth is disabled.
 
         Raises `InvalidAuthTokenError`.
@@ -213,7 +213,7 @@ class Authenticator:
         except TokenAheadError:
             raise InvalidAuthTokenError from None
 
-    def identify_call(self, connection: Named, head: RequestHead) -> Identity | None:
+    def identify_call(self, connection: Named, head: RequestHead) -> AuthIdentity | None:
         """Returns the identity of a call's token, else of its client certificate, else None.
 
         Raises `InvalidAuthTokenError` or `TokenAheadError`.
@@ -239,7 +239,7 @@ class Authenticator:
 
     def _identify_certificate(
         self, connection: Named, metadata: Mapping[bytes, bytes]
-    ) -> Identity | None:
+    ) -> AuthIdentity | None:
         name = connection.common_name
         # A gateway's certificate does not identify the gateway's client.
         if not name or _GATEWAY_HEADER in metadata:
@@ -255,7 +255,7 @@ class Authenticator:
         self._parked_calls.append((monotonic() + _TOKEN_WAIT_TIMEOUT_S, index, path, call))
 
     def authorize_reads(
-        self, path: str, calls: list[Call], check: Callable[[Identity | None, bytes], None]
+        self, path: str, calls: list[Call], check: Callable[[AuthIdentity | None, bytes], None]
     ) -> list[Call]:
         """Authenticates and authorizes read calls, and returns those that may be served now.
 
@@ -266,7 +266,7 @@ class Authenticator:
         admitted: list[Call] = []
         last: Client | None = None
         last_head: RequestHead | None = None
-        identity: Identity | None = None
+        identity: AuthIdentity | None = None
         permitted: set[bytes] = set()
         for call in calls:
             connection, stream, head, message = call
@@ -290,7 +290,7 @@ class Authenticator:
                 admitted.append(call)
         return admitted
 
-    def _permitted_reads_of(self, identity: Identity | None) -> set[bytes]:
+    def _permitted_reads_of(self, identity: AuthIdentity | None) -> set[bytes]:
         permitted = self._permitted_reads.get(identity)
         if permitted is None:
             if len(self._permitted_reads) >= _MAX_CACHED_IDENTITIES:

@@ -5,7 +5,7 @@ mapping.
 from typing import Final
 
 from rusd.auth import errors as auth
-from rusd.auth.password_hasher import BusyError
+from rusd.auth.password_hasher import HasherBusyError
 from rusd.mvcc import errors as mvcc
 from rusd.node import errors as node
 from rusd.statemachine import membership
@@ -218,7 +218,7 @@ _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
     auth.VerifyOnlyError: Status(
         Code.UNKNOWN, "auth: token signing attempted with verify-only key"
     ),
-    BusyError: TOO_MANY_LOGINS,
+    HasherBusyError: TOO_MANY_LOGINS,
 }
 
 CLIENT_ERRORS: Final = tuple(_STATUS_BY_EXCEPTION)

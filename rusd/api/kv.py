@@ -25,7 +25,7 @@ from rusd.api.validate import (
     has_too_many_fields,
 )
 from rusd.auth.errors import AuthError
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.encoding import varint
@@ -191,7 +191,7 @@ class KVService:
             )
         keyspace.counters.ranges += len(calls)
 
-    def _authorize_range(self, identity: Identity | None, message: bytes) -> None:
+    def _authorize_range(self, identity: AuthIdentity | None, message: bytes) -> None:
         """Raises `AuthError` if the caller may not read a range. An invalid request passes."""
         size = len(message)
         if size > 2 and message[0] == _KEY_TAG and message[1] == size - 2 < _VARINT_LIMIT:

@@ -3,7 +3,7 @@
 from enum import Enum, auto
 from typing import Final
 
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.statemachine.authorizer import Rights
 
 
@@ -102,7 +102,7 @@ def access_level_of(path: str) -> AccessLevel:
 
 
 def check_access_level(
-    authorizer: Rights, access_level: AccessLevel, identity: Identity | None
+    authorizer: Rights, access_level: AccessLevel, identity: AuthIdentity | None
 ) -> None:
     """Raises an `AuthError` if the access level requires a user or root, and the caller is
     not one.

@@ -22,71 +22,73 @@ import bcrypt
 
 from rusd.runtime import syscalls
 
-CORES: Final = syscalls.cores()
-THREADS: Final = min(4, CORES)
+CORE_COUNT: Final = syscalls.cores()
+THREAD_COUNT: Final = min(4, CORE_COUNT)
 
-_BURST: Final = 0.5
+_BURST_CPU_S: Final = 0.5
 """CPU time that a thread may use in a burst: seven or eight hashes."""
-_SHARE: Final = 0.125
+_REFILL_RATE: Final = 0.125
 """The rate at which a thread's budget refills, as a fraction of one core."""
-_BURSTS_SHARE: Final = 0.03
+_BURST_ONLY_REFILL_RATE: Final = 0.03
 """The refill rate for the thread that would take the event loop's core."""
-_CONTENDED: Final = 1.2
+_CONTENTION_RATIO: Final = 1.2
 """A hash competed for the CPU if its wall time exceeds its CPU time by this factor."""
 
 
-class Allowance:
+class HashCpuBudget:
     """A token bucket of CPU time for one thread, so that a login flood cannot starve other work."""
 
     def __init__(self, now: float, only_bursts: bool) -> None:
         """With `only_bursts`, CPU time is charged even if no other work competed for it."""
         self._only_bursts = only_bursts
-        self._share = _BURSTS_SHARE if only_bursts else _SHARE
-        self._left, self._since = _BURST, now
+        self._refill_rate = _BURST_ONLY_REFILL_RATE if only_bursts else _REFILL_RATE
+        self._remaining_s, self._updated_at = _BURST_CPU_S, now
 
-    def spend(self, now: float, took: float, used: float) -> float:
+    def charge(self, now: float, wall_time_s: float, cpu_time_s: float) -> float:
         """Charges one hash to the budget, and returns the seconds that the thread must sleep."""
-        self._left = min(_BURST, self._left + (now - self._since) * self._share)
-        self._since = now
-        if not self._only_bursts and took <= _CONTENDED * used:
+        self._remaining_s = min(
+            _BURST_CPU_S, self._remaining_s + (now - self._updated_at) * self._refill_rate
+        )
+        self._updated_at = now
+        if not self._only_bursts and wall_time_s <= _CONTENTION_RATIO * cpu_time_s:
             return 0.0
-        self._left -= used
-        return max(0.0, -self._left / self._share)
+        self._remaining_s -= cpu_time_s
+        return max(0.0, -self._remaining_s / self._refill_rate)
 
 
 def main() -> None:
     """Serves jobs from stdin until the member closes it."""
     jobs: SimpleQueue[bytes] = SimpleQueue()
-    for number in range(THREADS):
-        only_bursts = 0 < number == CORES - 1
-        threading.Thread(target=_work, args=(jobs, only_bursts), daemon=True).start()
+    for number in range(THREAD_COUNT):
+        only_bursts = 0 < number == CORE_COUNT - 1
+        threading.Thread(target=_worker_loop, args=(jobs, only_bursts), daemon=True).start()
     for line in sys.stdin.buffer:
         jobs.put(line)
     os._exit(0)  # do not wait for running hashes: at the highest cost, one takes hours
 
 
-def _work(jobs: "SimpleQueue[bytes]", only_bursts: bool) -> None:
-    allowance = Allowance(time.monotonic(), only_bursts)
+def _worker_loop(jobs: "SimpleQueue[bytes]", only_bursts: bool) -> None:
+    budget = HashCpuBudget(time.monotonic(), only_bursts)
     while True:
-        _say([])
+        _write_reply([])
         line = jobs.get()
-        began, before = time.monotonic(), time.thread_time()
-        _say(_answer(*json.loads(line)))
-        now, used = time.monotonic(), time.thread_time() - before
-        time.sleep(allowance.spend(now, now - began, used))
+        started_at, cpu_time_before = time.monotonic(), time.thread_time()
+        _write_reply(_run_job(*json.loads(line)))
+        now, cpu_time_s = time.monotonic(), time.thread_time() - cpu_time_before
+        time.sleep(budget.charge(now, now - started_at, cpu_time_s))
 
 
-def _answer(number: int, password: str, against: str | int) -> list[object]:
+def _run_job(job_id: int, password: str, hash_or_cost: str | int) -> list[object]:
     encoded = bytes.fromhex(password)
     try:
-        if isinstance(against, str):
-            return [number, bcrypt.checkpw(encoded, against.encode())]
-        return [number, bcrypt.hashpw(encoded, bcrypt.gensalt(against)).decode()]
+        if isinstance(hash_or_cost, str):
+            return [job_id, bcrypt.checkpw(encoded, hash_or_cost.encode())]
+        return [job_id, bcrypt.hashpw(encoded, bcrypt.gensalt(hash_or_cost)).decode()]
     except Exception as error:
-        return [number, None, str(error)]
+        return [job_id, None, str(error)]
 
 
-def _say(values: list[object]) -> None:
+def _write_reply(values: list[object]) -> None:
     os.write(1, json.dumps(values).encode() + b"\n")  # short enough to be atomic
 
 

@@ -10,7 +10,7 @@ from typing import Generic, NamedTuple, TypeVar
 T = TypeVar("T")
 
 
-class Source(NamedTuple):
+class LoginSource(NamedTuple):
     """The client address and user name by which a login is queued."""
 
     client: str
@@ -19,63 +19,63 @@ class Source(NamedTuple):
     """Empty for all unknown users, so that guessing names gains no extra share."""
 
 
-class Turns(Generic[T]):
+class FairQueue(Generic[T]):
     """A job queue that is round-robin over clients, and over the users of each client."""
 
     def __init__(self) -> None:
-        self._waiting: dict[str, dict[str, deque[T]]] = {}
+        self._jobs: dict[str, dict[str, deque[T]]] = {}
         """Jobs by client and user. The first client, and the first user of a client, are next."""
 
     def __bool__(self) -> bool:
-        return bool(self._waiting)
+        return bool(self._jobs)
 
-    def add(self, source: Source, job: T) -> None:
+    def add(self, source: LoginSource, job: T) -> None:
         """Appends a job to the queue of its client and user."""
-        self._waiting.setdefault(source.client, {}).setdefault(source.user, deque()).append(job)
+        self._jobs.setdefault(source.client, {}).setdefault(source.user, deque()).append(job)
 
-    def take(self) -> T:
+    def pop(self) -> T:
         """Removes and returns the next job, and moves its client and user to the back."""
-        client = next(iter(self._waiting))
-        users = self._waiting.pop(client)
+        client = next(iter(self._jobs))
+        users = self._jobs.pop(client)
         user = next(iter(users))
         jobs = users.pop(user)
         job = jobs.popleft()
         if jobs:
             users[user] = jobs
         if users:
-            self._waiting[client] = users
+            self._jobs[client] = users
         return job
 
     def clear(self) -> None:
         """Removes all jobs."""
-        self._waiting.clear()
+        self._jobs.clear()
 
-    def displaced_by(self, source: Source) -> Source | None:
+    def eviction_candidate(self, source: LoginSource) -> LoginSource | None:
         """Returns the source whose newest job to evict from a full queue in favor of `source`.
 
         That is the source with the most jobs. Returns None unless it has at least two more than
         `source`.
         """
-        if not self._waiting:
+        if not self._jobs:
             return None
-        client = max(self._waiting, key=self._of_client)
-        users = self._waiting[client]
+        client = max(self._jobs, key=self._job_count)
+        users = self._jobs[client]
         user = max(users, key=lambda each: len(users[each]))
         if client == source.client:
             has_more = len(users[user]) > len(users.get(source.user, ())) + 1
         else:
-            has_more = self._of_client(client) > self._of_client(source.client) + 1
-        return Source(client, user) if has_more else None
+            has_more = self._job_count(client) > self._job_count(source.client) + 1
+        return LoginSource(client, user) if has_more else None
 
-    def drop(self, source: Source) -> T:
+    def pop_newest(self, source: LoginSource) -> T:
         """Removes and returns a source's newest job."""
-        users = self._waiting[source.client]
+        users = self._jobs[source.client]
         job = users[source.user].pop()
         if not users[source.user]:
             del users[source.user]
         if not users:
-            del self._waiting[source.client]
+            del self._jobs[source.client]
         return job
 
-    def _of_client(self, client: str) -> int:
-        return sum(map(len, self._waiting.get(client, {}).values()))
+    def _job_count(self, client: str) -> int:
+        return sum(map(len, self._jobs.get(client, {}).values()))

@@ -15,25 +15,25 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key, l
 from jwt.types import Options
 
 from rusd.auth.errors import InvalidAuthTokenError, VerifyOnlyError
-from rusd.auth.simple_tokens import DEFAULT_TTL, Login
-from rusd.auth.store import Identity
+from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, TokenRecord
+from rusd.auth.store import AuthIdentity
 from rusd.auth.token_provider import TokenOptionsError
 from rusd.config.go_literals import parse_duration
 
-_HASHES: Final = ("256", "384", "512")
+_HASH_BITS: Final = ("256", "384", "512")
 _CURVES: Final = {"ES256": ec.SECP256R1, "ES384": ec.SECP384R1, "ES512": ec.SECP521R1}
-METHODS: Final = (
-    *(kind + size for kind in ("RS", "PS", "ES", "HS") for size in _HASHES),
+SIGN_METHODS: Final = (
+    *(kind + size for kind in ("RS", "PS", "ES", "HS") for size in _HASH_BITS),
     "EdDSA",
 )
-OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
+JWT_OPTIONS: Final = ("sign-method", "pub-key", "priv-key", "ttl")
 
-_MOST_VERIFIED: Final = 10_000
-_MOST_REVISION: Final = 2**63
-_LONGEST: Final = 8192
+_MAX_CACHED_TOKENS: Final = 10_000
+_AUTH_REVISION_LIMIT: Final = 2**63
+_MAX_TOKEN_CHARS: Final = 8192
 """Far longer than any token that etcd issues."""
 
-_CHECKS: Final[Options] = {
+_DECODE_OPTIONS: Final[Options] = {
     # etcd's library does not check these claims.
     "verify_aud": False,
     "verify_iss": False,
@@ -42,7 +42,7 @@ _CHECKS: Final[Options] = {
 }
 
 
-class _Keys(NamedTuple):
+class _JwtKeys(NamedTuple):
     sign: Any | None
     verify: Any
 
@@ -50,66 +50,66 @@ class _Keys(NamedTuple):
 class JwtTokens:
     """The token provider that signs and verifies JWTs with one algorithm and its keys."""
 
-    signs = True
+    signs_tokens = True
 
     def __init__(self, options: dict[str, str], clock: Callable[[], float] = time.time) -> None:
         """`options` come from `--auth-token`; `clock` returns Unix time. Raises
         `TokenOptionsError`.
         """
         self._method = options.get("sign-method", "")
-        if self._method not in METHODS:
+        if self._method not in SIGN_METHODS:
             raise TokenOptionsError(
-                f'--auth-token: sign-method "{self._method}" is not one of {", ".join(METHODS)}: '
+                f'--auth-token: sign-method "{self._method}" is not one of {", ".join(SIGN_METHODS)}: '
                 "invalid auth options"
             )
-        self._ttl = _ttl(options.get("ttl"))
+        self._ttl = _parse_ttl(options.get("ttl"))
         self._clock = clock
-        keys = _load(self._method, options.get("pub-key", ""), options.get("priv-key", ""))
+        keys = _load_keys(self._method, options.get("pub-key", ""), options.get("priv-key", ""))
         self._sign_key, self._verify_key = keys
-        self._verified: dict[str, tuple[Identity, float]] = {}
+        self._verified_tokens: dict[str, tuple[AuthIdentity, float]] = {}
         """Identity and expiry by token. Cached because verifying a signature takes 50 to 500 us."""
 
-    def resolve(self, token: str) -> Identity:
-        known = self._verified.get(token)
-        if known is None:
-            known = self._verify(token)
-            if len(self._verified) >= _MOST_VERIFIED:
-                self._verified.clear()
-            self._verified[token] = known
-        identity, expires = known
+    def resolve(self, token: str) -> AuthIdentity:
+        cached = self._verified_tokens.get(token)
+        if cached is None:
+            cached = self._verify(token)
+            if len(self._verified_tokens) >= _MAX_CACHED_TOKENS:
+                self._verified_tokens.clear()
+            self._verified_tokens[token] = cached
+        identity, expires = cached
         if expires <= self._clock():
-            self._verified.pop(token, None)
+            self._verified_tokens.pop(token, None)
             raise InvalidAuthTokenError
         return identity
 
-    def _verify(self, token: str) -> tuple[Identity, float]:
-        if len(token) > _LONGEST:
+    def _verify(self, token: str) -> tuple[AuthIdentity, float]:
+        if len(token) > _MAX_TOKEN_CHARS:
             raise InvalidAuthTokenError
         try:
-            claims = jwt.decode(token, self._verify_key, [self._method], options=_CHECKS)
+            claims = jwt.decode(token, self._verify_key, [self._method], options=_DECODE_OPTIONS)
             expires = float(claims.get("exp", "inf"))
         except (jwt.PyJWTError, ValueError, OverflowError, RecursionError):
             raise InvalidAuthTokenError from None
-        return _identity(claims), expires
+        return _identity_from_claims(claims), expires
 
-    def sign(self, identity: Identity) -> str:
+    def sign(self, identity: AuthIdentity) -> str:
         if self._sign_key is None:
             raise VerifyOnlyError
         expires = int(self._clock() + self._ttl)
         claims = {"exp": expires, "revision": identity.revision, "username": identity.user}
         return jwt.encode(claims, self._sign_key, self._method)
 
-    def add(self, login: Login, index: int) -> None:
+    def add(self, login: TokenRecord, index: int) -> None:
         pass
 
-    def forget(self, user: str) -> None:
+    def revoke_user(self, user: str) -> None:
         pass
 
     def clear(self) -> None:
         pass
 
 
-def _identity(claims: dict[str, Any]) -> Identity:
+def _identity_from_claims(claims: dict[str, Any]) -> AuthIdentity:
     """Returns the identity in a token's claims. Raises `InvalidAuthTokenError` if it is invalid."""
     user, revision = claims.get("username"), claims.get("revision")
     if not isinstance(user, str) or not user or not isinstance(revision, int | float):
@@ -118,14 +118,14 @@ def _identity(claims: dict[str, Any]) -> Identity:
         user.encode()
     except UnicodeEncodeError:
         raise InvalidAuthTokenError from None
-    if not 0 <= revision < _MOST_REVISION:
+    if not 0 <= revision < _AUTH_REVISION_LIMIT:
         raise InvalidAuthTokenError
-    return Identity(user, int(revision))
+    return AuthIdentity(user, int(revision))
 
 
-def _ttl(text: str | None) -> float:
+def _parse_ttl(text: str | None) -> float:
     try:
-        ttl = DEFAULT_TTL if text is None else parse_duration(text)
+        ttl = DEFAULT_TOKEN_TTL_S if text is None else parse_duration(text)
     except ValueError:
         ttl = 0
     if ttl <= 0:
@@ -135,17 +135,17 @@ def _ttl(text: str | None) -> float:
     return ttl
 
 
-def _load(method: str, public: str, private: str) -> _Keys:
+def _load_keys(method: str, public: str, private: str) -> _JwtKeys:
     """Loads a signing method's keys from the files `public` and `private`; "" means no file."""
     if method.startswith("HS"):
-        secret = _read("priv-key", private)
+        secret = _read_key_file("priv-key", private)
         if not secret:
             raise TokenOptionsError("--auth-token: priv-key: missing key data")
         # etcd accepts a short secret. PyJWT would warn of it with every token.
         warnings.simplefilter("ignore", jwt.InsecureKeyLengthWarning)
-        return _Keys(secret, secret)
-    sign = _parsed("priv-key", private, lambda pem: load_pem_private_key(pem, None))
-    verify = _parsed("pub-key", public, _public_key)
+        return _JwtKeys(secret, secret)
+    sign = _load_pem_key("priv-key", private, lambda pem: load_pem_private_key(pem, None))
+    verify = _load_pem_key("pub-key", public, _parse_public_key)
     if sign is not None:
         derived = sign.public_key()
         if verify is not None and derived != verify:
@@ -153,18 +153,18 @@ def _load(method: str, public: str, private: str) -> _Keys:
         verify = derived
     if verify is None:
         raise TokenOptionsError("--auth-token: pub-key or priv-key: missing key data")
-    if not _fits(method, verify):
+    if not _key_matches_method(method, verify):
         raise TokenOptionsError(f"--auth-token: the keys are not of a type that {method} can use")
-    return _Keys(sign, verify)
+    return _JwtKeys(sign, verify)
 
 
-def _public_key(pem: bytes) -> Any:
+def _parse_public_key(pem: bytes) -> Any:
     if b"-----BEGIN CERTIFICATE-----" in pem:
         return x509.load_pem_x509_certificate(pem).public_key()
     return load_pem_public_key(pem)
 
 
-def _fits(method: str, key: Any) -> bool:
+def _key_matches_method(method: str, key: Any) -> bool:
     if method in _CURVES:
         return isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, _CURVES[method])
     if method == "EdDSA":
@@ -172,10 +172,10 @@ def _fits(method: str, key: Any) -> bool:
     return isinstance(key, rsa.RSAPublicKey)
 
 
-def _parsed(option: str, path: str, parse: Callable[[bytes], Any]) -> Any:
+def _load_pem_key(option: str, path: str, parse: Callable[[bytes], Any]) -> Any:
     if not path:
         return None
-    pem = _read(option, path)
+    pem = _read_key_file(option, path)
     try:
         return parse(pem)
     except (ValueError, TypeError, NotImplementedError) as error:
@@ -185,7 +185,7 @@ def _parsed(option: str, path: str, parse: Callable[[bytes], Any]) -> Any:
         ) from None
 
 
-def _read(option: str, path: str) -> bytes:
+def _read_key_file(option: str, path: str) -> bytes:
     if not path:
         return b""
     try:

@@ -14,130 +14,136 @@ from itertools import count
 from typing import Any, Final, NamedTuple, cast
 
 import rusd
-from rusd.auth.bcrypt_worker import THREADS
+from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import PasswordTooLongError
-from rusd.auth.fair_queue import Source, Turns
+from rusd.auth.fair_queue import FairQueue, LoginSource
 from rusd.runtime.version_guard import (
     VERSION_MISMATCH_EXIT_CODE,
     VersionMismatchError,
     worker_command,
 )
 
-LEAST_COST: Final = 4
-MOST_COST: Final = 31
-DEFAULT_COST: Final = 10
-_LONGEST: Final = 72
+MIN_BCRYPT_COST: Final = 4
+MAX_BCRYPT_COST: Final = 31
+DEFAULT_BCRYPT_COST: Final = 10
+_MAX_PASSWORD_BYTES: Final = 72
 """bcrypt ignores the bytes beyond this length."""
 
-_QUEUED: Final = 32
+_MAX_JOBS_PER_THREAD: Final = 32
 """Queued and running jobs per thread: what it can hash at the default cost before clients
 time out.
 """
-_ADMINISTRATOR: Final = Source("administrator", "")
+_ADMIN_SOURCE: Final = LoginSource("administrator", "")
 """Has no logins in the queue, so it can evict a job of any client that has two or more."""
 
 
-class BusyError(Exception):
+class HasherBusyError(Exception):
     """The password hashing queue is full."""
 
 
-class _Job(NamedTuple):
+class _HashJob(NamedTuple):
     """A numbered request line for the bcrypt worker process."""
 
-    number: int
+    job_id: int
     line: bytes
 
 
-class Passwords:
+class PasswordHasher:
     """Hashes and verifies passwords asynchronously, for callers on one event loop."""
 
-    def __init__(self, cost: int = DEFAULT_COST, queued: int = _QUEUED) -> None:
+    def __init__(
+        self, cost: int = DEFAULT_BCRYPT_COST, max_jobs_per_thread: int = _MAX_JOBS_PER_THREAD
+    ) -> None:
         """Each increment of the bcrypt `cost` doubles the work of a hash."""
         self._cost = cost
-        self._most = THREADS * queued
+        self._max_jobs = THREAD_COUNT * max_jobs_per_thread
         # A hash that no password matches, so that unknown users take as long as known ones.
-        self._nobody = b"$2b$%02d$" % cost + b"." * 53
-        self._numbers = count()
-        self._callers: dict[int, asyncio.Future[Any]] = {}
+        self._dummy_hash = b"$2b$%02d$" % cost + b"." * 53
+        self._job_ids = count()
+        self._futures: dict[int, asyncio.Future[Any]] = {}
         """The futures of waiting callers, by job ID."""
-        self._new: deque[_Job] = deque()
+        self._admin_jobs: deque[_HashJob] = deque()
         """Jobs for passwords that are being set. They take priority over logins."""
-        self._logins: Turns[_Job] = Turns()
-        self._free = 0
-        self._process: _Process | None = None
-        self._starting: asyncio.Task[None] | None = None
+        self._login_jobs: FairQueue[_HashJob] = FairQueue()
+        self._idle_threads = 0
+        self._process: _BcryptWorkerProtocol | None = None
+        self._start_task: asyncio.Task[None] | None = None
 
-    def refuses(self, source: Source) -> bool:
+    def would_reject(self, source: LoginSource) -> bool:
         """Returns whether another login from `source` would be rejected with `HasherBusyError`."""
-        return self._full and self._logins.displaced_by(source) is None
+        return self._is_full and self._login_jobs.eviction_candidate(source) is None
 
     @property
-    def _full(self) -> bool:
-        return len(self._callers) >= self._most
+    def _is_full(self) -> bool:
+        return len(self._futures) >= self._max_jobs
 
     async def hash(self, password: str) -> bytes:
         """Returns a new salted hash. Raises `PasswordTooLongError` or `HasherBusyError`."""
-        check_length(password)
-        return cast(str, await self._ask(None, password.encode(), self._cost)).encode()
+        check_password_length(password)
+        return cast(str, await self._submit(None, password.encode(), self._cost)).encode()
 
-    async def is_same(self, password: str, hashed: bytes) -> bool:
+    async def is_unchanged(self, password: str, hashed: bytes) -> bool:
         """Returns whether a password that is being set matches the current hash. Raises
         `HasherBusyError`.
         """
         return bool(hashed) and cast(
-            bool, await self._ask(None, password.encode(), hashed.decode())
+            bool, await self._submit(None, password.encode(), hashed.decode())
         )
 
-    async def matches(self, password: str, hashed: bytes | None, source: Source) -> bool:
+    async def verify(self, password: str, hashed: bytes | None, source: LoginSource) -> bool:
         """Returns whether a login's password matches a hash. Raises `HasherBusyError`.
 
         With None (unknown user) or b"" (no password) it returns False after the same amount of
         work.
         """
         # As in etcd, a login may have a longer password, whose excess bytes are ignored.
-        encoded = password.encode()[:_LONGEST]
-        return cast(bool, await self._ask(source, encoded, (hashed or self._nobody).decode()))
+        encoded = password.encode()[:_MAX_PASSWORD_BYTES]
+        return cast(
+            bool, await self._submit(source, encoded, (hashed or self._dummy_hash).decode())
+        )
 
     def stop(self) -> None:
         """Terminates the worker process, and cancels all waiting callers."""
-        if self._starting is not None:
-            self._starting.cancel()
+        if self._start_task is not None:
+            self._start_task.cancel()
         if self._process is not None:
             self._process.transport.close()
-        for caller in self._callers.values():
-            caller.cancel()
+        for future in self._futures.values():
+            future.cancel()
 
-    async def _ask(self, source: Source | None, password: bytes, against: str | int) -> object:
+    async def _submit(
+        self, source: LoginSource | None, password: bytes, hash_or_cost: str | int
+    ) -> object:
         """Queues a job and awaits its result. `source` is None for a password that is being set."""
-        if self._full:
-            self._make_room(source)
-        number = next(self._numbers)
-        job = _Job(number, json.dumps([number, password.hex(), against]).encode() + b"\n")
+        if self._is_full:
+            self._evict_login(source)
+        job_id = next(self._job_ids)
+        job = _HashJob(job_id, json.dumps([job_id, password.hex(), hash_or_cost]).encode() + b"\n")
         if source is None:
-            self._new.append(job)
+            self._admin_jobs.append(job)
         else:
-            self._logins.add(source, job)
+            self._login_jobs.add(source, job)
         loop = asyncio.get_running_loop()
-        caller = self._callers[number] = loop.create_future()
+        future = self._futures[job_id] = loop.create_future()
         if self._process is not None:
-            self._hand_over()
-        elif self._starting is None:
-            self._starting = loop.create_task(self._start())
+            self._dispatch_jobs()
+        elif self._start_task is None:
+            self._start_task = loop.create_task(self._start())
         try:
-            return await caller
+            return await future
         finally:
-            self._callers.pop(number, None)
+            self._futures.pop(job_id, None)
 
-    def _make_room(self, source: Source | None) -> None:
+    def _evict_login(self, source: LoginSource | None) -> None:
         """Rejects a queued login in favor of a new job. Raises `HasherBusyError` if none
         qualifies.
         """
-        displaced = self._logins.displaced_by(source or _ADMINISTRATOR)
-        if displaced is None:
-            raise BusyError
-        caller = self._callers.pop(self._logins.drop(displaced).number, None)
-        if caller is not None and not caller.done():
-            caller.set_exception(BusyError())
+        evicted = self._login_jobs.eviction_candidate(source or _ADMIN_SOURCE)
+        if evicted is None:
+            raise HasherBusyError
+        future = self._futures.pop(self._login_jobs.pop_newest(evicted).job_id, None)
+        if future is not None and not future.done():
+            future.set_exception(HasherBusyError())
 
     async def _start(self) -> None:
         """Starts the worker process. This waits for the first job: a member without users needs
@@ -146,83 +152,91 @@ class Passwords:
         command = worker_command("rusd.auth.bcrypt_worker")
         try:
             _, process = await asyncio.get_running_loop().subprocess_exec(
-                lambda: _Process(self._heard, self._ended),
+                lambda: _BcryptWorkerProtocol(self._on_reply, self._on_worker_exit),
                 *command,
                 stderr=None,
                 start_new_session=True,  # signals from a terminal go to the member alone
             )
         except OSError as error:
-            self._fail(error)
+            self._fail_all(error)
         else:
-            if process.transport.get_returncode() is None:  # else `_ended` fails the callers
+            if (
+                process.transport.get_returncode() is None
+            ):  # else `_on_worker_exit` fails the callers
                 self._process = process
-                self._hand_over()
+                self._dispatch_jobs()
         finally:
-            self._starting = None
+            self._start_task = None
 
-    def _hand_over(self) -> None:
-        while self._free and (self._new or self._logins) and self._process is not None:
-            job = self._new.popleft() if self._new else self._logins.take()
-            if job.number in self._callers:  # else the caller was cancelled
-                self._free -= 1
+    def _dispatch_jobs(self) -> None:
+        while (
+            self._idle_threads
+            and (self._admin_jobs or self._login_jobs)
+            and self._process is not None
+        ):
+            job = self._admin_jobs.popleft() if self._admin_jobs else self._login_jobs.pop()
+            if job.job_id in self._futures:  # else the caller was cancelled
+                self._idle_threads -= 1
                 self._process.write(job.line)
 
-    def _heard(self, line: bytes) -> None:
-        answer = json.loads(line)
-        if not answer:
-            self._free += 1
-            self._hand_over()
+    def _on_reply(self, line: bytes) -> None:
+        response = json.loads(line)
+        if not response:
+            self._idle_threads += 1
+            self._dispatch_jobs()
             return
-        number, result, *errors = answer
-        caller = self._callers.get(number)
-        if caller is None or caller.done():
+        job_id, result, *errors = response
+        future = self._futures.get(job_id)
+        if future is None or future.done():
             return
         if errors:
-            caller.set_exception(ValueError(errors[0]))
+            future.set_exception(ValueError(errors[0]))
         else:
-            caller.set_result(result)
+            future.set_result(result)
 
-    def _ended(self, exit_code: int | None) -> None:
-        self._process, self._free = None, 0
+    def _on_worker_exit(self, exit_code: int | None) -> None:
+        self._process, self._idle_threads = None, 0
         reason = "the bcrypt worker process exited"
         if exit_code == VERSION_MISMATCH_EXIT_CODE:
             reason = str(VersionMismatchError(rusd.__version__))
-        self._fail(ChildProcessError(reason))
+        self._fail_all(ChildProcessError(reason))
 
-    def _fail(self, error: OSError) -> None:
+    def _fail_all(self, error: OSError) -> None:
         """Fails all waiting callers. The next job starts a new worker process."""
-        self._new.clear()
-        self._logins.clear()
-        for caller in self._callers.values():
-            if not caller.done():
-                caller.set_exception(error)
+        self._admin_jobs.clear()
+        self._login_jobs.clear()
+        for future in self._futures.values():
+            if not future.done():
+                future.set_exception(error)
 
 
-class _Process(asyncio.SubprocessProtocol):
+class _BcryptWorkerProtocol(asyncio.SubprocessProtocol):
     """The line-based pipe protocol to the bcrypt worker process."""
 
     transport: asyncio.SubprocessTransport
 
-    def __init__(self, heard: Callable[[bytes], None], ended: Callable[[int | None], None]) -> None:
-        self._heard, self._ended = heard, ended
-        self._unread = b""
+    def __init__(
+        self, on_reply: Callable[[bytes], None], on_exit: Callable[[int | None], None]
+    ) -> None:
+        self._on_reply, self._on_exit = on_reply, on_exit
+        self._partial_line = b""
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.SubprocessTransport, transport)
 
     def pipe_data_received(self, _fd: int, data: bytes) -> None:
-        *lines, self._unread = (self._unread + data).split(b"\n")
+        *lines, self._partial_line = (self._partial_line + data).split(b"\n")
         for line in lines:
-            self._heard(line)
+            self._on_reply(line)
 
     def process_exited(self) -> None:
-        self._ended(self.transport.get_returncode())
+        self._on_exit(self.transport.get_returncode())
 
     def write(self, line: bytes) -> None:
         cast(asyncio.WriteTransport, self.transport.get_pipe_transport(0)).write(line)
 
 
-def check_length(password: str) -> None:
+def check_password_length(password: str) -> None:
     """Raises `PasswordTooLongError` for a password that bcrypt would truncate."""
-    if len(password.encode()) > _LONGEST:
+    if len(password.encode()) > _MAX_PASSWORD_BYTES:
         raise PasswordTooLongError

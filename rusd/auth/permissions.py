@@ -7,16 +7,16 @@ from bisect import bisect_right
 from collections.abc import Iterable
 from typing import Final
 
-OPEN: Final = b"\0"
+UNBOUNDED_END: Final = b"\0"
 """The `range_end` that means "all keys from `key` on"."""
 
 
-def is_range(key: bytes, range_end: bytes) -> bool:
+def is_valid_range(key: bytes, range_end: bytes) -> bool:
     """Returns whether a permission's range is valid: a non-empty key, and any end after it."""
-    return bool(key) and (range_end in (b"", OPEN) or key < range_end)
+    return bool(key) and (range_end in (b"", UNBOUNDED_END) or key < range_end)
 
 
-class Intervals:
+class IntervalSet:
     """A union of key ranges. Adjacent ranges merge: [a, b) and [b, c) cover [a, c)."""
 
     __slots__ = ("_ends", "_starts")
@@ -35,27 +35,27 @@ class Intervals:
                 self._starts.append(start)
                 self._ends.append(end)
 
-    def cover(self, key: bytes, range_end: bytes) -> bool:
+    def covers(self, key: bytes, range_end: bytes) -> bool:
         """Returns whether the set contains a whole range. `key` must be in it even if the range is
         empty.
         """
         if not range_end:  # one key, as in nearly every request
-            at = bisect_right(self._starts, key) - 1
-            if at < 0:
+            position = bisect_right(self._starts, key) - 1
+            if position < 0:
                 return False
-            last = self._ends[at]
+            last = self._ends[position]
             return last is None or key < last
         start, end = _bounds((key, range_end))
-        at = bisect_right(self._starts, start) - 1
-        if at < 0:
+        position = bisect_right(self._starts, start) - 1
+        if position < 0:
             return False
-        last = self._ends[at]
+        last = self._ends[position]
         return last is None or (end is not None and start < last and end <= last)
 
 
-def _bounds(given: tuple[bytes, bytes]) -> tuple[bytes, bytes | None]:
+def _bounds(key_range: tuple[bytes, bytes]) -> tuple[bytes, bytes | None]:
     """Converts (key, range_end) to a start and an exclusive end, which is None if unbounded."""
-    key, range_end = given
+    key, range_end = key_range
     if not range_end:
         return key, key + b"\0"
-    return key, None if range_end == OPEN else range_end
+    return key, None if range_end == UNBOUNDED_END else range_end

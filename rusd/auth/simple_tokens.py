@@ -15,18 +15,18 @@ from struct import Struct
 from typing import Final, NamedTuple, Protocol
 
 from rusd.auth.errors import AuthFailedError, InvalidAuthTokenError
-from rusd.auth.store import AuthStore, Identity
+from rusd.auth.store import AuthIdentity, AuthStore
 
-DEFAULT_TTL: Final = 300
+DEFAULT_TOKEN_TTL_S: Final = 300
 """etcd's default for `--auth-token-ttl`."""
 
-_LETTERS: Final = string.ascii_letters
-_SECRET_SIZE: Final = 16
-_INDEX: Final = re.compile(r"[1-9][0-9]{0,19}")
-_MOST_TOKENS: Final = 100_000
+_SECRET_ALPHABET: Final = string.ascii_letters
+_SECRET_LENGTH: Final = 16
+_INDEX_PATTERN: Final = re.compile(r"[1-9][0-9]{0,19}")
+_MAX_TOKENS: Final = 100_000
 """Beyond this number, the least recently used tokens are evicted before they expire."""
 
-_LOGIN: Final = Struct(">32s32s")
+_RECORD_HEADER: Final = Struct(">32s32s")
 
 
 class TokenAheadError(Exception):
@@ -39,45 +39,45 @@ class TokenAheadError(Exception):
         self.index = index
 
 
-class Login(NamedTuple):
+class TokenRecord(NamedTuple):
     """A simple token as it is stored in the log: with its user, but without its secret."""
 
     user: str
     digest: bytes
     """SHA-256 of the token's secret."""
-    checked: bytes
+    password_hash_digest: bytes
     """SHA-256 of the password hash that the login was checked against."""
 
     def encode(self) -> bytes:
         """Serializes the record for a log entry."""
-        return _LOGIN.pack(self.digest, self.checked) + self.user.encode()
+        return _RECORD_HEADER.pack(self.digest, self.password_hash_digest) + self.user.encode()
 
     @classmethod
-    def decode(cls, message: bytes) -> "Login":
+    def decode(cls, message: bytes) -> "TokenRecord":
         """Parses a record that `encode` serialized."""
-        letters, checked = _LOGIN.unpack_from(message)
-        return cls(message[_LOGIN.size :].decode(), letters, checked)
+        secret_hash, password_hash_digest = _RECORD_HEADER.unpack_from(message)
+        return cls(message[_RECORD_HEADER.size :].decode(), secret_hash, password_hash_digest)
 
 
-class Tokens(Protocol):
+class TokenProvider(Protocol):
     """Issues, resolves and revokes auth tokens of one type."""
 
-    signs: bool
+    signs_tokens: bool
     """True if `sign` issues the tokens; False if a log entry registers each through `add`."""
 
-    def resolve(self, token: str) -> Identity:
+    def resolve(self, token: str) -> AuthIdentity:
         """Returns the identity that a token stands for.
 
         Raises `InvalidAuthTokenError`, or `TokenAheadError` if the token may become valid later.
         """
 
-    def sign(self, identity: Identity) -> str:
+    def sign(self, identity: AuthIdentity) -> str:
         """Issues a signed token. Thread-safe, and may take milliseconds. Raises `AuthError`."""
 
-    def add(self, login: Login, index: int) -> None:
+    def add(self, login: TokenRecord, index: int) -> None:
         """Registers a login's token. `index` is the index of the login's log entry."""
 
-    def forget(self, user: str) -> None:
+    def revoke_user(self, user: str) -> None:
         """Revokes a user's tokens. JWTs cannot be revoked; they stay valid until they expire."""
 
     def clear(self) -> None:
@@ -89,18 +89,18 @@ class NoTokens:
     identify users.
     """
 
-    signs = True
+    signs_tokens = True
 
-    def resolve(self, _: str) -> Identity:
+    def resolve(self, _: str) -> AuthIdentity:
         raise InvalidAuthTokenError
 
-    def sign(self, _: Identity) -> str:
+    def sign(self, _: AuthIdentity) -> str:
         raise AuthFailedError
 
-    def add(self, login: Login, index: int) -> None:
+    def add(self, login: TokenRecord, index: int) -> None:
         pass
 
-    def forget(self, user: str) -> None:
+    def revoke_user(self, user: str) -> None:
         pass
 
     def clear(self) -> None:
@@ -110,62 +110,62 @@ class NoTokens:
 class SimpleTokens:
     """The token provider that keeps valid simple tokens in memory. Not thread-safe."""
 
-    signs = False
+    signs_tokens = False
 
     def __init__(
         self,
         store: AuthStore,
-        applied: Callable[[], int],
+        applied_index: Callable[[], int],
         clock: Callable[[], float],
-        ttl: float = DEFAULT_TTL,
+        ttl: float = DEFAULT_TOKEN_TTL_S,
     ) -> None:
         """A token expires after `ttl` seconds without use, measured by the monotonic `clock`."""
-        self._store, self._applied, self._clock, self._ttl = store, applied, clock, ttl
-        self._live: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
+        self._store, self._applied_index, self._clock, self._ttl = store, applied_index, clock, ttl
+        self._tokens: OrderedDict[tuple[bytes, int], tuple[str, float]] = OrderedDict()
         """User and expiry of each token, by digest and index. Ordered by expiry."""
 
-    def resolve(self, token: str) -> Identity:
+    def resolve(self, token: str) -> AuthIdentity:
         secret, dot, text = token.partition(".")
-        if not dot or not _INDEX.fullmatch(text):
+        if not dot or not _INDEX_PATTERN.fullmatch(text):
             raise InvalidAuthTokenError
         index = int(text)
-        if index > self._applied():
+        if index > self._applied_index():
             raise TokenAheadError(index)
-        key = (digest(secret), index)
-        found = self._live.get(key)
+        key = (secret_digest(secret), index)
+        found = self._tokens.get(key)
         now = self._clock()
         if found is None or found[1] <= now:
             raise InvalidAuthTokenError
         user = found[0]
-        self._live[key] = (user, now + self._ttl)
-        self._live.move_to_end(key)
+        self._tokens[key] = (user, now + self._ttl)
+        self._tokens.move_to_end(key)
         return self._store.identity(user)
 
-    def sign(self, _: Identity) -> str:
+    def sign(self, _: AuthIdentity) -> str:
         raise AuthFailedError
 
-    def add(self, login: Login, index: int) -> None:
-        now, live = self._clock(), self._live
-        while live:
-            oldest = next(iter(live.values()))
-            if oldest[1] > now and len(live) < _MOST_TOKENS:
+    def add(self, login: TokenRecord, index: int) -> None:
+        now, tokens = self._clock(), self._tokens
+        while tokens:
+            oldest = next(iter(tokens.values()))
+            if oldest[1] > now and len(tokens) < _MAX_TOKENS:
                 break
-            live.popitem(last=False)
-        live[login.digest, index] = (login.user, now + self._ttl)
+            tokens.popitem(last=False)
+        tokens[login.digest, index] = (login.user, now + self._ttl)
 
-    def forget(self, user: str) -> None:
-        for key in [key for key, (whose, _) in self._live.items() if whose == user]:
-            del self._live[key]
+    def revoke_user(self, user: str) -> None:
+        for key in [key for key, (owner, _) in self._tokens.items() if owner == user]:
+            del self._tokens[key]
 
     def clear(self) -> None:
-        self._live.clear()
+        self._tokens.clear()
 
 
 def new_secret() -> str:
     """Returns the random secret for a new simple token."""
-    return "".join(secrets.choice(_LETTERS) for _ in range(_SECRET_SIZE))
+    return "".join(secrets.choice(_SECRET_ALPHABET) for _ in range(_SECRET_LENGTH))
 
 
-def digest(secret: str) -> bytes:
+def secret_digest(secret: str) -> bytes:
     """Returns the SHA-256 of a token's secret. It needs no salt: the secret has 91 random bits."""
     return sha256(secret.encode("utf-8", "surrogatepass")).digest()

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple, TypeVar
 from rocksdict import Rdict
 
 from rusd.auth import errors
-from rusd.auth.permissions import OPEN, Intervals, is_range
+from rusd.auth.permissions import UNBOUNDED_END, IntervalSet, is_valid_range
 from rusd.mvcc.backend import rows_under
 from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 
@@ -22,40 +22,40 @@ ROOT: Final = "root"
 permissions.
 """
 
-ENABLED_ROW: Final = b"auth/enabled"
+AUTH_ENABLED_ROW: Final = b"auth/enabled"
 """This row exists while auth is enabled."""
-REVISION_ROW: Final = b"auth/revision"
+AUTH_REVISION_ROW: Final = b"auth/revision"
 USER_PREFIX: Final = b"auth/user/"
 ROLE_PREFIX: Final = b"auth/role/"
 """Rows with a serialized authpb.User or Role. A user's `password` is the hash."""
 
-_ROOTS: Final = Permission(permType=Permission.READWRITE, range_end=b"\0")
-_ENABLED: Final = b"\x01"
+_ROOT_PERMISSION: Final = Permission(permType=Permission.READWRITE, range_end=b"\0")
+_ENABLED_VALUE: Final = b"\x01"
 _REVISION: Final = struct.Struct(">Q")
 _FIRST_REVISION: Final = 1
 
-Rows = list[tuple[bytes, bytes | None]]
+RowWrites = list[tuple[bytes, bytes | None]]
 """Names and values of rows in the state table; None deletes the row."""
 
 
-class Access(IntEnum):
+class AccessType(IntEnum):
     """The type of access to keys that a request requires."""
 
     READ = 0
     WRITE = 1
 
 
-_ACCESSES: Final = {
-    Permission.READ: (Access.READ,),
-    Permission.WRITE: (Access.WRITE,),
-    Permission.READWRITE: (Access.READ, Access.WRITE),
+_ACCESS_BY_PERMISSION_TYPE: Final = {
+    Permission.READ: (AccessType.READ,),
+    Permission.WRITE: (AccessType.WRITE,),
+    Permission.READWRITE: (AccessType.READ, AccessType.WRITE),
 }
 
 
-_EVERYTHING: Final = Intervals([(b"", OPEN)])
+_ALL_KEYS: Final = IntervalSet([(b"", UNBOUNDED_END)])
 
 
-class Identity(NamedTuple):
+class AuthIdentity(NamedTuple):
     """The user of a request, and the store's revision when the user was authenticated."""
 
     user: str
@@ -75,7 +75,7 @@ class AuthStore:
         """The auth revision, which counts changes. An older identity gets
         `AuthOldRevisionError`.
         """
-        self.has_news = False
+        self.has_unnotified_changes = False
         """Whether anything has changed since the last `notify_listeners`."""
         self.on_change: list[Callable[[], None]] = []
         """Listeners that `notify_listeners` calls after any change."""
@@ -85,10 +85,10 @@ class AuthStore:
         They run before `on_change`, because logging in again may help such a client, but not one
         that lacks a permission.
         """
-        self._invalid: list[str] = []
+        self._invalidated_users: list[str] = []
         self._users: dict[str, User] = {}
         self._roles: dict[str, Role] = {}
-        self._rights: dict[str, tuple[Intervals, ...]] = {}
+        self._permission_cache: dict[str, tuple[IntervalSet, ...]] = {}
         """Merged permissions by user, then by access. Every change clears this cache."""
 
     @classmethod
@@ -102,27 +102,27 @@ class AuthStore:
         """Replaces the store's content with that of a state table, as after installing a
         snapshot.
         """
-        self.enabled = state.get(ENABLED_ROW) is not None
-        revision: bytes | None = state.get(REVISION_ROW)
+        self.enabled = state.get(AUTH_ENABLED_ROW) is not None
+        revision: bytes | None = state.get(AUTH_REVISION_ROW)
         self.revision = _FIRST_REVISION if revision is None else _REVISION.unpack(revision)[0]
         users = (User.FromString(row) for _, row in rows_under(state, USER_PREFIX))
         before, self._users = self._users, {user.name.decode(): user for user in users}
         for name, user in before.items():
             now = self._users.get(name)
             if now is None or now.password != user.password:
-                self._invalid.append(name)
+                self._invalidated_users.append(name)
         roles = (Role.FromString(row) for _, row in rows_under(state, ROLE_PREFIX))
         self._roles = {role.name.decode(): role for role in roles}
-        self._changed()
+        self._mark_changed()
 
     # Queries.
 
-    def identity(self, user: str) -> Identity:
+    def identity(self, user: str) -> AuthIdentity:
         """Returns a user's identity at the current auth revision."""
-        return Identity(user, self.revision)
+        return AuthIdentity(user, self.revision)
 
     def check(
-        self, identity: Identity | None, access: Access, key: bytes, range_end: bytes
+        self, identity: AuthIdentity | None, access: AccessType, key: bytes, range_end: bytes
     ) -> None:
         """Raises an `AuthError` unless auth is disabled or the user may access the whole range."""
         if not self.enabled:
@@ -132,16 +132,16 @@ class AuthStore:
         name, revision = identity
         if revision < self.revision:
             raise errors.AuthOldRevisionError
-        rights = self._rights.get(name)
-        if rights is None:
+        permissions = self._permission_cache.get(name)
+        if permissions is None:
             user = self._users.get(name)
             if user is None:
                 raise errors.PermissionDeniedError
-            rights = self._rights[name] = self._merged(user)
-        if not rights[access].cover(key, range_end):
+            permissions = self._permission_cache[name] = self._merge_permissions(user)
+        if not permissions[access].covers(key, range_end):
             raise errors.PermissionDeniedError
 
-    def check_admin(self, identity: Identity | None) -> None:
+    def check_admin(self, identity: AuthIdentity | None) -> None:
         """Raises an `AuthError` unless auth is disabled or the user currently has the root role."""
         if not self.enabled:
             return
@@ -150,20 +150,20 @@ class AuthStore:
         if not self.is_root(identity):
             raise errors.PermissionDeniedError
 
-    def is_root(self, identity: Identity | None) -> bool:
+    def is_root(self, identity: AuthIdentity | None) -> bool:
         """Returns whether the user currently has the root role, regardless of the identity's
         revision.
         """
         user = self._users.get(identity.user) if identity is not None else None
         return user is not None and ROOT in user.roles
 
-    def find(self, name: str) -> User | None:
+    def find_user(self, name: str) -> User | None:
         """Returns the user with this name, or None."""
         return self._users.get(name)
 
     def roles_of(self, name: str) -> list[str]:
         """Returns the names of a user's roles. Raises `UserNotFoundError`."""
-        return list(self._user(name).roles)
+        return list(self._require_user(name).roles)
 
     def users(self) -> list[str]:
         """Returns all user names, sorted bytewise."""
@@ -177,12 +177,12 @@ class AuthStore:
         """Returns a role's permissions, sorted by key. The root role has a single one for
         all keys.
         """
-        granted = self._role(role).keyPermission
-        return [_ROOTS] if role == ROOT else list(granted)
+        granted = self._require_role(role).keyPermission
+        return [_ROOT_PERMISSION] if role == ROOT else list(granted)
 
     # Changes.
 
-    def enable(self) -> Rows:
+    def enable(self) -> RowWrites:
         """Enables auth. The root user must exist and have the root role."""
         if self.enabled:
             return []
@@ -192,62 +192,62 @@ class AuthStore:
         if ROOT not in root.roles:
             raise errors.RootRoleNotExistError
         self.enabled = True
-        self._changed()
-        return [(ENABLED_ROW, _ENABLED)]
+        self._mark_changed()
+        return [(AUTH_ENABLED_ROW, _ENABLED_VALUE)]
 
-    def disable(self) -> Rows:
+    def disable(self) -> RowWrites:
         """Disables auth. Does nothing if it is already disabled."""
         if not self.enabled:
             return []
         self.enabled = False
-        return self._commit([(ENABLED_ROW, None)])
+        return self._commit([(AUTH_ENABLED_ROW, None)])
 
-    def add_user(self, name: str, password: bytes, options: UserAddOptions) -> Rows:
+    def add_user(self, name: str, password_hash: bytes, options: UserAddOptions) -> RowWrites:
         """Adds a user with a bcrypt password hash. The name must be new and not empty."""
         if not name:
             raise errors.UserEmptyError
         if name in self._users:
             raise errors.UserAlreadyExistsError
-        return self._put_users([User(name=name.encode(), password=password, options=options)])
+        return self._put_users([User(name=name.encode(), password=password_hash, options=options)])
 
-    def delete_user(self, name: str) -> Rows:
+    def delete_user(self, name: str) -> RowWrites:
         """Deletes a user. The root user cannot be deleted while auth is enabled."""
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthMgmtError
-        self._user(name)
-        self._invalid.append(name)
+        self._require_user(name)
+        self._invalidated_users.append(name)
         del self._users[name]
         return self._commit([(USER_PREFIX + name.encode(), None)])
 
-    def change_password(self, name: str, password: bytes) -> Rows:
+    def change_password(self, name: str, password_hash: bytes) -> RowWrites:
         """Sets a user's password hash. If it differs, the user's tokens are invalidated."""
-        user = _copy(self._user(name))
-        if user.password != password:
-            user.password = password
-            self._invalid.append(name)
+        user = _copy(self._require_user(name))
+        if user.password != password_hash:
+            user.password = password_hash
+            self._invalidated_users.append(name)
         return self._put_users([user])
 
-    def grant_role(self, name: str, role: str) -> Rows:
+    def grant_role(self, name: str, role: str) -> RowWrites:
         """Grants a role to a user. Does nothing if the user already has it."""
-        user = _copy(self._user(name))
+        user = _copy(self._require_user(name))
         if role != ROOT:  # the role root can be granted before it exists
-            self._role(role)
+            self._require_role(role)
         if role in user.roles:
             return []
         user.roles[:] = sorted([*user.roles, role], key=str.encode)
         return self._put_users([user])
 
-    def revoke_role(self, name: str, role: str) -> Rows:
+    def revoke_role(self, name: str, role: str) -> RowWrites:
         """Revokes a role from a user. Root cannot lose the root role while auth is enabled."""
         if self.enabled and name == role == ROOT:
             raise errors.InvalidAuthMgmtError
-        user = _copy(self._user(name))
+        user = _copy(self._require_user(name))
         if role not in user.roles:
             raise errors.RoleNotGrantedError
         user.roles.remove(role)
         return self._put_users([user])
 
-    def add_role(self, name: str) -> Rows:
+    def add_role(self, name: str) -> RowWrites:
         """Adds a role without permissions. The name must be new and not empty."""
         if not name:
             raise errors.RoleEmptyError
@@ -255,24 +255,24 @@ class AuthStore:
             raise errors.RoleAlreadyExistsError
         return self._put_role(Role(name=name.encode()))
 
-    def delete_role(self, name: str) -> Rows:
+    def delete_role(self, name: str) -> RowWrites:
         """Deletes a role, and revokes it from all users."""
         if self.enabled and name == ROOT:
             raise errors.InvalidAuthMgmtError
-        self._role(name)
+        self._require_role(name)
         del self._roles[name]
         users = (self._users[each] for each in self.users())
-        having = [_copy(user) for user in users if name in user.roles]
-        for user in having:
+        grantees = [_copy(user) for user in users if name in user.roles]
+        for user in grantees:
             user.roles.remove(name)
-        return [(ROLE_PREFIX + name.encode(), None), *self._put_users(having)]
+        return [(ROLE_PREFIX + name.encode(), None), *self._put_users(grantees)]
 
-    def grant_permission(self, name: str, permission: Permission) -> Rows:
+    def grant_permission(self, name: str, permission: Permission) -> RowWrites:
         """Adds a permission to a role, or changes the type of its permission for the same range."""
-        if not is_range(permission.key, permission.range_end):
+        if not is_valid_range(permission.key, permission.range_end):
             raise errors.InvalidAuthMgmtError
-        role = _copy(self._role(name))
-        same = [each for each in role.keyPermission if _is_for(each, permission)]
+        role = _copy(self._require_role(name))
+        same = [each for each in role.keyPermission if _has_same_range(each, permission)]
         if same:
             # etcd up to 3.7 compares only with the first permission that has the same key. It could
             # add a second one for this range, and the old permission would stay in force.
@@ -282,37 +282,37 @@ class AuthStore:
             role.keyPermission.sort(key=lambda each: each.key)
         return self._put_role(role)
 
-    def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> Rows:
+    def revoke_permission(self, name: str, key: bytes, range_end: bytes) -> RowWrites:
         """Removes a role's permission for exactly this range. Raises
         `PermissionNotGrantedError`.
         """
-        role = _copy(self._role(name))
+        role = _copy(self._require_role(name))
         revoked = Permission(key=key, range_end=range_end)
-        kept = [each for each in role.keyPermission if not _is_for(each, revoked)]
+        kept = [each for each in role.keyPermission if not _has_same_range(each, revoked)]
         if len(kept) == len(role.keyPermission):
             raise errors.PermissionNotGrantedError
         del role.keyPermission[:]
         role.keyPermission.extend(kept)
         return self._put_role(role)
 
-    def _user(self, name: str) -> User:
+    def _require_user(self, name: str) -> User:
         user = self._users.get(name)
         if user is None:
             raise errors.UserNotFoundError
         return user
 
-    def _role(self, name: str) -> Role:
+    def _require_role(self, name: str) -> Role:
         role = self._roles.get(name)
         if role is None:
             raise errors.RoleNotFoundError
         return role
 
-    def _merged(self, user: User) -> tuple[Intervals, ...]:
+    def _merge_permissions(self, user: User) -> tuple[IntervalSet, ...]:
         """Merges a user's permissions by access type. Missing roles and unknown types grant
         nothing.
         """
         if ROOT in user.roles:
-            return tuple(_EVERYTHING for _ in Access)
+            return tuple(_ALL_KEYS for _ in AccessType)
         granted = [
             permission
             for name in user.roles
@@ -320,42 +320,46 @@ class AuthStore:
             for permission in role.keyPermission
         ]
         return tuple(
-            Intervals(
+            IntervalSet(
                 (permission.key, permission.range_end)
                 for permission in granted
-                if access in _ACCESSES.get(permission.permType, ())
+                if access in _ACCESS_BY_PERMISSION_TYPE.get(permission.permType, ())
             )
-            for access in Access
+            for access in AccessType
         )
 
-    def _put_users(self, users: Iterable[User]) -> Rows:
-        stored: Rows = []
+    def _put_users(self, users: Iterable[User]) -> RowWrites:
+        stored: RowWrites = []
         for user in users:
             self._users[user.name.decode()] = user
             stored.append((USER_PREFIX + user.name, user.SerializeToString(deterministic=True)))
         return self._commit(stored)
 
-    def _put_role(self, role: Role) -> Rows:
+    def _put_role(self, role: Role) -> RowWrites:
         self._roles[role.name.decode()] = role
         return self._commit([(ROLE_PREFIX + role.name, role.SerializeToString(deterministic=True))])
 
-    def _commit(self, stored: Rows) -> Rows:
+    def _commit(self, stored: RowWrites) -> RowWrites:
         self.revision += 1
-        self._changed()
-        return [*stored, (REVISION_ROW, _REVISION.pack(self.revision))]
+        self._mark_changed()
+        return [*stored, (AUTH_REVISION_ROW, _REVISION.pack(self.revision))]
 
-    def _changed(self) -> None:
-        self._rights.clear()
-        self.has_news = True
+    def _mark_changed(self) -> None:
+        self._permission_cache.clear()
+        self.has_unnotified_changes = True
 
-    def announce(self) -> None:
+    def notify_listeners(self) -> None:
         """Notifies the listeners of the changes since the last call.
 
         This is separate from applying a change, which must have the same result on every member,
         whereas listeners serve only this member's clients.
         """
-        invalid, self._invalid, self.has_news = self._invalid, [], False
-        for name in invalid:
+        invalidated, self._invalidated_users, self.has_unnotified_changes = (
+            self._invalidated_users,
+            [],
+            False,
+        )
+        for name in invalidated:
             for invalidate in self.on_invalidate:
                 invalidate(name)
         for listener in self.on_change:
@@ -368,5 +372,5 @@ def _copy(message: M) -> M:
     return copied
 
 
-def _is_for(permission: Permission, other: Permission) -> bool:
+def _has_same_range(permission: Permission, other: Permission) -> bool:
     return permission.key == other.key and permission.range_end == other.range_end

@@ -4,7 +4,7 @@ import time
 from collections.abc import Callable
 from typing import NamedTuple
 
-from rusd.auth.simple_tokens import DEFAULT_TTL, NoTokens, SimpleTokens, Tokens
+from rusd.auth.simple_tokens import DEFAULT_TOKEN_TTL_S, NoTokens, SimpleTokens, TokenProvider
 from rusd.auth.store import AuthStore
 from rusd.config import ConfigError
 
@@ -13,19 +13,19 @@ class TokenOptionsError(ConfigError):
     """The value of `--auth-token`, or a key file in it, cannot be used."""
 
 
-class Provider(NamedTuple):
+class TokenProviderFactory(NamedTuple):
     """The parsed `--auth-token` flag. Any key files have already been read."""
 
     kind: str
-    notices: list[str]
+    warnings: list[str]
     """Warnings about the flag, for the operator."""
-    tokens: Callable[[AuthStore, Callable[[], int]], Tokens]
+    create: Callable[[AuthStore, Callable[[], int]], TokenProvider]
     """Creates the token provider from an auth store and a function that returns the
     applied index.
     """
 
 
-def provider(text: str, ttl: int) -> Provider:
+def parse_auth_token_flag(text: str, ttl: int) -> TokenProviderFactory:
     """Parses the value of `--auth-token`. Raises `TokenOptionsError`.
 
     `ttl` is the lifetime of simple tokens in seconds, or 0 for the default.
@@ -39,17 +39,17 @@ def provider(text: str, ttl: int) -> Provider:
         options[name] = value[0]
     if kind == "simple":
 
-        def simple(store: AuthStore, applied: Callable[[], int]) -> Tokens:
-            return SimpleTokens(store, applied, time.monotonic, ttl or DEFAULT_TTL)
+        def simple(store: AuthStore, applied_index: Callable[[], int]) -> TokenProvider:
+            return SimpleTokens(store, applied_index, time.monotonic, ttl or DEFAULT_TOKEN_TTL_S)
 
-        return Provider(kind, ["simple token is not cryptographically signed"], simple)
+        return TokenProviderFactory(kind, ["simple token is not cryptographically signed"], simple)
     if kind == "jwt":
         # Imported only here: few members need it, and the import takes a tenth of a second.
-        from rusd.auth.jwt_tokens import OPTIONS, JwtTokens
+        from rusd.auth.jwt_tokens import JWT_OPTIONS, JwtTokens
 
         jwt = JwtTokens(options)
-        notices = [f"unknown JWT option {name}" for name in options if name not in OPTIONS]
-        return Provider(kind, notices, lambda _store, _applied: jwt)
+        warnings = [f"unknown JWT option {name}" for name in options if name not in JWT_OPTIONS]
+        return TokenProviderFactory(kind, warnings, lambda _store, _applied: jwt)
     if kind == "":
-        return Provider(kind, [], lambda _store, _applied: NoTokens())
+        return TokenProviderFactory(kind, [], lambda _store, _applied: NoTokens())
     raise TokenOptionsError(f'--auth-token: "{text}": invalid auth options')

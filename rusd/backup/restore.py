@@ -11,7 +11,7 @@ from itertools import chain
 from pathlib import Path
 from typing import NamedTuple
 
-from rusd.auth.store import ENABLED_ROW, REVISION_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.reader import Advance, Backup
 from rusd.backup.schema import SchemaError
@@ -193,9 +193,9 @@ def _auth_rows(backup: Backup) -> Rows:
     found: Rows = [(USER_PREFIX + name, user) for name, user in backup.users()]
     found += [(ROLE_PREFIX + name, role) for name, role in backup.roles()]
     if auth.get(schema.AUTH_ENABLED) == b"\x01":
-        found.append((ENABLED_ROW, b"\x01"))
+        found.append((AUTH_ENABLED_ROW, b"\x01"))
     if revision := auth.get(schema.AUTH_REVISION):
         if len(revision) != U64.size:
             raise SchemaError(f"bucket auth: the revision is {revision.hex()}")
-        found.append((REVISION_ROW, revision))
+        found.append((AUTH_REVISION_ROW, revision))
     return found

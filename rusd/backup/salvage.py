@@ -21,7 +21,7 @@ from typing import Final
 
 from rocksdict import ColumnFamily
 
-from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
 from rusd.backup.download import whole_file
 from rusd.backup.reader import Advance
 from rusd.backup.wal_replay import quoted, replay_wal
@@ -333,13 +333,15 @@ class _Copy:
                 for name, _ in rows_under(state, prefix)
                 if self._state.is_unverified(name)
             ]
-        is_known = not self._state.is_unverified(ENABLED_ROW)
+        is_known = not self._state.is_unverified(AUTH_ENABLED_ROW)
         if get(state, USER_PREFIX + ROOT.encode()) is not None:
             if not is_known:
-                self._write(None, [(ENABLED_ROW, b"\x01")])
+                self._write(None, [(AUTH_ENABLED_ROW, b"\x01")])
                 losses.append("whether authentication was enabled: it is enabled in the snapshot")
-        elif not is_known or get(state, ENABLED_ROW) is not None:
-            self._write(None, [(ENABLED_ROW, None)])  # without root, auth could not be administered
+        elif not is_known or get(state, AUTH_ENABLED_ROW) is not None:
+            self._write(
+                None, [(AUTH_ENABLED_ROW, None)]
+            )  # without root, auth could not be administered
             losses.append(
                 "the authentication settings. AUTHENTICATION IS DISABLED IN THE SNAPSHOT: if it "
                 "was enabled, create the users and enable it before clients can reach the cluster"

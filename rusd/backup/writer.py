@@ -8,7 +8,7 @@ from typing import BinaryIO
 from rocksdict import Rdict
 
 import rusd
-from rusd.auth.store import ENABLED_ROW, REVISION_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import Buckets, Items, measure, write
 from rusd.mvcc.backend import Tables, rows_under
@@ -127,8 +127,8 @@ def _alarms(state: Rdict) -> Items:
 
 def _auth(state: Rdict) -> Items:
     stored = {
-        schema.AUTH_ENABLED: state.get(ENABLED_ROW),
-        schema.AUTH_REVISION: state.get(REVISION_ROW) or U64.pack(1),
+        schema.AUTH_ENABLED: state.get(AUTH_ENABLED_ROW),
+        schema.AUTH_REVISION: state.get(AUTH_REVISION_ROW) or U64.pack(1),
     }
     return sorted((name, row) for name, row in stored.items() if row is not None)
 

@@ -37,9 +37,9 @@ def _run(args: Sequence[str]) -> NoReturn:
     # Imported objects are never freed, and scanning them took a tenth of the startup time.
     gc.disable()
     # Imported after validation, so that invalid flags fail fast.
-    from rusd.auth.token_provider import provider
+    from rusd.auth.token_provider import parse_auth_token_flag
 
-    provider(config.auth_token, config.auth_token_ttl)
+    parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
     from rusd.runtime.signals import end
     from rusd.server.run import run
 

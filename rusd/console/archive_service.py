@@ -8,7 +8,7 @@ from rusd.api import errors
 from rusd.api.authenticator import Authenticator, identity_of
 from rusd.api.decode import parse_calls
 from rusd.auth.errors import AuthError
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.backup.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.response_header import Headers
@@ -68,7 +68,7 @@ class PastService:
             else:
                 caller.fail(tag, errors.EMPTY_KEY)
 
-    def _may_read(self, identity: Identity | None, keys: KeyRange) -> None:
+    def _may_read(self, identity: AuthIdentity | None, keys: KeyRange) -> None:
         """Raises AuthError unless `identity` may read `keys`.
 
         Current permissions apply, as they do to any read of an old revision.

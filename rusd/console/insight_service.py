@@ -17,7 +17,7 @@ from rusd.api.read_scheduler import run_incremental_read
 from rusd.api.watch import WatchService, WatchStream
 from rusd.auth.errors import AuthError
 from rusd.auth.simple_tokens import TokenAheadError
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.console.key_history import differences, history
 from rusd.console.key_search import search
 from rusd.console.key_usage import Grouping, Usage, usage
@@ -254,7 +254,9 @@ class Insight:
         if not self._auth.enabled:
             return b""
         try:
-            identity: Identity | None = self._identities.identify_call(sample.client, sample.head)
+            identity: AuthIdentity | None = self._identities.identify_call(
+                sample.client, sample.head
+            )
         except (AuthError, TokenAheadError):
             return b""
         return identity.user.encode() if identity is not None else b""

@@ -15,7 +15,7 @@ from itertools import accumulate, compress
 from random import Random
 from typing import Any, Final, NamedTuple
 
-from rusd.auth.store import AuthStore, Identity
+from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.node.errors import (
     ConnectionLostError,
     LaterLevelError,
@@ -498,7 +498,7 @@ def _identified(batch: list[EntryRequest]) -> list[EntryRequest]:
     last.
     """
     identified: list[EntryRequest] = []
-    last: Identity | None = MEMBER
+    last: AuthIdentity | None = MEMBER
     noted = b""
     for request in batch:
         # A request accepted before auth was enabled carries no identity: treat it as anonymous.

@@ -14,7 +14,7 @@ from rusd.api.http.lazy_handler import LazyHandler
 from rusd.api.http.router import HttpRouter, get_only, handle_version, redirect_browsers_to
 from rusd.api.interceptors import RejectedStreamHandler
 from rusd.api.method_permissions import ACCESS_LEVELS
-from rusd.auth.token_provider import Provider
+from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config, ConfigError
 from rusd.config.listen_addresses import Place, places
 from rusd.maintenance.member_checks import check_certificates
@@ -64,7 +64,7 @@ class Ports:
         member: Member,
         config: Config,
         tls: Tls,
-        tokens: Provider,
+        tokens: TokenProviderFactory,
         tracing: "Tracing | None",
         log: Logger,
     ) -> None:
@@ -173,7 +173,7 @@ class Ports:
         """
         authority, replica = self._member.authority, self._member.replica
         authority.activate_tokens(
-            self._tokens.tokens(authority.store, lambda: replica.applied_index)
+            self._tokens.create(authority.store, lambda: replica.applied_index)
         )
         for place, protocols in _client_places(self._config):
             await _serve_at(

@@ -16,7 +16,7 @@ import uvloop
 
 import rusd
 from rusd.api.errors import status_of
-from rusd.auth.token_provider import TokenOptionsError, provider
+from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
 from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import CorruptDataError
 from rusd.membership.local import Restart, restart_after
@@ -141,8 +141,8 @@ async def _serve(
     stop_on_signals(loop, log, stop)
     # Invalid flags are rejected before the data directory is created.
     tracing, tls = tracing_for(config, log), open_tls(config, log)
-    tokens = provider(config.auth_token, config.auth_token_ttl)
-    for notice in tokens.notices:
+    tokens = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
+    for notice in tokens.warnings:
         log.warn(notice)
     ends = Ends(fail, lambda: stop(0), stop)
     with closing(StartupPorts(config, tls, log)) as early:

@@ -17,7 +17,12 @@ from rusd.api.maintenance import MaintenanceService
 from rusd.api.slow_log import SlowReadLog
 from rusd.api.snapshot import SnapshotService
 from rusd.api.watch import WatchService
-from rusd.auth.password_hasher import DEFAULT_COST, LEAST_COST, MOST_COST, Passwords
+from rusd.auth.password_hasher import (
+    DEFAULT_BCRYPT_COST,
+    MAX_BCRYPT_COST,
+    MIN_BCRYPT_COST,
+    PasswordHasher,
+)
 from rusd.backup.archive.query_client import QueryClient
 from rusd.backup.producer import Backups
 from rusd.config import Config
@@ -113,7 +118,7 @@ class Services:
         self._objects = Objects()
         queries = QueryClient(member.archiver, config.archive_key_file)
         self._past = PastService(queries, keyspace, headers, identities)
-        self.passwords = Passwords(_bcrypt_cost(config, log))
+        self.passwords = PasswordHasher(_bcrypt_cost(config, log))
         self._locks, self._elections = LockService(self.loopback), ElectionService(self.loopback)
         self._health = HealthService()
         self.checks = HealthChecks(
@@ -190,15 +195,15 @@ class Services:
 
 
 def _bcrypt_cost(config: Config, log: Logger) -> int:
-    if LEAST_COST <= config.bcrypt_cost <= MOST_COST:
+    if MIN_BCRYPT_COST <= config.bcrypt_cost <= MAX_BCRYPT_COST:
         return config.bcrypt_cost
     log.warn(
         "use default bcrypt cost instead of the invalid given cost",
         **{
-            "min-cost": LEAST_COST,
-            "max-cost": MOST_COST,
-            "default-cost": DEFAULT_COST,
+            "min-cost": MIN_BCRYPT_COST,
+            "max-cost": MAX_BCRYPT_COST,
+            "default-cost": DEFAULT_BCRYPT_COST,
             "given-cost": config.bcrypt_cost,
         },
     )
-    return DEFAULT_COST
+    return DEFAULT_BCRYPT_COST

@@ -17,7 +17,7 @@ from time import monotonic
 from typing import Any, Final, TypeVar
 
 from rusd.auth.errors import AuthError
-from rusd.auth.store import AuthStore, Identity
+from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.mvcc import incremental_txn, txn
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.bulk_delete import LARGE, NotAtOnceError, Steps, erase_ahead, in_order, write_ahead
@@ -157,7 +157,7 @@ class Applier:
         self.archive: Final = ArchiveRows(keyspace)
         self.commits = Histogram(DISK_SECONDS)
         """Seconds taken to write each entry's changes to the backend."""
-        self.caller: Identity | None = None
+        self.caller: AuthIdentity | None = None
         """The identity of the requests being applied, as recorded in the entry. None is
         anonymous.
         """
@@ -340,21 +340,21 @@ class Applier:
         self.keyspace.write()
         self.commits.observe(monotonic() - began)
         self.caller = None
-        if self.rights.store.has_news:
+        if self.rights.store.has_unnotified_changes:
             self._announce()
 
     def _announce(self) -> None:
         """Notifies this member's services that users or permissions have changed."""
         try:
-            self.rights.store.announce()
+            self.rights.store.notify_listeners()
         except Exception as error:
             self.on_defect(error, Kind.BATCH, b"")
 
-    def _identity(self, identity: Identity | None) -> Result:
+    def _identity(self, identity: AuthIdentity | None) -> Result:
         self.caller = identity
         return self.keyspace.revision, b""
 
-    def _noted_identity(self, identity: Identity | None) -> Result:
+    def _noted_identity(self, identity: AuthIdentity | None) -> Result:
         self.writers.note("" if identity is None else identity.user)
         return self._identity(identity)
 
@@ -455,17 +455,17 @@ class Applier:
         """
         rights = self.rights
 
-        def revoke(caller: Identity | None, request: LeaseRevokeRequest) -> None:
+        def revoke(caller: AuthIdentity | None, request: LeaseRevokeRequest) -> None:
             rights.lease(caller, request.ID)
 
-        def user(caller: Identity | None, _: Any) -> None:
+        def user(caller: AuthIdentity | None, _: Any) -> None:
             rights.user(caller)
 
-        def admin(caller: Identity | None, _: Any) -> None:
+        def admin(caller: AuthIdentity | None, _: Any) -> None:
             if caller is not MEMBER:
                 rights.admin(caller)
 
-        checks: dict[int, Callable[[Identity | None, Any], None]] = {
+        checks: dict[int, Callable[[AuthIdentity | None, Any], None]] = {
             Kind.PUT: rights.put,
             Kind.DELETE_RANGE: rights.delete_range,
             Kind.TXN: rights.txn,
@@ -481,7 +481,7 @@ class Applier:
         }
         return {Kind.IDENTITY: self._noted_identity, **checked}
 
-    def _after(self, check: Callable[[Identity | None, Any], None], handle: Handler) -> Handler:
+    def _after(self, check: Callable[[AuthIdentity | None, Any], None], handle: Handler) -> Handler:
         """Wraps `handle` so that `check` runs first, with the current identity."""
 
         def checked(request: Any) -> Result:

@@ -7,8 +7,8 @@ from hashlib import sha256
 from typing import Any, Final
 
 from rusd.auth.errors import AuthFailedError, AuthNotEnabledError, PermissionNotGivenError
-from rusd.auth.simple_tokens import Login, NoTokens, Tokens
-from rusd.auth.store import AuthStore, Rows
+from rusd.auth.simple_tokens import NoTokens, TokenProvider, TokenRecord
+from rusd.auth.store import AuthStore, RowWrites
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.txn import Result
 from rusd.pb import rpc_pb2
@@ -18,7 +18,7 @@ from rusd.statemachine.entry import Kind
 PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
     Kind.AUTH_ENABLE: rpc_pb2.AuthEnableRequest.FromString,
     Kind.AUTH_DISABLE: rpc_pb2.AuthDisableRequest.FromString,
-    Kind.AUTHENTICATE: Login.decode,
+    Kind.AUTHENTICATE: TokenRecord.decode,
     Kind.USER_ADD: rpc_pb2.AuthUserAddRequest.FromString,
     Kind.USER_DELETE: rpc_pb2.AuthUserDeleteRequest.FromString,
     Kind.USER_CHANGE_PASSWORD: rpc_pb2.AuthUserChangePasswordRequest.FromString,
@@ -40,7 +40,7 @@ class Authority:
 
     def __init__(self, store: AuthStore, keyspace: Keyspace) -> None:
         self.store = store
-        self.tokens: Tokens = NoTokens()
+        self.tokens: TokenProvider = NoTokens()
         """The token provider. It accepts no token until `activate_tokens` is called."""
         self._keyspace = keyspace
         self.handlers: dict[int, Callable[[Any], Result]] = {
@@ -58,7 +58,7 @@ class Authority:
             Kind.ROLE_REVOKE_PERMISSION: self._role_revoke_permission,
         }
 
-    def activate_tokens(self, tokens: Tokens) -> None:
+    def activate_tokens(self, tokens: TokenProvider) -> None:
         """Starts recording logins in `tokens`.
 
         Call it when the member has applied the committed log and starts to serve. Logins that are
@@ -73,14 +73,14 @@ class Authority:
         self.tokens.clear()
         return self._store(self.store.disable())
 
-    def _authenticate(self, login: Login) -> Result:
+    def _authenticate(self, login: TokenRecord) -> Result:
         """Registers a login. The response lacks the token's secret part, which the serving member
         adds.
         """
         if not self.store.enabled:
             raise AuthNotEnabledError
-        user = self.store.find(login.user)
-        if user is None or sha256(user.password).digest() != login.checked:
+        user = self.store.find_user(login.user)
+        if user is None or sha256(user.password).digest() != login.password_hash_digest:
             raise AuthFailedError
         index = self._keyspace.log_extent.position + 1
         self.tokens.add(login, index)
@@ -93,14 +93,14 @@ class Authority:
 
     def _user_delete(self, request: rpc.AuthUserDeleteRequest) -> Result:
         rows = self.store.delete_user(request.name)
-        self.tokens.forget(request.name)
+        self.tokens.revoke_user(request.name)
         return self._store(rows)
 
     def _user_change_password(self, request: rpc.AuthUserChangePasswordRequest) -> Result:
-        before, hashed = self.store.find(request.name), request.hashedPassword.encode()
+        before, hashed = self.store.find_user(request.name), request.hashedPassword.encode()
         rows = self.store.change_password(request.name, hashed)
         if before is not None and before.password != hashed:
-            self.tokens.forget(request.name)
+            self.tokens.revoke_user(request.name)
         return self._store(rows)
 
     def _user_grant_role(self, request: rpc.AuthUserGrantRoleRequest) -> Result:
@@ -124,7 +124,7 @@ class Authority:
         rows = self.store.revoke_permission(request.role, request.key, request.range_end)
         return self._store(rows)
 
-    def _store(self, rows: Rows) -> Result:
+    def _store(self, rows: RowWrites) -> Result:
         """Writes changed auth rows to the state table, and returns an empty response."""
         for name, row in rows:
             self._keyspace.set_state(name, row)

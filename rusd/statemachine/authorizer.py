@@ -4,7 +4,7 @@ from collections.abc import Generator, Iterable
 from typing import Final, Protocol
 
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
-from rusd.auth.store import Access, AuthStore, Identity
+from rusd.auth.store import AccessType, AuthIdentity, AuthStore
 from rusd.mvcc.fast_path import Txn
 from rusd.mvcc.txn import DELETE_RANGE, PUT, Need, PlainPut, needs_of
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
@@ -16,7 +16,7 @@ _SLICE: Final = 2000
 _MOST_WRITABLE: Final = 10_000
 """The maximum number of (lease, user) pairs whose successful write check is cached."""
 
-READ, WRITE = Access.READ, Access.WRITE
+READ, WRITE = AccessType.READ, AccessType.WRITE
 
 
 class Span(Protocol):
@@ -41,25 +41,25 @@ class Rights:
         self._writable: dict[tuple[int, int, str], _Writable] = {}
         """Cached checks, keyed by lease ID, the log index of its grant, and user name."""
 
-    def user(self, identity: Identity | None) -> None:
+    def user(self, identity: AuthIdentity | None) -> None:
         """Requires an authenticated user.
 
         As in etcd, a token from an older auth revision is accepted, but its user must still exist.
         """
         if identity is None:
             raise UserEmptyError
-        if self.store.find(identity.user) is None:
+        if self.store.find_user(identity.user) is None:
             raise PermissionDeniedError
 
-    def admin(self, identity: Identity | None) -> None:
+    def admin(self, identity: AuthIdentity | None) -> None:
         """Requires a user with the root role."""
         self.store.check_admin(identity)
 
-    def range(self, identity: Identity | None, request: Span) -> None:
+    def range(self, identity: AuthIdentity | None, request: Span) -> None:
         """Requires read permission on the whole key range."""
         self.store.check(identity, READ, request.key, request.range_end)
 
-    def put(self, identity: Identity | None, request: PutRequest | PlainPut) -> None:
+    def put(self, identity: AuthIdentity | None, request: PutRequest | PlainPut) -> None:
         """Requires write permission on the key and on its lease's keys, and read permission for
         `prev_kv`.
         """
@@ -68,11 +68,11 @@ class Rights:
         else:
             self._have(identity, needs_of(PUT, request))
 
-    def delete_range(self, identity: Identity | None, request: DeleteRangeRequest) -> None:
+    def delete_range(self, identity: AuthIdentity | None, request: DeleteRangeRequest) -> None:
         """Requires write permission on the range, and read permission if `prev_kv` is set."""
         self._have(identity, needs_of(DELETE_RANGE, request))
 
-    def txn(self, identity: Identity | None, request: Txn) -> None:
+    def txn(self, identity: AuthIdentity | None, request: Txn) -> None:
         """Requires the permissions for every comparison and operation of a transaction.
 
         As in etcd, an empty transaction needs no permission, but its token must have the current
@@ -83,7 +83,7 @@ class Rights:
             raise AuthOldRevisionError
         self._have(identity, needs)
 
-    def _have(self, identity: Identity | None, needs: list[Need]) -> None:
+    def _have(self, identity: AuthIdentity | None, needs: list[Need]) -> None:
         """Checks each required permission. Attaching a key to a lease requires write permission on
         all of that lease's keys.
         """
@@ -101,7 +101,7 @@ class Rights:
 
     # Leases.
 
-    def lease(self, identity: Identity | None, lease: int) -> None:
+    def lease(self, identity: AuthIdentity | None, lease: int) -> None:
         """Requires write permission on all of a lease's keys, in order to revoke or renew it.
 
         As in etcd, root may do anything with leases, even with a token from an older auth revision.
@@ -111,7 +111,7 @@ class Rights:
             self._write_all(identity, self._lessor.get(lease))
 
     def shown(
-        self, identity: Identity | None, keys: Iterable[Iterable[bytes]]
+        self, identity: AuthIdentity | None, keys: Iterable[Iterable[bytes]]
     ) -> Generator[None, None, None]:
         """Requires read permission on the keys of the leases to be listed, given as one iterable
         per lease.
@@ -132,7 +132,7 @@ class Rights:
                     left = _SLICE
                     yield
 
-    def _attach(self, identity: Identity | None, lease: int, key: bytes) -> None:
+    def _attach(self, identity: AuthIdentity | None, lease: int, key: bytes) -> None:
         """Checks that the user may attach `key`, which it may write, to the lease."""
         if lease in self._lessor:
             found = self._lessor.get(lease)
@@ -140,7 +140,7 @@ class Rights:
             if key not in found.keys:
                 known.coming.add(key)
 
-    def _write_all(self, identity: Identity | None, lease: Lease) -> "_Writable":
+    def _write_all(self, identity: AuthIdentity | None, lease: Lease) -> "_Writable":
         """Requires write permission on all of a lease's keys, and caches a success.
 
         Without the cache, every key added to a large lease would cost a check of all its keys.

@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from enum import IntEnum
 from typing import Any, Final
 
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 
 _REQUEST: Final = struct.Struct("<BI")
 _BATCH: Final = struct.Struct("<BIQQ")
@@ -13,7 +13,7 @@ _BATCH_SIZE: Final = 16
 _REVISION: Final = struct.Struct("<Q")
 _OF_NOBODY, _OF_MEMBER, _OF_USER = b"\x00", b"\x01", b"\x02"
 
-MEMBER: Final = Identity("", -1)
+MEMBER: Final = AuthIdentity("", -1)
 """The identity of a member's own requests, such as automatic compactions. No user has its name."""
 
 
@@ -37,7 +37,7 @@ class Kind(IntEnum):
     AUTH_ENABLE = 11
     AUTH_DISABLE = 12
     AUTHENTICATE = 13
-    """Registers a token on every member (`rusd.auth.simple_tokens.Login`)."""
+    """Registers a token on every member (`rusd.auth.simple_tokens.TokenRecord`)."""
     USER_ADD = 14
     """Carries only the password's hash, as does USER_CHANGE_PASSWORD."""
     USER_DELETE = 15
@@ -123,7 +123,7 @@ def decode(data: bytes) -> Iterator[tuple[int, bytes]]:
         position = start + size
 
 
-def encode_identity(identity: Identity | None) -> bytes:
+def encode_identity(identity: AuthIdentity | None) -> bytes:
     """Returns the message of an IDENTITY request. None is the anonymous caller."""
     if identity is None:
         return _OF_NOBODY
@@ -132,7 +132,7 @@ def encode_identity(identity: Identity | None) -> bytes:
     return _OF_USER + _REVISION.pack(identity.revision) + identity.user.encode()
 
 
-def decode_identity(message: bytes) -> Identity | None:
+def decode_identity(message: bytes) -> AuthIdentity | None:
     """Parses an IDENTITY message. It returns `MEMBER_IDENTITY` itself, so callers may compare with
     `is`.
     """
@@ -141,4 +141,4 @@ def decode_identity(message: bytes) -> Identity | None:
     if message == _OF_MEMBER:
         return MEMBER
     (revision,) = _REVISION.unpack_from(message, 1)
-    return Identity(message[1 + _REVISION.size :].decode(), revision)
+    return AuthIdentity(message[1 + _REVISION.size :].decode(), revision)

@@ -21,7 +21,7 @@ from hpack import Encoder
 
 from rusd.api.errors import status_of
 from rusd.api.http.routes import ROUTES
-from rusd.auth.token_provider import provider
+from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import load
 from rusd.mvcc.encoding import varint
 from rusd.peers.protocol import (
@@ -194,7 +194,10 @@ def measured(directory: Path) -> Iterator[Steps]:
 
     async def serve() -> None:
         log, stop = Logger(outputs=()), asyncio.Event()
-        tls, tokens = open_tls(config, log), provider(config.auth_token, config.auth_token_ttl)
+        tls, tokens = (
+            open_tls(config, log),
+            parse_auth_token_flag(config.auth_token, config.auth_token_ttl),
+        )
         ends = Ends(serving.append, stop.set)
         member = await Member.open(config, log, ends, status_of, tls.dial)
         ports = Ports(member, config, tls, tokens, None, log)

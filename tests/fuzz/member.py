@@ -333,7 +333,7 @@ def _state(member: Running) -> dict[str, Any]:
         "level": applier.level.number,
         "members": sorted(applier.membership.members.items()),
         "auth": (store.enabled, store.revision),
-        "users": [(name, store.find(name)) for name in store.users()],
+        "users": [(name, store.find_user(name)) for name in store.users()],
         "roles": [(name, store.permissions(name)) for name in store.roles()],
         "state": {
             name: row

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.auth.simple_tokens import Login, digest
+from rusd.auth.simple_tokens import TokenRecord, secret_digest
 from tests.fuzz.calls import METHODS
 from tests.fuzz.loop_latency import (
     Attacks,
@@ -99,5 +99,7 @@ def test_calls_without_rights_leave_others_their_turn(tmp_path: Path) -> None:
 
 async def _token(steps: Steps) -> str:
     applied = steps.member.replica.applied_index
-    steps.member.applier.authority.tokens.add(Login("nobody", digest("letters"), b""), applied)
+    steps.member.applier.authority.tokens.add(
+        TokenRecord("nobody", secret_digest("letters"), b""), applied
+    )
     return f"letters.{applied}"

@@ -828,7 +828,7 @@ MUTATIONS: Final = {
     ),
     "stale-permissions": Mutation(
         "auth/store.py",
-        "for role in roles}\n        self._changed()",
+        "for role in roles}\n        self._mark_changed()",
         "for role in roles}",
         ("tests/unit/auth/test_store.py",),
     ),

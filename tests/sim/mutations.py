@@ -134,7 +134,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Core._on_heartbeat, "self._diverge(message, commit, is_loss=True)", "pass", "outdated-disk"
     ),
     "rights-from-before-the-snapshot": Mutation(
-        AuthStore.reload, "self._changed()", "pass", "permissions-across-snapshots"
+        AuthStore.reload, "self._mark_changed()", "pass", "permissions-across-snapshots"
     ),
     "defer-lease-expiry-without-bound": Mutation(
         Lessor.defer_expiry,

@@ -16,7 +16,7 @@ from typing import Any, Final
 import pytest
 
 import rusd
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.mvcc import bulk_delete, incremental_txn
 from rusd.mvcc.backend import rows, rows_under
 from rusd.mvcc.bulk_delete import NotAtOnceError, Steps
@@ -277,7 +277,7 @@ def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member
     monkeypatch.setattr(apply, "LARGE", large)
     monkeypatch.setattr(bulk_delete, "_STEP", 2)
     first, second, other = members = [StateMachine(directory / name) for name in "abc"]
-    identity = Kind.IDENTITY, encode_identity(Identity("root", 99))
+    identity = Kind.IDENTITY, encode_identity(AuthIdentity("root", 99))
     before, after = (
         (Kind.PUT, PutRequest(key=key, value=b"1").SerializeToString()) for key in (b"b", b"a")
     )

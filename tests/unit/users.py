@@ -3,8 +3,8 @@
 from typing import Any
 
 from rusd.auth.errors import InvalidAuthTokenError
-from rusd.auth.simple_tokens import Tokens
-from rusd.auth.store import Identity
+from rusd.auth.simple_tokens import TokenProvider
+from rusd.auth.store import AuthIdentity
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.rpc_pb2 import (
     AuthDisableRequest,
@@ -34,7 +34,7 @@ as well.
 """
 
 
-def knows(tokens: Tokens, token: str) -> bool:
+def knows(tokens: TokenProvider, token: str) -> bool:
     """Returns whether the provider accepts a token."""
     try:
         tokens.resolve(token)
@@ -48,7 +48,7 @@ class Calling(Recorder):
 
     remote = ""
 
-    def __init__(self, identity: Identity | None) -> None:
+    def __init__(self, identity: AuthIdentity | None) -> None:
         super().__init__()
         self.identity = identity
 
@@ -93,17 +93,19 @@ class Users:
         request = AuthRoleRevokePermissionRequest(role=role, key=key, range_end=end)
         await self._do(Kind.ROLE_REVOKE_PERMISSION, request)
 
-    def identity(self, user: str | None) -> Identity | None:
+    def identity(self, user: str | None) -> AuthIdentity | None:
         return None if user is None else self.store.identity(user)
 
     async def ask(self, user: str | None, kind: int, request: Any) -> bytes | Status:
         """Proposes a request as `user`, and returns the response."""
         return await self.ask_as(self.identity(user), kind, request)
 
-    async def ask_as(self, identity: Identity | None, kind: int, request: Any) -> bytes | Status:
+    async def ask_as(
+        self, identity: AuthIdentity | None, kind: int, request: Any
+    ) -> bytes | Status:
         return await self.propose(identity, kind, request).answer()
 
-    def propose(self, identity: Identity | None, kind: int, request: Any) -> Calling:
+    def propose(self, identity: AuthIdentity | None, kind: int, request: Any) -> Calling:
         """Proposes a request with tag 1, and returns the client that will get the response."""
         caller = Calling(identity)
         message = request.SerializeToString()

@@ -7,8 +7,8 @@ tests.upgrade.vocabulary > tests/upgrade/releases/VERSION/vocabulary`.
 from collections.abc import Iterator
 from typing import Final
 
-from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
-from rusd.auth.store import REVISION_ROW as AUTH_REVISION_ROW
+from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.auth.store import AUTH_REVISION_ROW as AUTH_REVISION_ROW
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
 from rusd.mvcc.journal import JOURNAL_PREFIX
 from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
@@ -73,7 +73,7 @@ ROWS: Final = (
         JOURNAL_PREFIX,
         EPOCH_PREFIX,
     ),
-    *(ROW_PREFIX, ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),
+    *(ROW_PREFIX, AUTH_ENABLED_ROW, AUTH_REVISION_ROW, USER_PREFIX, ROLE_PREFIX, b"writer/"),
 )
 """The names or name prefixes of the state table's rows."""
 

@@ -5,7 +5,7 @@ from hashlib import sha256
 from itertools import chain
 from typing import Final
 
-from rusd.auth.store import ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.mvcc.backend import get, rows_under
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.hashing import hash_keys
@@ -22,7 +22,7 @@ def compute_digest(keyspace: Keyspace) -> Generator[None, None, Digest]:
     Each step takes about a millisecond. Raises DamagedTableError.
     """
     index, state = keyspace.log_extent.position, keyspace.tables.state
-    digest = sha256(get(state, ENABLED_ROW) or b"\0")
+    digest = sha256(get(state, AUTH_ENABLED_ROW) or b"\0")
     # A lease's row starts with its TTL. A restore changes the rest.
     leases = ((name, row[: U64.size]) for name, row in rows_under(state, ROW_PREFIX))
     rows = chain(leases, rows_under(state, USER_PREFIX), rows_under(state, ROLE_PREFIX))

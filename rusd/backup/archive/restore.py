@@ -15,7 +15,7 @@ from pathlib import Path
 from tempfile import mkdtemp
 from typing import Final
 
-from rusd.auth.store import ENABLED_ROW, REVISION_ROW, ROLE_PREFIX, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.archive.catalog import (
     DOWNLOAD_CONCURRENCY,
@@ -561,7 +561,10 @@ class PointInTimeBackup(Backup):
 
     def auth(self) -> dict[bytes, bytes]:
         auth = super().auth()
-        for name, row in ((schema.AUTH_ENABLED, ENABLED_ROW), (schema.AUTH_REVISION, REVISION_ROW)):
+        for name, row in (
+            (schema.AUTH_ENABLED, AUTH_ENABLED_ROW),
+            (schema.AUTH_REVISION, AUTH_REVISION_ROW),
+        ):
             if row in self._rows:
                 auth[name] = self._rows[row] or b""
         return {name: value for name, value in auth.items() if value}

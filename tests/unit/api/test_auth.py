@@ -10,10 +10,10 @@ import bcrypt
 import pytest
 
 from rusd.api import errors
-from rusd.auth.bcrypt_worker import THREADS
+from rusd.auth.bcrypt_worker import THREAD_COUNT
 from rusd.auth.errors import VerifyOnlyError
 from rusd.auth.simple_tokens import NoTokens, SimpleTokens
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.node.proposer import ProposalLimits
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.pb.rpc_pb2 import (
@@ -116,7 +116,7 @@ async def test_a_password_is_hashed_here_and_a_clients_own_hash_is_not_taken(
             AuthUserChangePasswordRequest(name="erin"),
             ENABLE,
         )
-        bob = service.store.find("bob")
+        bob = service.store.find_user("bob")
         assert bob is not None
         assert not bob.password
         for name in ("alice", "bob", "carol", "dave"):
@@ -187,7 +187,7 @@ async def test_a_login_with_a_password_that_changes_meanwhile_fails(
             service.authority.activate_tokens(Signing("key"))
         with held(service.passwords):
             login = asyncio.ensure_future(service.log_in("alice", "secret"))
-            while not service.passwords._callers:
+            while not service.passwords._futures:
                 await asyncio.sleep(0.001)
             await service.do(AuthUserDeleteRequest(name="alice"), user="root")
         assert await login == errors.AUTH_FAILED
@@ -196,14 +196,14 @@ async def test_a_login_with_a_password_that_changes_meanwhile_fails(
 async def test_beyond_what_bcrypt_gets_through_logins_are_refused_at_once(tmp_path: Path) -> None:
     async with serving(tmp_path) as service:
         await service.do(*ROOT, ENABLE)
-        service.passwords._most = 5 * THREADS
+        service.passwords._max_jobs = 5 * THREAD_COUNT
         with held(service.passwords):
             guesser = Calling(None)
             guesser.remote = "10.0.0.1:4711"
             guess = AuthenticateRequest(name="root", password="guessed")
             login = service.methods["Authenticate"].handle
-            login([call(guesser, tag, guess) for tag in range(5 * THREADS)])
-            await until(lambda: len(service.passwords._callers) == 5 * THREADS, "all wait")
+            login([call(guesser, tag, guess) for tag in range(5 * THREAD_COUNT)])
+            await until(lambda: len(service.passwords._futures) == 5 * THREAD_COUNT, "all wait")
             login([call(guesser, 99, guess)])
             assert guesser.answers == {99: errors.TOO_MANY_LOGINS}
             # Logins from other addresses and administrators' requests are still admitted.
@@ -255,7 +255,7 @@ class Signing(NoTokens):
     def __init__(self, key: str) -> None:
         self._key = key
 
-    def sign(self, identity: Identity) -> str:
+    def sign(self, identity: AuthIdentity) -> str:
         if not self._key:
             raise VerifyOnlyError
         return f"{self._key}:{identity.user}:{identity.revision}"

@@ -7,8 +7,8 @@ from pathlib import Path
 from typing import Any, cast
 
 from rusd.api import errors
-from rusd.auth.simple_tokens import Login, NoTokens, SimpleTokens, digest
-from rusd.auth.store import Identity
+from rusd.auth.simple_tokens import NoTokens, SimpleTokens, TokenRecord, secret_digest
+from rusd.auth.store import AuthIdentity
 from rusd.pb.rpc_pb2 import (
     AuthUserChangePasswordRequest,
     AuthUserRevokeRoleRequest,
@@ -53,7 +53,7 @@ class Connection(Calling):
     """A connection of a user who authenticates by certificate or token."""
 
     def __init__(
-        self, user: str | None, identity: Identity | None, token: bytes | None = None
+        self, user: str | None, identity: AuthIdentity | None, token: bytes | None = None
     ) -> None:
         super().__init__(identity)
         self.common_name = user
@@ -67,10 +67,10 @@ class Connection(Calling):
 class Fixed(NoTokens):
     """A token provider that resolves every token to one fixed identity, like a JWT."""
 
-    def __init__(self, identity: Identity) -> None:
+    def __init__(self, identity: AuthIdentity) -> None:
         self._identity = identity
 
-    def resolve(self, _: str) -> Identity:
+    def resolve(self, _: str) -> AuthIdentity:
         return self._identity
 
 
@@ -288,7 +288,7 @@ async def test_streams_outlive_their_token_but_a_watch_not_its_users_password(
         replica, authority = member.replica, member.applier.authority
         tokens = SimpleTokens(authority.store, lambda: replica.applied_index, lambda: now, 300)
         authority.activate_tokens(tokens)
-        tokens.add(Login("both", digest("letters"), b""), replica.applied_index)
+        tokens.add(TokenRecord("both", secret_digest("letters"), b""), replica.applied_index)
         token = f"letters.{replica.applied_index}".encode()
         client, alive, by_certificate = Client(None, token), Client(None, token), Client("both")
         for each in (client, by_certificate):

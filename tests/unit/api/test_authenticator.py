@@ -9,8 +9,8 @@ import pytest
 
 from rusd.api import authenticator, errors
 from rusd.api.method_permissions import ACCESS_LEVELS, AccessLevel
-from rusd.auth.simple_tokens import Login, SimpleTokens, digest
-from rusd.auth.store import Identity
+from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
+from rusd.auth.store import AuthIdentity
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.statemachine.entry import Kind
 from rusd.wire.grpc import Status
@@ -47,7 +47,7 @@ class Scene(Gated):
     def log_in(self, user: str, letters: str = "letters") -> bytes:
         """Registers a simple token for a user, and returns it."""
         index = self.member.replica.applied_index
-        self.tokens.add(Login(user, digest(letters), b""), index)
+        self.tokens.add(TokenRecord(user, secret_digest(letters), b""), index)
         return f"{letters}.{index}".encode()
 
     async def ask(
@@ -153,9 +153,9 @@ async def test_an_identity_is_as_of_the_revision_of_now(tmp_path: Path) -> None:
         head = RequestHead(b"", token)
         of = scene.identities.identify_call
         store = scene.users.store
-        assert of(Recorder(), head) == Identity("both", store.revision)
+        assert of(Recorder(), head) == AuthIdentity("both", store.revision)
         await scene.users.grant("reader", READ, b"x")
-        assert of(Recorder(), head) == Identity("both", store.revision)
+        assert of(Recorder(), head) == AuthIdentity("both", store.revision)
 
 
 async def test_a_call_waits_for_a_token_that_another_member_has_just_given(tmp_path: Path) -> None:
@@ -166,7 +166,7 @@ async def test_a_call_waits_for_a_token_that_another_member_has_just_given(tmp_p
         other = scene.start(PUT, b"", {b"token": f"unheard.{index}".encode()})
         await asyncio.sleep(0)
         assert not waiting[0].answers
-        scene.tokens.add(Login("both", digest("letters"), b""), index)
+        scene.tokens.add(TokenRecord("both", secret_digest("letters"), b""), index)
         while scene.member.replica.applied_index < index:
             await scene.users.ask("root", Kind.PUT, PutRequest(key=b"k"))
         for each in waiting:

@@ -11,7 +11,7 @@ import pytest
 from rusd.api import errors, interceptors
 from rusd.api.method_permissions import AccessLevel, access_level_of
 from rusd.auth.jwt_tokens import JwtTokens
-from rusd.auth.simple_tokens import Login, SimpleTokens, digest
+from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
 from rusd.node.errors import TimedOutReadError
 from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchResponse
 from rusd.statemachine.entry import Kind
@@ -70,7 +70,7 @@ async def _lagging(
         else:
             index = trio[1].replica.applied_index
             _use_simple_tokens(trio[3])
-            authority.tokens.add(Login("new", digest("secret"), b""), index)
+            authority.tokens.add(TokenRecord("new", secret_digest("secret"), b""), index)
             token = f"secret.{index}"
         try:
             yield trio, token.encode()

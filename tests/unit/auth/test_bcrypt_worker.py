@@ -2,7 +2,7 @@
 
 import pytest
 
-from rusd.auth.bcrypt_worker import Allowance
+from rusd.auth.bcrypt_worker import HashCpuBudget
 
 HASH = 0.06
 """CPU time of one hash."""
@@ -13,10 +13,10 @@ def hashes_in(seconds: float, wait: float, only_bursts: bool = False) -> int:
     for a CPU.
     """
     now, done = 0.0, 0
-    allowance = Allowance(now, only_bursts)
+    allowance = HashCpuBudget(now, only_bursts)
     while now < seconds:
         now += HASH + wait
-        now += allowance.spend(now, HASH + wait, HASH)
+        now += allowance.charge(now, HASH + wait, HASH)
         done += 1
     return done
 

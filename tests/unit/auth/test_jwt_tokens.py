@@ -15,13 +15,13 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from rusd.auth.errors import VerifyOnlyError
-from rusd.auth.jwt_tokens import METHODS, JwtTokens
-from rusd.auth.store import Identity
+from rusd.auth.jwt_tokens import SIGN_METHODS, JwtTokens
+from rusd.auth.store import AuthIdentity
 from rusd.auth.token_provider import TokenOptionsError
 from tests.unit.auth.keys import private_key, write_private, write_public
 from tests.unit.users import knows
 
-ALICE = Identity("alice", 5)
+ALICE = AuthIdentity("alice", 5)
 SECRET = "s" * 64
 
 KINDS = {
@@ -50,7 +50,9 @@ def hs256(directory: Path, clock: Clock | None = None, **options: str) -> JwtTok
     return JwtTokens(given, clock or Clock())
 
 
-@pytest.mark.parametrize("method", [method for method in METHODS if not method.startswith("HS")])
+@pytest.mark.parametrize(
+    "method", [method for method in SIGN_METHODS if not method.startswith("HS")]
+)
 def test_whoever_has_the_public_key_can_verify_and_nobody_else(method: str, tmp_path: Path) -> None:
     key = private_key(KINDS[method])
     public = write_public(tmp_path, key)
@@ -105,17 +107,17 @@ def test_a_token_ends_also_when_it_is_remembered(tmp_path: Path) -> None:
     assert tokens.resolve(token) == ALICE
     clock.ahead = 301
     assert not knows(tokens, token)
-    assert not tokens._verified
+    assert not tokens._verified_tokens
 
 
 def test_no_more_is_remembered_than_a_bound(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("rusd.auth.jwt_tokens._MOST_VERIFIED", 3)
+    monkeypatch.setattr("rusd.auth.jwt_tokens._MAX_CACHED_TOKENS", 3)
     tokens = hs256(tmp_path)
     for revision in range(10):
-        assert knows(tokens, tokens.sign(Identity("a", revision)))
-        assert len(tokens._verified) <= 3
+        assert knows(tokens, tokens.sign(AuthIdentity("a", revision)))
+        assert len(tokens._verified_tokens) <= 3
 
 
 CLAIMS: dict[str, Any] = {"username": "alice", "revision": 5}

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.auth.permissions import Intervals, is_range
+from rusd.auth.permissions import IntervalSet, is_valid_range
 
 _LETTERS = b"\0ab\xff"
 KEYS = sorted(bytes(letters) for size in (1, 2, 3) for letters in product(_LETTERS, repeat=size))
@@ -17,7 +17,7 @@ Range bounds have at most two bytes, so there are keys on both sides of each bou
 
 keys = st.sampled_from([key for key in KEYS if len(key) < 3])
 ends = st.one_of(st.just(b""), st.just(b"\0"), keys)
-granted = st.tuples(keys, ends).filter(lambda pair: is_range(*pair))
+granted = st.tuples(keys, ends).filter(lambda pair: is_valid_range(*pair))
 
 
 def within(key: bytes, range_end: bytes) -> set[bytes]:
@@ -35,7 +35,7 @@ def test_a_range_is_covered_when_every_key_of_it_is(
 ) -> None:
     allowed = {each for pair in ranges for each in within(*pair)}
     asked = within(key, range_end) or {key}
-    assert Intervals(ranges).cover(key, range_end) == (asked <= allowed)
+    assert IntervalSet(ranges).covers(key, range_end) == (asked <= allowed)
 
 
 @pytest.mark.parametrize(
@@ -66,10 +66,10 @@ def test_a_range_is_covered_when_every_key_of_it_is(
 def test_covers(
     ranges: list[tuple[bytes, bytes]], key: bytes, range_end: bytes, covered: bool
 ) -> None:
-    assert Intervals(ranges).cover(key, range_end) is covered
+    assert IntervalSet(ranges).covers(key, range_end) is covered
 
 
 def test_ranges_that_can_be_granted() -> None:
     good = {(b"a", b""), (b"a", b"b"), (b"a", b"\0"), (b"\0", b"\0")}
     bad = {(b"a", b"a"), (b"b", b"a"), (b"z", b"\0\0"), (b"", b""), (b"", b"a"), (b"", b"\0")}
-    assert {pair for pair in good | bad if is_range(*pair)} == good
+    assert {pair for pair in good | bad if is_valid_range(*pair)} == good

@@ -6,8 +6,14 @@ from hypothesis import strategies as st
 
 from rusd.auth import simple_tokens
 from rusd.auth.errors import InvalidAuthTokenError
-from rusd.auth.simple_tokens import Login, SimpleTokens, TokenAheadError, digest, new_secret
-from rusd.auth.store import AuthStore, Identity
+from rusd.auth.simple_tokens import (
+    SimpleTokens,
+    TokenAheadError,
+    TokenRecord,
+    new_secret,
+    secret_digest,
+)
+from rusd.auth.store import AuthIdentity, AuthStore
 from tests.unit.users import knows
 
 TTL = 300.0
@@ -22,7 +28,7 @@ class Member:
 
     def log_in(self, user: str, index: int = 7) -> str:
         secret = new_secret()
-        self.tokens.add(Login(user, digest(secret), b"?" * 32), index)
+        self.tokens.add(TokenRecord(user, secret_digest(secret), b"?" * 32), index)
         return f"{secret}.{index}"
 
     def knows(self, token: str) -> bool:
@@ -32,9 +38,9 @@ class Member:
 def test_a_token_tells_who_calls_as_of_now() -> None:
     member = Member()
     token = member.log_in("alice")
-    assert member.tokens.resolve(token) == Identity("alice", 1)
+    assert member.tokens.resolve(token) == AuthIdentity("alice", 1)
     member.store.revision = 5
-    assert member.tokens.resolve(token) == Identity("alice", 5)
+    assert member.tokens.resolve(token) == AuthIdentity("alice", 5)
 
 
 def test_a_token_has_etcds_form() -> None:
@@ -79,14 +85,14 @@ def test_a_token_of_an_entry_that_is_not_applied_may_come() -> None:
 def test_a_users_tokens_end_together_and_alone() -> None:
     member = Member()
     first, second, other = member.log_in("a"), member.log_in("a", 8), member.log_in("b")
-    member.tokens.forget("a")
+    member.tokens.revoke_user("a")
     assert [member.knows(token) for token in (first, second, other)] == [False, False, True]
     member.tokens.clear()
     assert not member.knows(other)
 
 
 def test_the_table_is_bounded_and_keeps_what_is_used(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(simple_tokens, "_MOST_TOKENS", 3)
+    monkeypatch.setattr(simple_tokens, "_MAX_TOKENS", 3)
     member = Member()
     used, unused = member.log_in("a"), member.log_in("b")
     assert member.knows(used)
@@ -100,14 +106,14 @@ def test_what_has_expired_is_let_go_with_the_next_login() -> None:
         member.log_in("a")
     member.now += TTL
     member.log_in("b")
-    assert len(member.tokens._live) == 1
+    assert len(member.tokens._tokens) == 1
 
 
 def test_the_log_and_the_table_do_not_have_the_letters() -> None:
     member = Member()
     token = member.log_in("alice")
     secret = token.partition(".")[0]
-    login = Login("alice", digest(secret), b"?" * 32)
+    login = TokenRecord("alice", secret_digest(secret), b"?" * 32)
     assert secret.encode() not in login.encode()
     assert secret not in repr(vars(member.tokens))
     assert all(secret[at : at + 4].encode() not in login.encode() for at in range(13))
@@ -115,8 +121,8 @@ def test_the_log_and_the_table_do_not_have_the_letters() -> None:
 
 @given(st.text(), st.binary(min_size=32, max_size=32), st.binary(min_size=32, max_size=32))
 def test_a_login_is_read_back_as_it_was_written(user: str, letters: bytes, checked: bytes) -> None:
-    login = Login(user, letters, checked)
-    assert Login.decode(login.encode()) == login
+    login = TokenRecord(user, letters, checked)
+    assert TokenRecord.decode(login.encode()) == login
 
 
 @example("\ud800.7")

@@ -8,13 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.auth import errors
-from rusd.auth.store import Access, AuthStore, Rows
+from rusd.auth.store import AccessType, AuthStore, RowWrites
 from rusd.mvcc.backend import new_batch
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
 from rusd.storage.engine import Engine
 from tests.unit.mvcc.keyspace_harness import fresh_directory
 
-READ, WRITE = Access.READ, Access.WRITE
+READ, WRITE = AccessType.READ, AccessType.WRITE
 PASSWORD = UserAddOptions()
 
 
@@ -96,7 +96,7 @@ def test_a_type_that_is_none_gives_no_right(store: AuthStore) -> None:
     granted.ParseFromString(b"\x08\x07\x12\x01x")
     store.grant_permission("letters", granted)
     assert store.permissions("letters")[-1].permType == 7
-    for access in Access:
+    for access in AccessType:
         with pytest.raises(errors.PermissionDeniedError):
             store.check(store.identity("alice"), access, b"x", b"")
 
@@ -106,7 +106,7 @@ def test_listeners_hear_of_changes_and_of_passwords_that_are_no_longer_good() ->
     heard: list[str] = []
     store.on_change.append(lambda: heard.append("change"))
     store.on_invalidate.append(heard.append)
-    store.announce()  # of the changes that made the users
+    store.notify_listeners()  # of the changes that made the users
     heard.clear()
     for change, expected in (
         (store.enable, ["change"]),
@@ -117,13 +117,13 @@ def test_listeners_hear_of_changes_and_of_passwords_that_are_no_longer_good() ->
     ):
         change()
         assert heard == []
-        if store.has_news:
-            store.announce()
+        if store.has_unnotified_changes:
+            store.notify_listeners()
         assert heard == expected
         heard.clear()
 
 
-def write(engine: Engine, rows: Rows) -> None:
+def write(engine: Engine, rows: RowWrites) -> None:
     batch = new_batch()
     for name, row in rows:
         if row is None:
@@ -172,7 +172,7 @@ def content(store: AuthStore) -> object:
     return (
         store.enabled,
         store.revision,
-        [store.find(name) for name in store.users()],
+        [store.find_user(name) for name in store.users()],
         [(name, store.permissions(name)) for name in store.roles()],
     )
 

@@ -14,14 +14,14 @@ from hypothesis import example, given
 from hypothesis import strategies as st
 
 from rusd.auth.errors import InvalidAuthTokenError
-from rusd.auth.jwt_tokens import METHODS, JwtTokens
-from rusd.auth.store import Identity
-from rusd.auth.token_provider import TokenOptionsError, provider
+from rusd.auth.jwt_tokens import SIGN_METHODS, JwtTokens
+from rusd.auth.store import AuthIdentity
+from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
 from tests.timing import time_limit
 from tests.unit.auth.keys import private_key, public_pem, write_private, write_public
 from tests.unit.users import knows
 
-ROOT = Identity("root", 7)
+ROOT = AuthIdentity("root", 7)
 CLAIMS: dict[str, Any] = {"username": "root", "revision": 7, "exp": 2**33}
 HEADER = {"alg": "RS256", "typ": "JWT"}
 SECONDS = time_limit(1.0)
@@ -132,7 +132,8 @@ def test_signed_claims_name_somebody_or_nobody(tokens: JwtTokens, claims: dict[s
 texts = st.text(st.characters(exclude_characters="\0"), max_size=12)
 pairs = st.tuples(
     st.sampled_from(("sign-method", "pub-key", "priv-key", "ttl", "foo", "")) | texts,
-    st.sampled_from((*METHODS, "5m", "0s", "-1s", "9" * 30 + "h", "", "/", "/dev/null")) | texts,
+    st.sampled_from((*SIGN_METHODS, "5m", "0s", "-1s", "9" * 30 + "h", "", "/", "/dev/null"))
+    | texts,
 )
 options = st.builds(
     lambda kind, given, commas: ",".join((kind, *given)) + commas,
@@ -145,4 +146,4 @@ options = st.builds(
 @given(options, st.integers(0, 2**31))
 def test_options_make_tokens_or_one_line(text: str, ttl: int) -> None:
     with suppress(TokenOptionsError):
-        assert provider(text, ttl).kind in ("simple", "jwt", "")
+        assert parse_auth_token_flag(text, ttl).kind in ("simple", "jwt", "")

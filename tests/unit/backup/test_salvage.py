@@ -12,7 +12,7 @@ from random import Random
 import pytest
 from google.protobuf.message import Message
 
-from rusd.auth.store import ENABLED_ROW, USER_PREFIX
+from rusd.auth.store import AUTH_ENABLED_ROW, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.reader import Backup
 from rusd.backup.restore import Bump, restore
@@ -147,7 +147,7 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
             engine.flush()
         if has_auth:
             keyspace.set_state(USER_PREFIX + b"root", User(name=b"root").SerializeToString())
-            keyspace.set_state(ENABLED_ROW, b"\x01")
+            keyspace.set_state(AUTH_ENABLED_ROW, b"\x01")
             keyspace.write()
         wal.sync()
         return Source(data, _items(keyspace), keyspace.revision, keyspace.log_extent.position)

@@ -7,7 +7,7 @@ import sys
 import pytest
 
 import rusd
-from rusd.auth.password_hasher import Passwords
+from rusd.auth.password_hasher import PasswordHasher
 from rusd.backup.archive.query_client import KEYS_AT, QueryClient, QueryError
 from rusd.pb.archive_pb2 import Settings
 from rusd.runtime.version_guard import (
@@ -51,7 +51,7 @@ def test_worker_of_another_version_exits_with_a_message(module: str) -> None:
 @pytest.mark.usefixtures("upgraded")
 def test_password_hashing_reports_the_version_mismatch() -> None:
     async def hash_password() -> None:
-        hasher = Passwords(4)
+        hasher = PasswordHasher(4)
         try:
             await hasher.hash("secret")
         finally:

@@ -6,7 +6,13 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.auth.simple_tokens import Login, SimpleTokens, TokenAheadError, Tokens, digest
+from rusd.auth.simple_tokens import (
+    SimpleTokens,
+    TokenAheadError,
+    TokenProvider,
+    TokenRecord,
+    secret_digest,
+)
 from rusd.pb.rpc_pb2 import (
     AuthDisableRequest,
     AuthenticateResponse,
@@ -25,7 +31,7 @@ from tests.unit.users import Users, knows
 LETTERS = "AbcdefghIjklmnoP"
 
 
-def serve(member: Running) -> Tokens:
+def serve(member: Running) -> TokenProvider:
     """Activates simple tokens on a member, and returns the token provider."""
     authority, replica = member.applier.authority, member.replica
     authority.activate_tokens(
@@ -38,7 +44,7 @@ async def log_in(member: Running, user: str, password: str = "none") -> str | St
     """Returns a new token, or the status of the failure. `Users` gives each user the hash
     `none`.
     """
-    login = Login(user, digest(LETTERS), sha256(password.encode()).digest())
+    login = TokenRecord(user, secret_digest(LETTERS), sha256(password.encode()).digest())
     caller = Recorder()
     member.pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, caller, 1)
     answer = await caller.answer()

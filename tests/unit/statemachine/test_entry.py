@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.auth.store import Identity
+from rusd.auth.store import AuthIdentity
 from rusd.statemachine.entry import (
     MEMBER,
     EntryRequest,
@@ -90,8 +90,10 @@ def test_an_entry_says_whose_batch_it_is() -> None:
     )
 
 
-@given(st.builds(Identity, st.text(), st.integers(0, 2**63)) | st.sampled_from([None, MEMBER]))
-def test_an_identity_comes_back_and_no_user_becomes_the_member(identity: Identity | None) -> None:
+@given(st.builds(AuthIdentity, st.text(), st.integers(0, 2**63)) | st.sampled_from([None, MEMBER]))
+def test_an_identity_comes_back_and_no_user_becomes_the_member(
+    identity: AuthIdentity | None,
+) -> None:
     found = decode_identity(encode_identity(identity))
     assert found == identity
     assert (found is MEMBER) == (identity is MEMBER)
