@@ -10,7 +10,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.api import errors
-from rusd.backup.producer import BackupError, Backups, OpenBackup, TooManyBackupsError
+from rusd.backup.producer import BackupError, BackupProducer, OpenBackup, TooManyBackupsError
 from rusd.backup.schema import SCHEMA_VERSION
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.histogram import Histogram, exponential
@@ -44,7 +44,7 @@ class _ClientTooSlowError(Exception):
 class SnapshotService:
     """Implements the Snapshot RPC, and records when the last backup completed."""
 
-    def __init__(self, producer: Backups, last_backup_file: Path, log: Logger) -> None:
+    def __init__(self, producer: BackupProducer, last_backup_file: Path, log: Logger) -> None:
         """`last_backup_file` stores `last_backup_time` across restarts."""
         self.producer, self.log = producer, log
         self.streams: set[SnapshotStream] = set()

@@ -29,66 +29,68 @@ from rusd.pb.rpc_pb2 import Member
 _METADATA, _ENTRY, _HARD_STATE, _CRC, _SNAPSHOT = 1, 2, 3, 4, 5
 _CONF_CHANGE, _ADD_MEMBER = 1, 0
 """etcd's `EntryConfChange` and `ConfChangeAddNode`."""
-_FIRST: Final = f"{0:016x}-{0:016x}.wal"
-_UNIT: Final = 8
+_FIRST_WAL_FILE: Final = f"{0:016x}-{0:016x}.wal"
+_ALIGNMENT_BYTES: Final = 8
 
 
-class UsedLogError(Exception):
+class NonEmptyWalError(Exception):
     """etcd's WAL is not in the state in which `etcdutl snapshot restore` leaves it."""
 
 
-class Founding(NamedTuple):
+class InitialWalState(NamedTuple):
     """The member identity and the last index in a WAL that etcdutl has created."""
 
     identity: Identity
-    last: int
+    last_index: int
 
 
-def founding(log: Path) -> Founding:
+def read_initial_wal(wal_dir: Path) -> InitialWalState:
     """Reads the etcd WAL in the directory `wal_dir`. Raises NonEmptyWalError and OSError."""
     # At startup, etcd immediately preallocates its next WAL file as a `.tmp` file.
-    if [path.name for path in log.glob("*") if path.suffix in (".wal", ".tmp")] != [_FIRST]:
-        raise UsedLogError("its WAL has other files than `etcdutl snapshot restore` creates")
+    if [path.name for path in wal_dir.glob("*") if path.suffix in (".wal", ".tmp")] != [
+        _FIRST_WAL_FILE
+    ]:
+        raise NonEmptyWalError("its WAL has other files than `etcdutl snapshot restore` creates")
     try:
-        return _founding(list(_records((log / _FIRST).read_bytes())))
+        return _parse_initial_records(list(_records((wal_dir / _FIRST_WAL_FILE).read_bytes())))
     except (DecodeError, ValueError, KeyError, TypeError):
-        raise UsedLogError("its WAL cannot be read") from None
+        raise NonEmptyWalError("its WAL cannot be read") from None
 
 
-def _founding(records: list[Record]) -> Founding:
+def _parse_initial_records(records: list[Record]) -> InitialWalState:
     entries = [Entry.FromString(each.data) for each in records if each.type == _ENTRY]
     expected = (_CRC, _METADATA, _SNAPSHOT, *(_ENTRY for _ in entries), _HARD_STATE, _SNAPSHOT)
     if tuple(record.type for record in records) != expected or not entries:
-        raise UsedLogError("its WAL has more than `etcdutl snapshot restore` writes")
-    begin, end = (Snapshot.FromString(records[place].data).index for place in (2, -1))
+        raise NonEmptyWalError("its WAL has more than `etcdutl snapshot restore` writes")
+    begin, end = (Snapshot.FromString(records[position].data).index for position in (2, -1))
     if (begin, end) != (0, len(entries)) or any(each.type != _CONF_CHANGE for each in entries):
-        raise UsedLogError("its WAL has writes")
+        raise NonEmptyWalError("its WAL has writes")
     metadata = Metadata.FromString(records[1].data)
-    members = {member.ID: member for member in map(_added, entries)}
+    members = {member.ID: member for member in map(_added_member, entries)}
     local = members.pop(metadata.member_id)
-    return Founding(Identity(metadata.cluster_id, local, tuple(members.values())), end)
+    return InitialWalState(Identity(metadata.cluster_id, local, tuple(members.values())), end)
 
 
-def _added(entry: Entry) -> Member:
+def _added_member(entry: Entry) -> Member:
     """Returns the member that a configuration change entry adds."""
     change = ConfChange.FromString(entry.data)
     if change.type != _ADD_MEMBER:
-        raise UsedLogError("its WAL has membership changes")
+        raise NonEmptyWalError("its WAL has membership changes")
     member = json.loads(change.context)
     return Member(ID=change.member_id, name=member["name"], peerURLs=member["peerURLs"])
 
 
-def _records(log: bytes) -> Iterator[Record]:
+def _records(data: bytes) -> Iterator[Record]:
     """Yields the records of a WAL file. Raises ValueError or DecodeError for any other content."""
     start = crc = 0
-    while head := log[start : start + _UNIT].rstrip(b"\0"):
-        size = int.from_bytes(head[: _UNIT - 1], "little")
-        start += _UNIT
-        record = Record.FromString(log[start : start + size])
+    while header := data[start : start + _ALIGNMENT_BYTES].rstrip(b"\0"):
+        size = int.from_bytes(header[: _ALIGNMENT_BYTES - 1], "little")
+        start += _ALIGNMENT_BYTES
+        record = Record.FromString(data[start : start + size])
         crc = google_crc32c.extend(crc, record.data)
         if record.crc != crc:
             raise ValueError("record checksum mismatch")
         yield record
-        start += size + -size % _UNIT
-    if log.count(0, start) != len(log) - start:
+        start += size + -size % _ALIGNMENT_BYTES
+    if data.count(0, start) != len(data) - start:
         raise ValueError("unexpected data after the last record")

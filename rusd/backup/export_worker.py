@@ -14,9 +14,9 @@ from rusd.backup.writer import ExportError, export
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.encoding import U64
 
-SIZE: Final = U64
+SIZE_PREFIX: Final = U64
 """The encoding of the snapshot's size in bytes, which precedes the snapshot on stdout."""
-_NICE: Final = 10
+_NICE_INCREMENT: Final = 10
 _BUFFER_BYTES: Final = 1 << 20
 
 
@@ -25,22 +25,22 @@ def main(arguments: list[str]) -> int:
 
     On failure, the last line on stderr is the reason.
     """
-    os.nice(_NICE)
+    os.nice(_NICE_INCREMENT)
     try:
         with open(sys.stdout.fileno(), "wb", buffering=_BUFFER_BYTES, closefd=False) as target:
 
-            def begin(size: int) -> None:
-                target.write(SIZE.pack(size))
+            def write_size(size: int) -> None:
+                target.write(SIZE_PREFIX.pack(size))
                 target.flush()
 
-            export(Path(*arguments), target, begin)
+            export(Path(*arguments), target, write_size)
     except (OSError, ExportError, DamagedTableError) as error:
         print(error, file=sys.stderr)
         return 1
     return 0
 
 
-def _end_with(parent: int) -> None:
+def _exit_with_parent(parent: int) -> None:
     """Exits this process once its parent, the member, has exited."""
     while os.getppid() == parent:
         sleep(1)
@@ -48,5 +48,5 @@ def _end_with(parent: int) -> None:
 
 
 if __name__ == "__main__":
-    Thread(target=_end_with, args=(os.getppid(),), daemon=True).start()
+    Thread(target=_exit_with_parent, args=(os.getppid(),), daemon=True).start()
     raise SystemExit(main(sys.argv[1:]))

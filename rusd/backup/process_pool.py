@@ -9,24 +9,24 @@ from multiprocessing.connection import Connection
 from multiprocessing.context import ForkProcess
 from typing import Final, Self
 
-_CONTEXT: Final = multiprocessing.get_context("fork")
+_FORK_CONTEXT: Final = multiprocessing.get_context("fork")
 
 
-class Forks:
+class ProcessPool:
     """Runs functions in forked processes, with limited concurrency.
 
     It is a context manager: processes that are still running on exit are killed.
     """
 
-    def __init__(self, most: int) -> None:
-        self._most = most
+    def __init__(self, max_processes: int) -> None:
+        self._max_processes = max_processes
         self._running: deque[tuple[ForkProcess, Connection]] = deque()
 
     def __enter__(self) -> Self:
         return self
 
     def __exit__(self, *_: object) -> None:
-        for process, _answer in self._running:
+        for process, _result_pipe in self._running:
             process.kill()
             process.join()
 
@@ -35,32 +35,32 @@ class Forks:
 
         Raises the exception of an earlier function that it waited for.
         """
-        if len(self._running) == self._most:
-            self._await_first()
-        here, there = _CONTEXT.Pipe(duplex=False)
-        process = _CONTEXT.Process(target=_run, args=(work, there), daemon=True)
+        if len(self._running) == self._max_processes:
+            self._wait_for_oldest()
+        receiver, sender = _FORK_CONTEXT.Pipe(duplex=False)
+        process = _FORK_CONTEXT.Process(target=_run_in_child, args=(work, sender), daemon=True)
         process.start()
-        there.close()
-        self._running.append((process, here))
+        sender.close()
+        self._running.append((process, receiver))
 
     def finish(self) -> None:
         """Waits for all processes. Raises the exception of the first one that failed."""
         while self._running:
-            self._await_first()
+            self._wait_for_oldest()
 
-    def _await_first(self) -> None:
-        process, answer = self._running[0]
+    def _wait_for_oldest(self) -> None:
+        process, result_pipe = self._running[0]
         try:
-            failed: Exception | None = answer.recv()
+            error: Exception | None = result_pipe.recv()
         except EOFError:
-            failed = OSError("a worker process was killed, possibly for lack of memory")
+            error = OSError("a worker process was killed, possibly for lack of memory")
         process.join()
         self._running.popleft()
-        if failed is not None:
-            raise failed
+        if error is not None:
+            raise error
 
 
-def _run(work: Callable[[], None], answer: Connection) -> None:
+def _run_in_child(work: Callable[[], None], result_pipe: Connection) -> None:
     # Ctrl-C also reaches the parent, which then kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # Garbage collection would write to all pages shared with the parent, forcing copies.
@@ -68,6 +68,6 @@ def _run(work: Callable[[], None], answer: Connection) -> None:
     try:
         work()
     except Exception as error:
-        answer.send(error)
+        result_pipe.send(error)
     else:
-        answer.send(None)
+        result_pipe.send(None)

@@ -22,7 +22,7 @@ from rusd.storage.engine import Engine
 
 T = TypeVar("T")
 
-_SMALL_BYTES: Final = 128 << 10
+_MAX_IN_PROCESS_BYTES: Final = 128 << 10
 """A checkpoint up to this size is converted on the thread that created it.
 
 That holds the GIL for 10 ms, at most 30 ms, whereas starting a process takes 200 ms.
@@ -33,9 +33,9 @@ _PIPE_BYTES: Final = 1 << 20
 longer.
 """
 
-_OPEN: Final = 4
+_MAX_OPEN_BACKUPS: Final = 4
 """The number of backups that are produced and sent concurrently."""
-_WAITING: Final = 500
+_MAX_WAITING_BACKUPS: Final = 500
 """The number of further requests that may wait. A waiting request costs only its stream."""
 
 
@@ -60,34 +60,37 @@ class OpenBackup:
         self._file: IO[bytes] = BytesIO()
         self._process: subprocess.Popen[bytes] | None = None
         self._stopped = False
-        self._held = ExitStack()
+        self._cleanup = ExitStack()
         self._lock = Lock()
 
-    def begin(self) -> None:
+    def start(self) -> None:
         """Checkpoints the database and starts the conversion. Raises BackupError."""
         with self._lock:
             if self._stopped:
                 return
-            folder = self._held.enter_context(checkpoint_folder(self._engine.path.parent))
+            directory = self._cleanup.enter_context(checkpoint_folder(self._engine.path.parent))
             try:
-                folder.mkdir(mode=0o700)
-                checkpoint = folder / "tables"
+                directory.mkdir(mode=0o700)
+                checkpoint = directory / "tables"
                 self._engine.checkpoint(checkpoint)
-                if sum(path.stat().st_size for path in checkpoint.glob("*.sst")) > _SMALL_BYTES:
-                    self._start(checkpoint)
+                if (
+                    sum(path.stat().st_size for path in checkpoint.glob("*.sst"))
+                    > _MAX_IN_PROCESS_BYTES
+                ):
+                    self._start_worker(checkpoint)
                 else:
-                    self._convert(checkpoint)
-                    self._held.close()
+                    self._convert_in_process(checkpoint)
+                    self._cleanup.close()
             except OSError as error:
                 raise BackupError(str(error)) from error
 
     def read(self, size: int) -> bytes:
         """Returns the next `size` bytes of the snapshot. Raises BackupError."""
         with self._lock:
-            piece = self._file.read(size)
-            if len(piece) < size:
-                raise self._failure()
-            return piece
+            chunk = self._file.read(size)
+            if len(chunk) < size:
+                raise self._worker_error()
+            return chunk
 
     def stop(self) -> None:
         """Kills the worker process, so that blocked calls of other methods return soon."""
@@ -101,9 +104,9 @@ class OpenBackup:
             if self._process is not None:
                 self._process.communicate()
             self._file.close()
-            self._held.close()
+            self._cleanup.close()
 
-    def _convert(self, checkpoint: Path) -> None:
+    def _convert_in_process(self, checkpoint: Path) -> None:
         from rusd.backup.writer import export  # imported on demand, to keep startup fast
 
         file = BytesIO()
@@ -115,8 +118,8 @@ class OpenBackup:
         file.seek(0)
         self._file = file
 
-    def _start(self, checkpoint: Path) -> None:
-        from rusd.backup.export_worker import SIZE
+    def _start_worker(self, checkpoint: Path) -> None:
+        from rusd.backup.export_worker import SIZE_PREFIX
 
         command = worker_command("rusd.backup.export_worker", str(checkpoint))
         # Starting a process from a thread is safe: no Python code runs between fork and exec.
@@ -133,12 +136,12 @@ class OpenBackup:
         if hasattr(fcntl, "F_SETPIPE_SZ"):  # Linux
             with suppress(OSError):  # the total size of a user's pipes is limited
                 fcntl.fcntl(self._file, fcntl.F_SETPIPE_SZ, _PIPE_BYTES)
-        size = self._file.read(SIZE.size)
-        if len(size) < SIZE.size:
-            raise self._failure()
-        (self.size,) = SIZE.unpack(size)
+        size = self._file.read(SIZE_PREFIX.size)
+        if len(size) < SIZE_PREFIX.size:
+            raise self._worker_error()
+        (self.size,) = SIZE_PREFIX.unpack(size)
 
-    def _failure(self) -> BackupError:
+    def _worker_error(self) -> BackupError:
         """Waits for the worker process, and returns the error that explains its early exit."""
         assert self._process is not None
         _, errors = self._process.communicate()
@@ -147,17 +150,19 @@ class OpenBackup:
         return BackupError(f"the database could not be converted: {reason}")
 
 
-class Backups:
+class BackupProducer:
     """Produces a member's backups and limits their concurrency. Use it on the event loop."""
 
     def __init__(self, engine: Engine, threads: Executor | None = None) -> None:
         """Blocking work runs on `threads`, or by default on a dedicated thread pool."""
         self._engine = engine
-        self._turns = asyncio.Semaphore(_OPEN)
-        self._one_at_a_time = asyncio.Semaphore(1)
+        self._slots = asyncio.Semaphore(_MAX_OPEN_BACKUPS)
+        self._preparation_lock = asyncio.Semaphore(1)
         self.waiting = 0
         """The number of requests that wait for a free slot."""
-        self._threads = threads or ThreadPoolExecutor(_OPEN, thread_name_prefix="backup")
+        self._threads = threads or ThreadPoolExecutor(
+            _MAX_OPEN_BACKUPS, thread_name_prefix="backup"
+        )
 
     def stop(self) -> None:
         """Shuts down the thread pool. Call it after all backups are closed."""
@@ -169,25 +174,25 @@ class Backups:
 
         Raises BackupError and TooManyBackupsError.
         """
-        if self.waiting >= _WAITING:
+        if self.waiting >= _MAX_WAITING_BACKUPS:
             raise TooManyBackupsError
         self.waiting += 1
         try:
-            await self._turns.acquire()
+            await self._slots.acquire()
         finally:
             self.waiting -= 1
         backup = OpenBackup(self._engine)
         try:
             # Preparing a backup saturates the disk and one core, so prepare one at a time.
-            async with self._one_at_a_time:
-                await self.run(backup.begin)
+            async with self._preparation_lock:
+                await self.run(backup.start)
             yield backup
         finally:
             backup.stop()
             try:
                 await asyncio.shield(self.run(backup.close))
             finally:
-                self._turns.release()
+                self._slots.release()
 
     def run(self, work: Callable[[], T]) -> "Future[T]":
         """Runs a blocking method of an open backup on the thread pool."""

@@ -11,22 +11,22 @@ import google_crc32c
 from google.protobuf.message import DecodeError, Message
 
 from rusd.backup import schema
-from rusd.backup.bbolt import BboltError, Database
-from rusd.backup.bbolt.check import Accounting
-from rusd.backup.bbolt.reader import Item, Visit
-from rusd.backup.records import Records
+from rusd.backup.bbolt import BboltDatabase, BboltError
+from rusd.backup.bbolt.check import PageUsageChecker
+from rusd.backup.bbolt.reader import BucketItem, PageVisitor
+from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
 
-Advance = Callable[[int], None]
+ProgressCallback = Callable[[int], None]
 """A progress callback, which is called with the number of bytes processed since its last call."""
 
-_SECTOR: Final = 512
+_SECTOR_BYTES: Final = 512
 _DIGEST_BYTES: Final = 32
 _READ_BYTES: Final = 1 << 20
-_PAGES_A_STEP: Final = 64
+_PAGES_PER_BATCH: Final = 64
 
 
 class DigestError(Exception):
@@ -34,7 +34,7 @@ class DigestError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class Status:
+class SnapshotStatus:
     """The result of `etcdutl snapshot status` for a snapshot file."""
 
     hash: int
@@ -47,7 +47,7 @@ class Status:
     version: str
     """The storage schema version; empty before etcd 3.6."""
 
-    def document(self) -> dict[str, object]:
+    def to_json_dict(self) -> dict[str, object]:
         """Returns the fields under the JSON names that etcdutl prints."""
         return {
             "hash": self.hash,
@@ -58,12 +58,12 @@ class Status:
         }
 
 
-class Backup:
+class BackupReader:
     """An open snapshot file. Methods raise OSError on I/O errors and BboltError on corruption."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.database = Database(path)
+        self.database = BboltDatabase(path)
 
     def __enter__(self) -> Self:
         return self
@@ -74,32 +74,32 @@ class Backup:
     @property
     def has_digest(self) -> bool:
         """Whether the file ends with a SHA-256 checksum, as a downloaded snapshot does."""
-        return self.database.file_size % _SECTOR == _DIGEST_BYTES
+        return self.database.file_size % _SECTOR_BYTES == _DIGEST_BYTES
 
     @property
     def size(self) -> int:
         """The file size in bytes, which is the total for progress reports."""
         return self.database.file_size
 
-    def check_digest(self, advance: Advance) -> None:
+    def check_digest(self, advance: ProgressCallback) -> None:
         """Verifies the SHA-256 at the end of the file. Raises DigestError if it is missing or
         wrong.
         """
         if not self.has_digest:
             raise DigestError("the file has no checksum at its end: it may be truncated")
-        digest, left = sha256(), self.size - _DIGEST_BYTES
+        digest, remaining = sha256(), self.size - _DIGEST_BYTES
         with self.path.open("rb") as file:
-            while left and (piece := file.read(min(left, _READ_BYTES))):
-                digest.update(piece)
-                left -= len(piece)
-                advance(len(piece))
-            if left or file.read() != digest.digest():
+            while remaining and (chunk := file.read(min(remaining, _READ_BYTES))):
+                digest.update(chunk)
+                remaining -= len(chunk)
+                advance(len(chunk))
+            if remaining or file.read() != digest.digest():
                 raise DigestError(
-                    f"SHA-256 mismatch in a file of {self.size} bytes: {self._damage()}"
+                    f"SHA-256 mismatch in a file of {self.size} bytes: {self._locate_corruption()}"
                 )
         advance(_DIGEST_BYTES)
 
-    def _damage(self) -> str:
+    def _locate_corruption(self) -> str:
         """Describes the first corrupt page or record, if there is one."""
         try:
             self.verify(lambda _: None)
@@ -107,18 +107,18 @@ class Backup:
             return str(error)
         return "the location of the corruption is unknown"
 
-    def status(self, advance: Advance) -> Status:
+    def status(self, advance: ProgressCallback) -> SnapshotStatus:
         """Reads the whole file and returns its status. Raises BboltError and SchemaError."""
         crc, last = 0, b""
         live: set[bytes] = set()
         for name in self.database.buckets:
             crc = google_crc32c.extend(crc, name)
-            for keys, values in self._steps(name, advance):
+            for keys, values in self._batches(name, advance):
                 items = zip(keys, values, strict=True)
                 crc = google_crc32c.extend(crc, b"".join(chain.from_iterable(items)))
                 if name == schema.KEY:
                     last = keys[-1]
-                    records = Records(*schema.split_revisions(keys), values)
+                    records = RecordBatch(*schema.split_revisions(keys), values)
                     if any(records.are_tombstones):
                         for key, is_tombstone in zip(
                             records.keys(), records.are_tombstones, strict=True
@@ -126,7 +126,7 @@ class Backup:
                             (live.discard if is_tombstone else live.add)(key)
                     else:
                         live.update(records.keys())
-        return Status(
+        return SnapshotStatus(
             crc,
             schema.unpack_revision(last).main if last else 0,
             len(live),
@@ -134,20 +134,20 @@ class Backup:
             self.meta().get(schema.STORAGE_VERSION, b"").decode(errors="replace"),
         )
 
-    def verify(self, advance: Advance) -> None:
+    def verify(self, advance: ProgressCallback) -> None:
         """Checks every page, key and record. Raises BboltError and SchemaError."""
-        accounting = Accounting(self.database)
+        page_checker = PageUsageChecker(self.database)
         for name in self.database.buckets:
             if name == schema.KEY:
-                for records in self.records(advance, accounting.visit):
-                    records.parsed()
+                for records in self.records(advance, page_checker.visit):
+                    records.parse()
                 continue
-            check = _CHECKS.get(name)
-            for keys, values in self._steps(name, advance, accounting.visit):
+            check = _VALIDATORS_BY_BUCKET.get(name)
+            for keys, values in self._batches(name, advance, page_checker.visit):
                 if check is not None:
                     for item in zip(keys, values, strict=True):
                         check(item)
-        accounting.finish()
+        page_checker.finish()
         if schema.KEY not in self.database.buckets:
             raise SchemaError("not an etcd database: bucket key is missing")
 
@@ -155,40 +155,42 @@ class Backup:
         """Returns the contents of the `meta` bucket."""
         return dict(self.database.items(schema.META))
 
-    def records(self, advance: Advance, visit: Visit | None = None) -> Iterator[Records]:
+    def records(
+        self, advance: ProgressCallback, visit: PageVisitor | None = None
+    ) -> Iterator[RecordBatch]:
         """Yields the records of the `key` bucket in batches of a few hundred, without parsing them.
 
         Raises BboltError and SchemaError.
         """
-        for keys, values in self._steps(schema.KEY, advance, visit):
-            yield Records(*schema.split_revisions(keys), values)
+        for keys, values in self._batches(schema.KEY, advance, visit):
+            yield RecordBatch(*schema.split_revisions(keys), values)
 
     def leases(self) -> Iterator[Lease]:
         """Yields the leases. Raises SchemaError for an invalid one."""
-        return map(_lease, self.database.items(schema.LEASE))
+        return map(_parse_lease, self.database.items(schema.LEASE))
 
     def alarms(self) -> Iterator[AlarmMember]:
         """Yields the active alarms. Raises SchemaError for an invalid one."""
-        return map(_alarm, self.database.items(schema.ALARM))
+        return map(_parse_alarm, self.database.items(schema.ALARM))
 
-    def users(self) -> Iterator[Item]:
+    def users(self) -> Iterator[BucketItem]:
         """Yields each user's name and serialized `User`. Raises SchemaError for an invalid one."""
-        return map(_user, self.database.items(schema.AUTH_USERS))
+        return map(_check_user, self.database.items(schema.AUTH_USERS))
 
-    def roles(self) -> Iterator[Item]:
+    def roles(self) -> Iterator[BucketItem]:
         """Yields each role's name and serialized `Role`. Raises SchemaError for an invalid one."""
-        return map(_role, self.database.items(schema.AUTH_ROLES))
+        return map(_check_role, self.database.items(schema.AUTH_ROLES))
 
     def auth(self) -> dict[bytes, bytes]:
         """Returns the contents of the `auth` bucket: the enabled flag and the auth revision."""
         return dict(self.database.items(schema.AUTH))
 
-    def more_rows(self) -> list[Item]:
+    def extra_state_rows(self) -> list[BucketItem]:
         """Returns additional rows for rusd's state table. A plain snapshot file has none."""
         return []
 
-    def _steps(
-        self, bucket: bytes, advance: Advance, visit: Visit | None = None
+    def _batches(
+        self, bucket: bytes, advance: ProgressCallback, visit: PageVisitor | None = None
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Yields a bucket's keys and values in batches, which are cheaper to process than single
         items.
@@ -196,61 +198,61 @@ class Backup:
         keys: list[bytes] = []
         values: list[bytes] = []
         pages = 0
-        for some_keys, some_values in self.database.pages(bucket, visit):
-            keys += some_keys
-            values += some_values
+        for page_keys, page_values in self.database.pages(bucket, visit):
+            keys += page_keys
+            values += page_values
             pages += 1
-            if pages == _PAGES_A_STEP:
+            if pages == _PAGES_PER_BATCH:
                 yield keys, values
-                advance(_bytes_of(keys, values))
+                advance(_approximate_size(keys, values))
                 keys, values, pages = [], [], 0
         if keys:
             yield keys, values
-            advance(_bytes_of(keys, values))
+            advance(_approximate_size(keys, values))
 
 
-_ITEM_BYTES: Final = 16
+_ITEM_OVERHEAD_BYTES: Final = 16
 
 
-def _bytes_of(keys: list[bytes], values: list[bytes]) -> int:
+def _approximate_size(keys: list[bytes], values: list[bytes]) -> int:
     """Returns the approximate size of items in the file, in bytes."""
-    return _ITEM_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, values))
+    return _ITEM_OVERHEAD_BYTES * len(keys) + sum(map(len, keys)) + sum(map(len, values))
 
 
-def _parsed(kind: type[Message], bucket: bytes, key: bytes, data: bytes) -> Message:
+def _parse_message(kind: type[Message], bucket: bytes, key: bytes, data: bytes) -> Message:
     try:
         return kind.FromString(data)
     except DecodeError:
         raise SchemaError(f"bucket {bucket.decode()}: {key[:64]!r} cannot be read") from None
 
 
-def _lease(item: Item) -> Lease:
-    lease = _parsed(Lease, schema.LEASE, *item)
+def _parse_lease(item: BucketItem) -> Lease:
+    lease = _parse_message(Lease, schema.LEASE, *item)
     assert isinstance(lease, Lease)
     if lease.ID.to_bytes(8, "big", signed=True) != item[0]:
         raise SchemaError(f"bucket lease: {item[0].hex()} has lease {lease.ID:x}")
     return lease
 
 
-def _alarm(item: Item) -> AlarmMember:
-    alarm = _parsed(AlarmMember, schema.ALARM, item[0], item[0])
+def _parse_alarm(item: BucketItem) -> AlarmMember:
+    alarm = _parse_message(AlarmMember, schema.ALARM, item[0], item[0])
     assert isinstance(alarm, AlarmMember)
     return alarm
 
 
-def _user(item: Item) -> Item:
-    user = _parsed(User, schema.AUTH_USERS, *item)
+def _check_user(item: BucketItem) -> BucketItem:
+    user = _parse_message(User, schema.AUTH_USERS, *item)
     assert isinstance(user, User)
-    return _named(schema.AUTH_USERS, item, user.name)
+    return _check_name(schema.AUTH_USERS, item, user.name)
 
 
-def _role(item: Item) -> Item:
-    role = _parsed(Role, schema.AUTH_ROLES, *item)
+def _check_role(item: BucketItem) -> BucketItem:
+    role = _parse_message(Role, schema.AUTH_ROLES, *item)
     assert isinstance(role, Role)
-    return _named(schema.AUTH_ROLES, item, role.name)
+    return _check_name(schema.AUTH_ROLES, item, role.name)
 
 
-def _named(bucket: bytes, item: Item, name: bytes) -> Item:
+def _check_name(bucket: bytes, item: BucketItem, name: bytes) -> BucketItem:
     try:
         item[0].decode()
     except UnicodeDecodeError:
@@ -260,15 +262,15 @@ def _named(bucket: bytes, item: Item, name: bytes) -> Item:
     return item
 
 
-def _revision(item: Item) -> None:
+def _check_compaction_revision(item: BucketItem) -> None:
     if item[0] in (schema.SCHEDULED_COMPACTION, schema.FINISHED_COMPACTION):
         schema.unpack_revision(item[1])
 
 
-_CHECKS: Final[dict[bytes, Callable[[Item], object]]] = {
-    schema.LEASE: _lease,
-    schema.ALARM: _alarm,
-    schema.AUTH_USERS: _user,
-    schema.AUTH_ROLES: _role,
-    schema.META: _revision,
+_VALIDATORS_BY_BUCKET: Final[dict[bytes, Callable[[BucketItem], object]]] = {
+    schema.LEASE: _parse_lease,
+    schema.ALARM: _parse_alarm,
+    schema.AUTH_USERS: _check_user,
+    schema.AUTH_ROLES: _check_role,
+    schema.META: _check_compaction_revision,
 }

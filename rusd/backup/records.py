@@ -8,17 +8,17 @@ from rusd.backup.schema import SchemaError
 from rusd.mvcc.encoding import REVISION, varint_at
 from rusd.pb.kv_pb2 import KeyValue
 
-Numbers = tuple[int, int, int]
+KeyValueFields = tuple[int, int, int]
 """The create revision, version and lease ID of a KeyValue."""
 
 
-class Records(NamedTuple):
+class RecordBatch(NamedTuple):
     """A batch of puts and deletes in revision order, as parallel lists.
 
     An empty value stands for a revision without a change (etcdutl's --bump-revision).
     """
 
-    rows: list[bytes]
+    revisions: list[bytes]
     """The main revision and sub-revision of each record: 12 bytes, as in `rusd.mvcc.encoding`."""
     are_tombstones: list[bool]
     values: list[bytes]
@@ -33,35 +33,35 @@ class Records(NamedTuple):
             # Most values begin with the key, which is short.
             return [
                 value[2 : 2 + value[1]]
-                if value[0] == KEY_TAG and value[1] < LONG_KEY
+                if value[0] == KEY_TAG and value[1] < LONG_KEY_BYTES
                 else KeyValue.FromString(value).key
                 for value in self.values
             ]
         except (IndexError, DecodeError):
-            return [kv.key for kv in self.parsed()]
+            return [kv.key for kv in self.parse()]
 
-    def numbers(self) -> list[Numbers]:
+    def numeric_fields(self) -> list[KeyValueFields]:
         """Returns each record's create revision, version and lease ID, without using protobuf.
 
         Compiled, this takes half the time of `parse`. Returns an empty list unless every value has
         the fields that etcd writes, in etcd's order, and a mod revision that matches its bucket
         key.
         """
-        found: list[Numbers] = []
+        fields: list[KeyValueFields] = []
         for row, is_tombstone, value in zip(*self, strict=True):
             try:
-                length, at = varint_at(value, 1)
-                at += length
+                length, offset = varint_at(value, 1)
+                offset += length
                 if is_tombstone:
-                    if value[0] != KEY_TAG or at != len(value):
+                    if value[0] != KEY_TAG or offset != len(value):
                         return []
-                    found.append(_NONE)
+                    fields.append(_TOMBSTONE_FIELDS)
                     continue
-                create, mod_at = varint_at(value, at + 1)
-                mod, version_at = varint_at(value, mod_at + 1)
-                version, end = varint_at(value, version_at + 1)
-                tags = value[0], value[at], value[mod_at], value[version_at]
-                if tags != _TAGS or mod != int.from_bytes(row[:8], "big"):
+                create, mod_offset = varint_at(value, offset + 1)
+                mod, version_offset = varint_at(value, mod_offset + 1)
+                version, end = varint_at(value, version_offset + 1)
+                tags = value[0], value[offset], value[mod_offset], value[version_offset]
+                if tags != _LEADING_TAGS or mod != int.from_bytes(row[:8], "big"):
                     return []
                 lease = 0
                 if end < len(value) and value[end] == _VALUE_TAG:
@@ -71,29 +71,31 @@ class Records(NamedTuple):
                     lease, end = varint_at(value, end + 1)
                 if end != len(value):
                     return []
-                found.append((create, version, lease))
+                fields.append((create, version, lease))
             except IndexError:
                 return []
-        return found
+        return fields
 
-    def parsed(self) -> list[KeyValue]:
+    def parse(self) -> list[KeyValue]:
         """Parses all values. Raises SchemaError for an invalid KeyValue or a wrong mod revision."""
         try:
             kvs = list(map(KeyValue.FromString, self.values))
         except DecodeError:
-            raise self._no_record() from None
-        told = b"".join([kv.mod_revision.to_bytes(8, "big", signed=True) for kv in kvs])
-        if told != b"".join([row[:8] for row in self.rows]):
+            raise self._parse_error() from None
+        mod_revisions = b"".join([kv.mod_revision.to_bytes(8, "big", signed=True) for kv in kvs])
+        if mod_revisions != b"".join([row[:8] for row in self.revisions]):
             self._check_revisions(kvs)
         return kvs
 
-    def _no_record(self) -> SchemaError:
+    def _parse_error(self) -> SchemaError:
         """Returns the error for the first value that cannot be parsed."""
-        for row, value in zip(self.rows, self.values, strict=True):
+        for row, value in zip(self.revisions, self.values, strict=True):
             try:
                 KeyValue.FromString(value)
             except DecodeError:
-                return SchemaError(f"bucket key: revision {shown(row)} is not a valid KeyValue")
+                return SchemaError(
+                    f"bucket key: revision {format_revision(row)} is not a valid KeyValue"
+                )
         raise AssertionError("expected a value that cannot be parsed")
 
     def _check_revisions(self, kvs: list[KeyValue]) -> None:
@@ -101,21 +103,21 @@ class Records(NamedTuple):
             main, _ = REVISION.unpack(row)
             if value and not is_tombstone and kv.mod_revision != main:
                 raise SchemaError(
-                    f"bucket key: revision {shown(row)} has mod_revision {kv.mod_revision}"
+                    f"bucket key: revision {format_revision(row)} has mod_revision {kv.mod_revision}"
                 )
 
 
 KEY_TAG: Final = 0x0A
-_TAGS: Final = (KEY_TAG, 0x10, 0x18, 0x20)
+_LEADING_TAGS: Final = (KEY_TAG, 0x10, 0x18, 0x20)
 """The protobuf tags of a KeyValue's first fields: key, create revision, mod revision, version."""
 _VALUE_TAG: Final = 0x2A
 _LEASE_TAG: Final = 0x30
-_NONE: Final = (0, 0, 0)
+_TOMBSTONE_FIELDS: Final = (0, 0, 0)
 """The fields of a tombstone, which stores only its key."""
-LONG_KEY: Final = 128
+LONG_KEY_BYTES: Final = 128
 """From this key size on, the length prefix takes more than one byte."""
 
 
-def shown(row: bytes) -> str:
+def format_revision(row: bytes) -> str:
     """Formats a 12-byte revision as `main/sub`, for error messages."""
     return "/".join(map(str, REVISION.unpack(row)))

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
-from rusd.backup.reader import Advance, Backup
+from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.schema import SchemaError
-from rusd.backup.sst_builder import Loading
+from rusd.backup.sst_builder import SstBuilder
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, new_batch, rows
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import LogExtent, Marks
@@ -40,7 +40,7 @@ class RestoreError(Exception):
     """The data directory cannot be created."""
 
 
-class Bump(NamedTuple):
+class RevisionBump(NamedTuple):
     """How far a restore raises the revision, so that clients notice that their caches are stale.
 
     See etcdutl's --bump-revision and --mark-compacted.
@@ -49,13 +49,18 @@ class Bump(NamedTuple):
     revisions: int = 0
     mark_compacted: bool = False
     """Whether all revisions before the new one are marked as compacted."""
-    least: int = 0
+    min_revision: int = 0
     """A lower bound for the new revision."""
 
 
 @private_files()
 def restore(
-    backup: Backup, identity: Identity, data: Path, wal: str, bump: Bump, advance: Advance
+    backup: BackupReader,
+    identity: Identity,
+    data: Path,
+    wal: str,
+    bump: RevisionBump,
+    advance: ProgressCallback,
 ) -> Marks:
     """Creates the data directory `data` from a snapshot, and returns the restored store's metadata.
 
@@ -75,36 +80,38 @@ def restore(
         BboltError, SchemaError: The snapshot is corrupt.
         OSError: A file could not be read or written.
     """
-    must_be_free(data, "data-dir")
-    unfinished = data.with_name(f"{data.name}.{secrets.token_hex(4)}.part")
-    log = datadir.wal_directory(unfinished, wal)
+    require_empty_directory(data, "data-dir")
+    temporary = data.with_name(f"{data.name}.{secrets.token_hex(4)}.part")
+    wal_dir = datadir.wal_directory(temporary, wal)
     if wal:
-        must_be_free(log, "wal-dir")
+        require_empty_directory(wal_dir, "wal-dir")
     try:
-        datadir.make_directory(unfinished)
-        claim(unfinished)
-        marks = fill(unfinished / "member", log, backup, identity, bump, advance)
+        datadir.make_directory(temporary)
+        claim(temporary)
+        metadata = populate_member_dir(
+            temporary / "member", wal_dir, backup, identity, bump, advance
+        )
         if data.exists():
             data.rmdir()
-        unfinished.rename(data)
+        temporary.rename(data)
     except BaseException:
-        shutil.rmtree(unfinished, ignore_errors=True)
+        shutil.rmtree(temporary, ignore_errors=True)
         if wal:
-            shutil.rmtree(log, ignore_errors=True)
+            shutil.rmtree(wal_dir, ignore_errors=True)
         raise
     datadir.sync_directory(data.parent)
-    return marks
+    return metadata
 
 
-def must_be_free(path: Path, what: str) -> None:
+def require_empty_directory(path: Path, flag: str) -> None:
     """Raises RestoreError unless `path` is missing or an empty directory. `flag` names it in the
     error.
     """
     if path.exists() and (not path.is_dir() or any(os.scandir(path))):
-        raise RestoreError(f'{what} "{path}" not empty or could not be read')
+        raise RestoreError(f'{flag} "{path}" not empty or could not be read')
 
 
-def _begin_log(path: Path) -> None:
+def _create_initial_wal(path: Path) -> None:
     """Creates the WAL of a member whose state starts from an initial snapshot."""
     wal = Wal(path)
     try:
@@ -114,35 +121,45 @@ def _begin_log(path: Path) -> None:
         wal.close()
 
 
-def fill(
-    member: Path, log: Path, backup: Backup, identity: Identity, bump: Bump, advance: Advance
+def populate_member_dir(
+    member: Path,
+    wal_dir: Path,
+    backup: BackupReader,
+    identity: Identity,
+    bump: RevisionBump,
+    advance: ProgressCallback,
 ) -> Marks:
     """Creates a database from a snapshot in the directory `member`, and a new WAL in `wal_dir`.
 
     `wal_dir` must not contain a WAL of rusd. Returns the restored store's metadata. Raises
     BboltError, SchemaError and OSError.
     """
-    folder = member / f"{datadir.KEYSPACE}-{secrets.token_hex(4)}"
-    lessor, files = _leases(backup), folder.with_name(f"{folder.name}-sorted")
-    datadir.make_directory(files)
-    loading = Loading(files, lessor)
-    last = loading.load(backup, advance)
+    directory = member / f"{datadir.KEYSPACE}-{secrets.token_hex(4)}"
+    lessor, sst_dir = _restored_lessor(backup), directory.with_name(f"{directory.name}-sorted")
+    datadir.make_directory(sst_dir)
+    builder = SstBuilder(sst_dir, lessor)
+    last_revision = builder.load(backup, advance)
     # Open RocksDB only now: loading forks, which is unsafe once RocksDB has started threads.
-    engine = Engine(member, folder)
+    engine = Engine(member, directory)
     try:
         for table in (EVENTS, LATEST, HISTORY):
-            for path in loading.files(table):
+            for path in builder.files(table):
                 engine.take(table, path)
-        files.rmdir()
-        marks, batch = _marks(backup, last, bump), new_batch()
-        content = (*marks.rows(), *_lease_rows(lessor), *_alarm_rows(backup), *_auth_rows(backup))
+        sst_dir.rmdir()
+        metadata, batch = _restored_metadata(backup, last_revision, bump), new_batch()
+        content = (
+            *metadata.rows(),
+            *_lease_rows(lessor),
+            *_alarm_rows(backup),
+            *_auth_rows(backup),
+        )
         state = sorted((name, row) for name, row in content if row is not None)
         for name, row in (
             *founded_by(identity).rows(),
             level_row(LEVEL),
             *state,
             epoch_row(initial_epoch(chain(state, rows(engine.tables.events, b"", None)))),
-            *backup.more_rows(),
+            *backup.extra_state_rows(),
         ):
             if row is not None:
                 batch.put(name, row)
@@ -150,26 +167,26 @@ def fill(
         engine.flush()
     finally:
         engine.close()
-    datadir.make_current(folder)
-    _begin_log(log)
-    return marks
+    datadir.make_current(directory)
+    _create_initial_wal(wal_dir)
+    return metadata
 
 
-def _marks(backup: Backup, last: int, bump: Bump) -> Marks:
+def _restored_metadata(backup: BackupReader, last_revision: int, bump: RevisionBump) -> Marks:
     meta = backup.meta()
-    swept, scheduled = (
+    finished, scheduled = (
         schema.unpack_revision(stored).main if (stored := meta.get(name)) is not None else -1
         for name in (schema.FINISHED_COMPACTION, schema.SCHEDULED_COMPACTION)
     )
-    compacted = max(swept, scheduled)
+    compacted = max(finished, scheduled)
     # Compaction may have removed the records of the last revision.
-    revision = max(max(last, compacted, 1) + bump.revisions, bump.least)
+    revision = max(max(last_revision, compacted, 1) + bump.revisions, bump.min_revision)
     if bump.mark_compacted:
         compacted = revision
-    return Marks(revision, compacted, swept, LogExtent(FIRST.term, FIRST.index))
+    return Marks(revision, compacted, finished, LogExtent(FIRST.term, FIRST.index))
 
 
-def _leases(backup: Backup) -> Lessor:
+def _restored_lessor(backup: BackupReader) -> Lessor:
     lessor = Lessor(lambda: 0.0)
     for lease in backup.leases():
         lessor.grant(lease.ID, lease.TTL, FIRST.index)
@@ -181,21 +198,21 @@ def _lease_rows(lessor: Lessor) -> Iterator[tuple[bytes, bytes | None]]:
     return ((lessor.row_name(lease), lessor.row(lease)) for lease in lessor.ids())
 
 
-def _alarm_rows(backup: Backup) -> Rows:
+def _alarm_rows(backup: BackupReader) -> Rows:
     alarms = list(backup.alarms())
     if not alarms:
         return []
     return [(Alarms.ROW, AlarmResponse(alarms=alarms).SerializeToString())]
 
 
-def _auth_rows(backup: Backup) -> Rows:
+def _auth_rows(backup: BackupReader) -> Rows:
     auth = backup.auth()
-    found: Rows = [(USER_PREFIX + name, user) for name, user in backup.users()]
-    found += [(ROLE_PREFIX + name, role) for name, role in backup.roles()]
+    auth_rows: Rows = [(USER_PREFIX + name, user) for name, user in backup.users()]
+    auth_rows += [(ROLE_PREFIX + name, role) for name, role in backup.roles()]
     if auth.get(schema.AUTH_ENABLED) == b"\x01":
-        found.append((AUTH_ENABLED_ROW, b"\x01"))
+        auth_rows.append((AUTH_ENABLED_ROW, b"\x01"))
     if revision := auth.get(schema.AUTH_REVISION):
         if len(revision) != U64.size:
             raise SchemaError(f"bucket auth: the revision is {revision.hex()}")
-        found.append((AUTH_REVISION_ROW, revision))
-    return found
+        auth_rows.append((AUTH_REVISION_ROW, revision))
+    return auth_rows

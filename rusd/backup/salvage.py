@@ -22,9 +22,9 @@ from typing import Final
 from rocksdict import ColumnFamily
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, ROOT, USER_PREFIX
-from rusd.backup.download import whole_file
-from rusd.backup.reader import Advance
-from rusd.backup.wal_replay import quoted, replay_wal
+from rusd.backup.download import atomic_output_file
+from rusd.backup.reader import ProgressCallback
+from rusd.backup.wal_replay import quote_key, replay_wal
 from rusd.backup.writer import export
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import (
@@ -61,7 +61,7 @@ from rusd.storage.manifest import STATE, LiveFile, live_files
 from rusd.storage.salvage import TableReader, describe_file
 from rusd.storage.wal_dir import last_log
 
-Progress = Callable[[str, int], AbstractContextManager[Advance]]
+ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
 """Starts a progress bar with a label and a total in bytes, and yields its progress callback."""
 
 _BATCH_ROWS: Final = 100
@@ -69,7 +69,7 @@ _REPLACEMENT_LEASE_TTL_S: Final = 3600
 
 
 @dataclass(slots=True)
-class Report:
+class SalvageReport:
     """The result of a salvage."""
 
     revision: int = 0
@@ -81,8 +81,13 @@ class Report:
 
 
 def salvage(
-    data: Path, wal: str, target: Path, progress: Progress, *, include_uncommitted: bool = False
-) -> Report:
+    data: Path,
+    wal: str,
+    target: Path,
+    progress: ProgressBarFactory,
+    *,
+    include_uncommitted: bool = False,
+) -> SalvageReport:
     """Writes the readable contents of a data directory to a snapshot file in etcd's format.
 
     Args:
@@ -100,22 +105,22 @@ def salvage(
         raise OSError(f"{data} is not a data directory of rusd: {database} does not exist")
     if target.resolve().is_relative_to(data.resolve()):
         raise OSError(f"{target} is inside {data}: write the snapshot to another directory")
-    report = Report()
+    report = SalvageReport()
     with _locked(data), TemporaryDirectory(prefix=".salvage-", dir=target.parent) as temporary:
-        files = _files(database, report)
+        files = _sst_files(database, report)
         with closing(Engine(Path(temporary))) as engine:
             with progress("Reading tables", sum(file.size for file in files)) as advance:
-                copy = _Copy(database, files, engine.tables, report, advance)
-            copy.repair()
+                salvaged = _SalvagedDatabase(database, files, engine.tables, report, advance)
+            salvaged.repair()
             report.losses += replay_wal(
                 last_log(data, wal),
                 engine.tables,
-                copy.lost_values,
+                salvaged.lost_values,
                 report.corruption,
-                blocker=copy.replay_blocker(),
+                blocker=salvaged.replay_blocker(),
                 include_uncommitted=include_uncommitted,
             )
-            copy.finish()
+            salvaged.finish()
             checkpoint = Path(temporary, "checkpoint")
             engine.checkpoint(checkpoint)
             engine.interrupt()  # RocksDB would keep compacting the temporary database
@@ -126,9 +131,9 @@ def salvage(
 @contextmanager
 def _locked(data: Path) -> Iterator[None]:
     """Locks a data directory against members, without creating its lock file."""
-    with ExitStack() as held:
+    with ExitStack() as stack:
         if (data / "lock").exists():
-            lock = held.enter_context((data / "lock").open("rb"))
+            lock = stack.enter_context((data / "lock").open("rb"))
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
@@ -136,7 +141,7 @@ def _locked(data: Path) -> Iterator[None]:
         yield
 
 
-def _files(database: Path, report: Report) -> list[LiveFile]:
+def _sst_files(database: Path, report: SalvageReport) -> list[LiveFile]:
     """Returns the SST files that the MANIFEST lists, or all SST files if it is unreadable."""
     try:
         return live_files(database)
@@ -157,7 +162,7 @@ def _files(database: Path, report: Report) -> list[LiveFile]:
     return [file for file in files if file is not None]
 
 
-class _Copy:
+class _SalvagedDatabase:
     """Copies the readable rows of a database into the temporary database `tables`, and repairs
     them.
     """
@@ -167,8 +172,8 @@ class _Copy:
         database: Path,
         files: list[LiveFile],
         tables: Tables,
-        report: Report,
-        advance: Advance,
+        report: SalvageReport,
+        advance: ProgressCallback,
     ) -> None:
         self._tables, self._report = tables, report
         self.lost_values: dict[bytes, bytes] = {}
@@ -183,14 +188,16 @@ class _Copy:
         for reader, family in zip(readers, families, strict=True):
             report.corruption += dict.fromkeys(reader.errors)
             self._write(family, self._rows_to_copy(reader, advance))
-        self._has_lost_marks = any(
+        self._has_lost_metadata = any(
             map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, SWEPT_ROW))
         )
         level = Level(get(tables.state, Level.ROW)).number
         if level > LEVEL:
             raise OSError(f"the data has feature level {level}, which needs {release_for(level)}")
 
-    def _rows_to_copy(self, reader: TableReader, advance: Advance) -> Iterator[tuple[bytes, bytes]]:
+    def _rows_to_copy(
+        self, reader: TableReader, advance: ProgressCallback
+    ) -> Iterator[tuple[bytes, bytes]]:
         for key, value, is_verified in reader.rows(advance):
             if value is not None and reader is self._latest and not is_verified:
                 self._unverified_latest[key] = value[:META_SIZE]
@@ -224,18 +231,22 @@ class _Copy:
         for key, meta in self.lost_values.items():
             if (get(tables.latest, key) or b"").startswith(meta):
                 self._write(tables.latest_family, [(key, None)])
-                losses.append(f"key {quoted(key)}: its value of revision {_main(meta)}")
+                losses.append(f"key {quote_key(key)}: its value of revision {_main_revision(meta)}")
         revision = self._report.revision = marks_in(tables.state).revision
         self._report.keys = sum(1 for _ in rows(tables.latest, b"", None))
-        if not self._events.gaps and not self._has_lost_marks:
+        if not self._events.gaps and not self._has_lost_metadata:
             return
         losses += [
-            f"events between revisions {_main(gap.first)} and {_main(gap.last)}"
+            f"events between revisions {_main_revision(gap.first)} and {_main_revision(gap.last)}"
             for gap in self._events.gaps
         ]
         losses.append(f"the history: the snapshot is compacted at revision {revision}")
         live = {row[: REVISION.size] for _, row in rows(tables.latest, b"", None)}
-        old = ((place, None) for place, _ in rows(tables.events, b"", None) if place not in live)
+        old = (
+            (position, None)
+            for position, _ in rows(tables.events, b"", None)
+            if position not in live
+        )
         self._write(tables.events_family, old)
         small = (row for _, row in rows(tables.latest, b"", None) if len(row) > META_SIZE)
         events = ((row[: REVISION.size], NO_REVISION + row[META_SIZE:]) for row in small)
@@ -249,8 +260,11 @@ class _Copy:
         if self._state.is_unverified(REVISION_ROW):
             revision = max(
                 marks_in(tables.state).revision,
-                max((_main(place) for place, _ in rows(tables.events, b"", None)), default=1),
-                max((_main(row) for _, row in rows(tables.latest, b"", None)), default=1),
+                max(
+                    (_main_revision(position) for position, _ in rows(tables.events, b"", None)),
+                    default=1,
+                ),
+                max((_main_revision(row) for _, row in rows(tables.latest, b"", None)), default=1),
             )
             self._write(None, [(REVISION_ROW, U64.pack(revision))])
             self._report.losses.append(f"the current revision: it was at least {revision}")
@@ -258,60 +272,64 @@ class _Copy:
     def _rebuilt_latest(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the unverified rows of `latest` that the events prove, and reports the others."""
         tables, losses = self._tables, self._report.losses
-        marks, large_deletes = marks_in(tables.state), tombstone_blocks.places(tables.state)
+        metadata, large_deletes = marks_in(tables.state), tombstone_blocks.places(tables.state)
         newest: dict[bytes, tuple[bytes, bool]] = {}
-        for place, row in tombstone_blocks.events_in(
-            tables.events, b"", REVISION.pack(marks.revision + 1, 0)
+        for position, row in tombstone_blocks.events_in(
+            tables.events, b"", REVISION.pack(metadata.revision + 1, 0)
         ):
             key = event_key(row[REVISION.size :])
             if self._latest.is_unverified(key):
-                newest[key] = place, row[REVISION.size] != DELETED
+                newest[key] = position, row[REVISION.size] != DELETED
         for key in sorted(newest.keys() | self._unverified_latest.keys()):
-            place, is_put = newest.get(key, (NO_REVISION, False))
+            position, is_put = newest.get(key, (NO_REVISION, False))
             indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION.size]
-            if (indexed > place and self._events.has_gap(indexed, indexed)) or (
-                is_put and self._may_be_replaced(key, place, marks.compacted, large_deletes)
+            if (indexed > position and self._events.has_gap(indexed, indexed)) or (
+                is_put and self._may_be_replaced(key, position, metadata.compacted, large_deletes)
             ):
                 losses.append(
-                    f"key {quoted(key)}: it existed at revision {_main(max(place, indexed))}; "
+                    f"key {quote_key(key)}: it existed at revision {_main_revision(max(position, indexed))}; "
                     "its latest value or its deletion is unreadable"
                 )
             elif is_put:
-                item = (get(tables.events, place) or b"")[REVISION.size :]
+                item = (get(tables.events, position) or b"")[REVISION.size :]
                 kv = parse(item)
                 # A restored key may name a lease that is gone. It then has none.
                 name = Lessor.row_name(kv.lease)
                 is_gone = get(tables.state, name) is None and not self._state.is_unverified(name)
                 lease = 0 if is_gone else kv.lease
-                meta = META.pack(*REVISION.unpack(place), kv.create_revision, kv.version, lease)
+                meta = META.pack(*REVISION.unpack(position), kv.create_revision, kv.version, lease)
                 yield key, meta + item
         if self._events.gaps:
             losses += [
-                f"keys from {quoted(gap.first)} to {quoted(gap.last)} that were last written in a "
+                f"keys from {quote_key(gap.first)} to {quote_key(gap.last)} that were last written in a "
                 "lost revision: their names are unknown"
                 for gap in self._latest.gaps
             ]
 
     def _may_be_replaced(
-        self, key: bytes, place: bytes, compacted: int, large_deletes: list[tombstone_blocks.Place]
+        self,
+        key: bytes,
+        position: bytes,
+        compacted: int,
+        large_deletes: list[tombstone_blocks.Place],
     ) -> bool:
         """Returns whether a lost event may follow the newest readable event of a key."""
-        may_be_compacted = self._has_lost_marks or _main(place) <= compacted
-        if may_be_compacted and self._events.is_unverified(place):
+        may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
+        if may_be_compacted and self._events.is_unverified(position):
             return True  # compaction may have removed it, together with the key's later deletion
-        if not any(gap.last > place for gap in self._events.gaps):
+        if not any(gap.last > position for gap in self._events.gaps):
             return False
         # Each replaced event has a row in `history`, unless a large delete replaced it.
-        replacement = escape(key) + place[: U64.size]
+        replacement = escape(key) + position[: U64.size]
         return (
             self._history.is_unverified(replacement)
             or get(self._tables.history, replacement) is not None
             or bool(self._state.gaps)
             or any(
-                pack.row > place
-                and pack.first <= key <= pack.last
-                and self._events.is_unverified(pack.row)
-                for pack in large_deletes
+                block.row > position
+                and block.first <= key <= block.last
+                and self._events.is_unverified(block.row)
+                for block in large_deletes
             )
         )
 
@@ -329,7 +347,7 @@ class _Copy:
             if self._state.has_gap(prefix, prefix + b"\xff"):
                 losses.append(f"{kind}s may be missing")
             losses += [
-                f"{kind} {quoted(name.removeprefix(prefix))} was kept, but may be obsolete"
+                f"{kind} {quote_key(name.removeprefix(prefix))} was kept, but may be obsolete"
                 for name, _ in rows_under(state, prefix)
                 if self._state.is_unverified(name)
             ]
@@ -366,9 +384,9 @@ class _Copy:
     ) -> None:
         """Writes to a table, or with None to the state table. A value of None deletes a row."""
         remaining = iter(changes)
-        while some := list(islice(remaining, _BATCH_ROWS)):
+        while chunk := list(islice(remaining, _BATCH_ROWS)):
             batch = new_batch()
-            for key, value in some:
+            for key, value in chunk:
                 if value is None:
                     batch.delete(key, family)
                 else:
@@ -376,8 +394,8 @@ class _Copy:
             self._tables.write(batch)
 
 
-def _write_snapshot(database: Path, target: Path, progress: Progress) -> None:
-    with whole_file(target) as file:
+def _write_snapshot(database: Path, target: Path, progress: ProgressBarFactory) -> None:
+    with atomic_output_file(target) as file:
         export(database, file, int)
         file.flush()
         digest = hashlib.sha256()
@@ -389,6 +407,6 @@ def _write_snapshot(database: Path, target: Path, progress: Progress) -> None:
             file.write(digest.digest())
 
 
-def _main(row: bytes) -> int:
+def _main_revision(row: bytes) -> int:
     """Returns the main revision at the start of a key of `events` or of a META value."""
     return int.from_bytes(row[: U64.size], "big")

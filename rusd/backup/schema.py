@@ -50,13 +50,13 @@ TOMBSTONE: Final = b"t"
 """The suffix of the revision of a delete."""
 
 
-MOST_SUB: Final = 2**32 - 1
+MAX_SUB_REVISION: Final = 2**32 - 1
 """The highest sub-revision that rusd supports."""
-_UPPER_SUB: Final = range(9, 13)
+_SUB_REVISION_HIGH_BYTES: Final = range(9, 13)
 """The offsets in an encoded revision that are zero unless it exceeds `MAX_SUB_REVISION`."""
 
 
-class Revision(NamedTuple):
+class BucketRevision(NamedTuple):
     """A decoded key of the `key` bucket."""
 
     main: int
@@ -73,13 +73,13 @@ def pack_revision(main: int, sub: int = 0) -> bytes:
     return REVISION.pack(main, SEPARATOR, sub)
 
 
-def unpack_revision(key: bytes) -> Revision:
+def unpack_revision(key: bytes) -> BucketRevision:
     """Decodes a key of the `key` bucket. Raises SchemaError if it is not a valid revision."""
     size = len(key)
     if size == REVISION.size or (size == REVISION.size + 1 and key[-1:] == TOMBSTONE):
         main, separator, sub = REVISION.unpack_from(key)
         if separator == SEPARATOR and main < 1 << 63:
-            return Revision(main, sub, size > REVISION.size)
+            return BucketRevision(main, sub, size > REVISION.size)
     raise SchemaError(f"bucket key: {key[:32].hex()} is not a valid revision")
 
 
@@ -94,12 +94,12 @@ def split_revisions(keys: list[bytes]) -> tuple[list[bytes], list[bool]]:
         len(joined) != size * count
         or joined[8::size] != SEPARATOR * count
         or not joined[::size].isascii()
-        or any(joined[byte::size].count(0) != count for byte in _UPPER_SUB)
+        or any(joined[byte::size].count(0) != count for byte in _SUB_REVISION_HIGH_BYTES)
         or not {key[size:] for key in keys} <= {b"", TOMBSTONE}
     ):
         for key in keys:
             main, sub, _ = unpack_revision(key)
-            if sub > MOST_SUB:
+            if sub > MAX_SUB_REVISION:
                 raise SchemaError(f"bucket key: revision {main} has too many changes")
         raise AssertionError("expected an invalid revision")
     return [key[:8] + key[13:size] for key in keys], [len(key) > size for key in keys]

@@ -47,13 +47,13 @@ def replay_wal(
         losses.append(f"WAL entries after index {log.last_index}, if any: the WAL's end is corrupt")
     if log.last_index <= applied:
         return losses
-    own = log.entries.get(applied)
-    if not applied or (own is not None and own.term != term):
+    applied_entry = log.entries.get(applied)
+    if not applied or (applied_entry is not None and applied_entry.term != term):
         blocker = blocker or "they do not continue the tables"
     if not blocker:
         # An entry that was applied in part is committed.
         commit = max(log.commit, applied + bool(requests))
-        blocker = _apply(
+        blocker = _apply_entries(
             log, log.last_index if include_uncommitted else commit, tables, lost_values
         )
     first = extent_in(tables.state).position + 1
@@ -61,7 +61,7 @@ def replay_wal(
     if len(skipped) <= log.last_index - first or any(entry.data for entry in skipped):
         losses.append(f"WAL entries {first} to {log.last_index} were not applied: {blocker}")
         changed = {
-            _changed_keys(operation): None
+            _describe_changed_keys(operation): None
             for entry in skipped
             for operation in _operations(entry)
             if not isinstance(operation, Compare)
@@ -70,12 +70,14 @@ def replay_wal(
     return losses
 
 
-def quoted(key: bytes) -> str:
+def quote_key(key: bytes) -> str:
     """Returns a key in quotes, with unprintable bytes escaped."""
     return repr(key)[1:]
 
 
-def _apply(log: ReadableLog, commit: int, tables: Tables, lost: Mapping[bytes, bytes]) -> str:
+def _apply_entries(
+    log: ReadableLog, commit: int, tables: Tables, lost: Mapping[bytes, bytes]
+) -> str:
     """Applies entries in order, and returns why the next one was not applied."""
     lessor, membership = Lessor(lambda: 0.0), Membership.load(tables.state)
     assert membership is not None
@@ -148,7 +150,7 @@ def _txn_operations(txn: TxnRequest) -> Iterator[_Operation]:
             yield from _txn_operations(request.request_txn)
 
 
-def _changed_keys(operation: PutRequest | DeleteRangeRequest) -> str:
+def _describe_changed_keys(operation: PutRequest | DeleteRangeRequest) -> str:
     if isinstance(operation, DeleteRangeRequest) and operation.range_end:
-        return f"keys from {quoted(operation.key)} to {quoted(operation.range_end)}"
-    return f"key {quoted(operation.key)}"
+        return f"keys from {quote_key(operation.key)} to {quote_key(operation.range_end)}"
+    return f"key {quote_key(operation.key)}"

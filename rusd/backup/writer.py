@@ -10,7 +10,7 @@ from rocksdict import Rdict
 import rusd
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
-from rusd.backup.bbolt import Buckets, Items, measure, write
+from rusd.backup.bbolt import BucketItems, Buckets, measure, write
 from rusd.mvcc.backend import Tables, rows_under
 from rusd.mvcc.encoding import DELETED, REVISION, U64, event_key, varint
 from rusd.mvcc.metadata import Marks, marks_in
@@ -28,7 +28,7 @@ class ExportError(Exception):
     """The checkpoint cannot be exported."""
 
 
-def export(checkpoint: Path, target: BinaryIO, begin: Callable[[int], object]) -> None:
+def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object]) -> None:
     """Writes a checkpoint to `target` as a bbolt file, without the trailing SHA-256.
 
     `on_size` is called with the file's size in bytes before the first byte is written. Raises
@@ -40,36 +40,36 @@ def export(checkpoint: Path, target: BinaryIO, begin: Callable[[int], object]) -
         if membership is None:
             raise ExportError("the checkpoint has no cluster membership")
         layout = measure(_buckets(tables, membership))
-        begin(layout.size)
+        on_size(layout.size)
         write(target, _buckets(tables, membership), layout)
 
 
 def _buckets(tables: Tables, membership: Membership) -> Buckets:
-    marks = marks_in(tables.state)
-    yield schema.KEY, _records(tables, marks.revision)
-    yield schema.META, _meta(marks, membership)
-    yield schema.LEASE, _leases(tables.state)
-    yield schema.ALARM, _alarms(tables.state)
-    yield schema.AUTH, _auth(tables.state)
-    yield schema.AUTH_USERS, _named(tables.state, USER_PREFIX)
-    yield schema.AUTH_ROLES, _named(tables.state, ROLE_PREFIX)
+    metadata = marks_in(tables.state)
+    yield schema.KEY, _key_bucket(tables, metadata.revision)
+    yield schema.META, _meta_bucket(metadata, membership)
+    yield schema.LEASE, _lease_bucket(tables.state)
+    yield schema.ALARM, _alarm_bucket(tables.state)
+    yield schema.AUTH, _auth_bucket(tables.state)
+    yield schema.AUTH_USERS, _users_or_roles_bucket(tables.state, USER_PREFIX)
+    yield schema.AUTH_ROLES, _users_or_roles_bucket(tables.state, ROLE_PREFIX)
     # A restore replaces the membership and ignores these buckets, but etcd's tools need them.
     yield schema.CLUSTER, [(schema.CLUSTER_VERSION, rusd.CLUSTER_VERSION.encode())]
-    yield schema.MEMBERS, _members(membership)
+    yield schema.MEMBERS, _members_bucket(membership)
     removed = sorted((_member_key(member), b"removed") for member in membership.removed)
     yield schema.MEMBERS_REMOVED, removed
 
 
-def _records(tables: Tables, last: int) -> Iterator[tuple[bytes, bytes]]:
+def _key_bucket(tables: Tables, last_revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Yields the `key` bucket: all events up to `last_revision`, in revision order."""
     main_end = 8
-    for row, value in events_in(tables.events, b"", REVISION.pack(last + 1, 0)):
+    for row, value in events_in(tables.events, b"", REVISION.pack(last_revision + 1, 0)):
         revision = row[:main_end] + b"_\0\0\0\0" + row[main_end:]
-        is_tombstone, record = record_of(value)
+        is_tombstone, record = event_to_record(value)
         yield (revision + schema.TOMBSTONE if is_tombstone else revision), record
 
 
-def record_of(value: bytes) -> tuple[bool, bytes]:
+def event_to_record(value: bytes) -> tuple[bool, bytes]:
     """Converts a row of the events table to whether it is a delete, and etcd's serialized
     KeyValue.
     """
@@ -83,7 +83,7 @@ def record_of(value: bytes) -> tuple[bool, bytes]:
     return False, value[start + 1 :]
 
 
-def _meta(marks: Marks, membership: Membership) -> Items:
+def _meta_bucket(metadata: Marks, membership: Membership) -> BucketItems:
     voters, learners, outgoing, learners_next, auto_leave = membership.conf_state
     lists = {
         "voters": voters,
@@ -92,40 +92,40 @@ def _meta(marks: Marks, membership: Membership) -> Items:
         "learners_next": learners_next,
     }
     conf_state = {name: ids for name, ids in lists.items() if ids} | {"auto_leave": auto_leave}
-    found = {
-        schema.CONSISTENT_INDEX: U64.pack(marks.log_extent.position),
-        schema.TERM: U64.pack(marks.log_extent.term),
-        schema.CONF_STATE: _json(conf_state),
+    items = {
+        schema.CONSISTENT_INDEX: U64.pack(metadata.log_extent.position),
+        schema.TERM: U64.pack(metadata.log_extent.term),
+        schema.CONF_STATE: _compact_json(conf_state),
         schema.STORAGE_VERSION: schema.SCHEMA_VERSION.encode(),
     }
-    if marks.compacted >= 0:
-        found[schema.SCHEDULED_COMPACTION] = schema.pack_revision(marks.compacted)
-    if marks.swept >= 0:
-        found[schema.FINISHED_COMPACTION] = schema.pack_revision(marks.swept)
-    return sorted(found.items())
+    if metadata.compacted >= 0:
+        items[schema.SCHEDULED_COMPACTION] = schema.pack_revision(metadata.compacted)
+    if metadata.swept >= 0:
+        items[schema.FINISHED_COMPACTION] = schema.pack_revision(metadata.swept)
+    return sorted(items.items())
 
 
-def _leases(state: Rdict) -> Items:
-    for lease in leases_in(rows_under(state, ROW_PREFIX)):
+def _lease_bucket(state: Rdict) -> BucketItems:
+    for lease in leases_from_rows(rows_under(state, ROW_PREFIX)):
         yield lease.ID.to_bytes(8, "big", signed=True), lease.SerializeToString()
 
 
-def leases_in(found: Iterable[tuple[bytes, bytes]]) -> Iterator[Lease]:
+def leases_from_rows(lease_rows: Iterable[tuple[bytes, bytes]]) -> Iterator[Lease]:
     """Converts lease rows of the state table to etcd's `Lease` messages, in bucket key order."""
     # Only the stored TTLs are exported, so the clock does not matter.
     lessor = Lessor(lambda: 0.0)
-    lessor.load(found)
+    lessor.load(lease_rows)
     for lease in sorted(lessor, key=lambda lease: lease.id % 2**64):
         remaining = lease.remaining if lease.remaining < lease.ttl else 0
         yield Lease(ID=lease.id, TTL=lease.ttl, RemainingTTL=remaining)
 
 
-def _alarms(state: Rdict) -> Items:
+def _alarm_bucket(state: Rdict) -> BucketItems:
     stored = AlarmResponse.FromString(Alarms(state.get(Alarms.ROW)).row())
     return sorted((alarm.SerializeToString(), b"") for alarm in stored.alarms)
 
 
-def _auth(state: Rdict) -> Items:
+def _auth_bucket(state: Rdict) -> BucketItems:
     stored = {
         schema.AUTH_ENABLED: state.get(AUTH_ENABLED_ROW),
         schema.AUTH_REVISION: state.get(AUTH_REVISION_ROW) or U64.pack(1),
@@ -133,13 +133,13 @@ def _auth(state: Rdict) -> Items:
     return sorted((name, row) for name, row in stored.items() if row is not None)
 
 
-def _named(state: Rdict, prefix: bytes) -> Items:
+def _users_or_roles_bucket(state: Rdict, prefix: bytes) -> BucketItems:
     """Yields the users or the roles by name. etcd and rusd serialize them identically."""
     for name, row in rows_under(state, prefix):
         yield name.removeprefix(prefix), row
 
 
-def _members(membership: Membership) -> Items:
+def _members_bucket(membership: Membership) -> BucketItems:
     return sorted(
         (_member_key(member.ID), _member_json(member)) for member in membership.members.values()
     )
@@ -157,8 +157,8 @@ def _member_json(member: Member) -> bytes:
         document["name"] = member.name
     if member.clientURLs:
         document["clientURLs"] = list(member.clientURLs)
-    return _json(document)
+    return _compact_json(document)
 
 
-def _json(document: object) -> bytes:
+def _compact_json(document: object) -> bytes:
     return json.dumps(document, separators=(",", ":")).encode()

@@ -27,8 +27,8 @@ from rusd.storage.objectstore.connect import INSTALL_HINT, open_store
 if TYPE_CHECKING:
     from rusd.backup.archive.catalog import Catalog
     from rusd.backup.archive.inspection import TimelineReport
-    from rusd.backup.archive.restore import Target
-    from rusd.backup.restore import Bump
+    from rusd.backup.archive.restore import RecoveryTarget
+    from rusd.backup.restore import RevisionBump
     from rusd.pb.archive_pb2 import Header
 
 _UNARCHIVED_REVISIONS: Final = 1_000_000
@@ -193,14 +193,14 @@ def restore(
     Run it for every member with the same point, then start them with the same names and URLs. It
     restores exactly the state at one log position, which it prints, or it fails.
     """
-    from rusd.backup.restore import RestoreError, must_be_free
+    from rusd.backup.restore import RestoreError, require_empty_directory
     from rusd.backup.restore import restore as create_data_directory
     from rusd.statemachine.ids import cluster_id
 
     data, identity = founding(**of_member)
     try:
         if output is None:
-            must_be_free(data, "data-dir")
+            require_empty_directory(data, "data-dir")
         elif output.exists():
             raise RestoreError(f"{output} already exists")
         with _catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
@@ -215,7 +215,7 @@ def restore(
                 bump = _bump(catalog, point.revision, bump_revision, is_default=output is None)
                 # Members restored to different points get different cluster IDs, and reject each
                 # other.
-                state = f"{chain.timeline.name} {point.index} {point.revision} {bump.least}"
+                state = f"{chain.timeline.name} {point.index} {point.revision} {bump.min_revision}"
                 salt = int.from_bytes(sha256(state.encode()).digest()[:8], "big")
                 identity = identity._replace(cluster_id=cluster_id([identity.cluster_id, salt]))
                 created, wal = (scratch / "restored", "") if output else (data, wal_dir)
@@ -236,29 +236,33 @@ def restore(
     )
 
 
-def _target(at: str | None, at_index: int | None) -> "Target":
+def _target(at: str | None, at_index: int | None) -> "RecoveryTarget":
     """Returns the recovery target that --at or --at-index selects; the newest point by default."""
-    from rusd.backup.archive.restore import Target
+    from rusd.backup.archive.restore import RecoveryTarget
 
     if at is None:
-        return Target(index=at_index)
+        return RecoveryTarget(index=at_index)
     if at_index is not None:
         raise bad_arguments("--at and --at-index exclude each other")
     wanted = moment(at)
     if wanted.WhichOneof("moment") == "time":
-        return Target(time_ms=1000 * wanted.time)
-    return Target(revision=wanted.revision)
+        return RecoveryTarget(time_ms=1000 * wanted.time)
+    return RecoveryTarget(revision=wanted.revision)
 
 
-def _bump(catalog: "Catalog", revision: int, amount: int | None, is_default: bool) -> "Bump":
+def _bump(
+    catalog: "Catalog", revision: int, amount: int | None, is_default: bool
+) -> "RevisionBump":
     """Returns how to raise the restored `revision`, given --bump-revision."""
-    from rusd.backup.restore import Bump
+    from rusd.backup.restore import RevisionBump
 
     if amount is not None or not is_default:
-        return Bump(mark_compacted=bool(amount), least=revision + (amount or 0))
+        return RevisionBump(mark_compacted=bool(amount), min_revision=revision + (amount or 0))
     headers = [each.header for each in catalog.timelines.values() if each.header is not None]
     seen = max([revision, *(each.end.revision for each in headers)]) + _UNARCHIVED_REVISIONS
-    return Bump(mark_compacted=True, least=-(-seen // _REVISION_STEP) * _REVISION_STEP)
+    return RevisionBump(
+        mark_compacted=True, min_revision=-(-seen // _REVISION_STEP) * _REVISION_STEP
+    )
 
 
 @archive.command()

@@ -9,7 +9,7 @@ from rusd.api.authenticator import Authenticator, identity_of
 from rusd.api.decode import parse_calls
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthIdentity
-from rusd.backup.archive.query_client import HISTORY, KEYS_AT, QueryClient, QueryError
+from rusd.backup.archive.query_client import QUERY_HISTORY, QUERY_KEYS_AT, QueryClient, QueryError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.response_header import Headers
 from rusd.pb import insight_pb2 as pb
@@ -54,7 +54,9 @@ class PastService:
     def keys_at(self, calls: list[Call]) -> None:
         """Handles Insight.KeysAt, which returns a key range as of a past time or revision."""
         for caller, tag, message, request in parse_calls(calls, pb.KeysAtRequest.FromString):
-            self._begin(caller, tag, KEYS_AT, message, key_range(request.key, request.range_end))
+            self._begin(
+                caller, tag, QUERY_KEYS_AT, message, key_range(request.key, request.range_end)
+            )
 
     def history(self, calls: list[Call]) -> None:
         """Handles Insight.ArchivedHistory, which returns a key's revisions, including compacted
@@ -64,7 +66,7 @@ class PastService:
             calls, pb.ArchivedHistoryRequest.FromString
         ):
             if request.key:
-                self._begin(caller, tag, HISTORY, message, key_range(request.key))
+                self._begin(caller, tag, QUERY_HISTORY, message, key_range(request.key))
             else:
                 caller.fail(tag, errors.EMPTY_KEY)
 
@@ -108,7 +110,7 @@ class PastService:
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return
-        if kind == HISTORY and self._auth.enabled and not self._auth.is_root(identity):
+        if kind == QUERY_HISTORY and self._auth.enabled and not self._auth.is_root(identity):
             found = pb.HistoryResponse.FromString(answer)
             for revision in found.revisions:
                 revision.ClearField("user")

@@ -25,7 +25,7 @@ from typing import TYPE_CHECKING, Final, NamedTuple, Self
 
 from rusd.backup.archive.archiver import Archiver, load_keyring
 from rusd.backup.archive.clock import CommitTimes
-from rusd.backup.archive.context import Context, Counters
+from rusd.backup.archive.context import ArchiveContext, ArchiveCounters
 from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
 from rusd.maintenance import member_checks
@@ -519,7 +519,7 @@ class Member:
 
     def _archiver(self, data: Path, keyring: "Keyring | None") -> Archiver:
         config, environment = self._config, self._environment
-        context = Context(
+        context = ArchiveContext(
             self.keyspace,
             self.lessor,
             self.membership,
@@ -536,7 +536,7 @@ class Member:
             data / "archive",
             config.archive_spool,
             config.archive_key_file,
-            Counters(),
+            ArchiveCounters(),
             self.acts,
             self._log,
         )

@@ -60,9 +60,11 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         with private_files():  # not the log, which monitoring may read as another user
             data = Path(config.data_dir)
             if is_etcds(data):
-                from rusd.backup.etcd_import import convert  # here, because few starts need it
+                from rusd.backup.etcd_import import (
+                    convert_etcd_data_dir,  # here, because few starts need it
+                )
 
-                convert(data, config.wal_dir, log)
+                convert_etcd_data_dir(data, config.wal_dir, log)
             outcome: int | Restart = Restart()
             while isinstance(outcome, Restart):
                 outcome = _run_once(config, log, greet, outcome)

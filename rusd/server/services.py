@@ -24,7 +24,7 @@ from rusd.auth.password_hasher import (
     PasswordHasher,
 )
 from rusd.backup.archive.query_client import QueryClient
-from rusd.backup.producer import Backups
+from rusd.backup.producer import BackupProducer
 from rusd.config import Config
 from rusd.console.archive_service import PastService
 from rusd.console.cluster_status import Overview
@@ -113,7 +113,7 @@ class Services:
             sampler, replica, keyspace, reads, member.times, self.watch, headers, identities
         )
         self.backup = SnapshotService(
-            Backups(member.engine), Path(config.data_dir, "member", "last-backup"), log
+            BackupProducer(member.engine), Path(config.data_dir, "member", "last-backup"), log
         )
         self._objects = Objects()
         queries = QueryClient(member.archiver, config.archive_key_file)

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.backup.reader import Backup
+from rusd.backup.reader import BackupReader
 from tests.compat.backup_versions import back, backup_of, check, restore, said_of, start, versions
 from tests.members import Member, rusd_command
 
@@ -17,7 +17,7 @@ def test_there_are_backups_of_each_line_of_versions() -> None:
 def test_rusd_serves_what_an_etcd_of_that_version_had(version: str, tmp_path: Path) -> None:
     """Compares every key at every revision, events, leases, users, roles and alarms."""
     backup = backup_of(version, tmp_path)
-    with Backup(backup) as opened:
+    with BackupReader(backup) as opened:
         opened.check_digest(lambda _: None)
         opened.verify(lambda _: None)
     wanted = said_of(version)

@@ -537,8 +537,8 @@ MUTATIONS: Final = {
     ),
     "journal-gap-ignored": Mutation(
         "backup/archive/writer.py",
-        "self._covered) is None:",
-        "self._covered) == 0:",
+        "self._covered_index) is None:",
+        "self._covered_index) == 0:",
         (f"{_LEADER}::test_gap_is_followed_by_a_base_backup_and_is_never_restored",),
     ),
     "lost-tail-unnoticed": Mutation(
@@ -603,7 +603,7 @@ MUTATIONS: Final = {
     ),
     "restore-guesses-time": Mutation(
         "backup/archive/restore.py",
-        "if time_ms - current_until > RESOLUTION_MS or",
+        "if time_ms - current_until > TIME_RESOLUTION_MS or",
         "if",
         (f"{_RESTORE}::test_restore_refuses_a_time_at_which_changes_were_not_dated",),
     ),

@@ -13,7 +13,7 @@ from rusd.backup.archive.catalog import Catalog
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import GapError, TargetError
 from rusd.backup.archive.query_worker import ArchivedRange
-from rusd.backup.archive.restore import Target
+from rusd.backup.archive.restore import RecoveryTarget
 from rusd.storage.objectstore.interface import (
     AlreadyExistsError,
     NotFoundError,
@@ -43,10 +43,10 @@ FAST_ARCHIVE: Final[tuple[tuple[Any, str, float], ...]] = (
     (leader, "_MIN_DIGEST_INTERVAL_S", 6.0),
     (archiver, "_PROBE_INTERVAL_S", 6.0),
     (archiver, "_MAX_BACKOFF_S", 2.0),
-    (archiver, "_YIELD_AFTER_S", 4.0),
+    (archiver, "_LEADER_TRANSFER_AFTER_S", 4.0),
     (spool, "_MAX_BACKOFF_S", 2.0),
     (archiver, "_NEW_TIMELINE_INTERVAL_S", 8.0),
-    (retention, "_MERGED_SEGMENTS", 4),
+    (retention, "_MAX_SEGMENTS_PER_MERGE", 4),
     (retention, "_UNMERGED_SEGMENTS", 3),
 )
 """Patches that cut the archive's intervals to about a tenth and keep merged objects small."""
@@ -186,7 +186,7 @@ def judge(store: ObjectStore, timeline: str, history: History, revisions: list[i
     """
     found = 0
     for revision in revisions:
-        target = Target(revision=revision)
+        target = RecoveryTarget(revision=revision)
         try:
             archived = ArchivedRange(Catalog(store, Keyring()), timeline, b"", None, target)
             with closing(archived):

@@ -277,7 +277,7 @@ class Cluster:
             patch.object(Engine, "size", _size),
             # Do not lower the priority of RocksDB's threads: the whole simulation waits for them.
             patch.object(engine, "_modest_threads", Env),
-            patch.object(OpenBackup, "begin", self._begin_slowly),
+            patch.object(OpenBackup, "start", self._begin_slowly),
             ExitStack() as limits,
         ):
             for module, name, value in _SMALL if schedule.has_small_limits else _SMALL[:1]:
@@ -301,8 +301,8 @@ class Cluster:
 
     @property
     def _begin_slowly(self) -> Callable[[OpenBackup], None]:
-        """A replacement for `OpenBackup.begin` that lets writes happen just before and after it."""
-        begin, world = OpenBackup.begin, self.world
+        """A replacement for `OpenBackup.start` that lets writes happen just before and after it."""
+        begin, world = OpenBackup.start, self.world
 
         def slowly(backup: OpenBackup) -> None:
             assert world.current is not None

@@ -33,7 +33,7 @@ from rusd.backup.archive.check import ChainChecker
 from rusd.backup.archive.clock import WallClocks
 from rusd.backup.archive.codec import PLAINTEXT, Keyring
 from rusd.backup.archive.envelope import seal
-from rusd.backup.archive.restore import RESOLUTION_MS, Chain, Point
+from rusd.backup.archive.restore import TIME_RESOLUTION_MS, BackupChain, RecoveryPoint
 from rusd.backup.producer import OpenBackup
 from rusd.cli import archive as command_line
 from rusd.maintenance.archive_status import recovery_point_age
@@ -122,7 +122,7 @@ class Restores(Site):
             *((writer, "_STEP_BYTES", 100), (writer, "_STEP_ROWS", 5)),
             *((incremental_txn, "LARGE", 3), (apply, "LARGE", 3)),
         )
-        begin = OpenBackup.begin
+        begin = OpenBackup.start
 
         def begin_slowly(backup: OpenBackup) -> None:
             for step in (partial(begin, backup), bool):  # the log advances before and after
@@ -134,7 +134,7 @@ class Restores(Site):
             for owner, name, value in (
                 *FAST_ARCHIVE,
                 *(small if self._is_small else ()),
-                (OpenBackup, "begin", begin_slowly),
+                (OpenBackup, "start", begin_slowly),
                 (archiver, "check_settings", lambda _: None),
                 (command_line, "open_store", lambda *_: self.store),
             ):
@@ -568,7 +568,7 @@ class Restores(Site):
             entry = self.truth.at(history, restored.index)
             missing = next(self.truth.changes_after(history, restored.index), None)
             return (entry is not None and entry.time <= seconds + _MAX_CLOCK_ERROR_S) and (
-                missing is None or missing.time >= seconds - RESOLUTION_MS / 1000
+                missing is None or missing.time >= seconds - TIME_RESOLUTION_MS / 1000
             )
 
         require(any(map(is_exact, restored.histories)), "the restore is not of second", seconds)
@@ -658,13 +658,15 @@ _MUTATIONS: Final = {
     "picks-newest-timeline": Mutation(
         Catalog.choose, "else self.candidates()", "else self.candidates()[-1:]", "histories"
     ),
-    "ignores-gap": Mutation(Chain.locate, "None if self.gap else ", "", "objects"),
+    "ignores-gap": Mutation(BackupChain.locate, "None if self.gap else ", "", "objects"),
     "status-ignores-store": Mutation(ChainChecker.check, "failure = str(error)", "pass", "objects"),
     "no-authentication": Mutation(
         envelope._read_header, "not hmac.compare_digest(", "False and max(", "attacks"
     ),
     "one-clock": Mutation(WallClocks.offsets, "if is_confirmed", "if True", "clocks"),
-    "rows-of-whole-entry": Mutation(Point.includes, "row.index < self.index", "True", "members"),
+    "rows-of-whole-entry": Mutation(
+        RecoveryPoint.includes, "row.index < self.index", "True", "members"
+    ),
 }
 SIMULATION: Final = Simulation("tests.sim.restores", Restores, _MUTATIONS, _SCENARIOS)
 

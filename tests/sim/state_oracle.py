@@ -10,7 +10,7 @@ from typing import Any
 from unittest.mock import patch
 
 from rusd.backup import schema
-from rusd.backup.reader import Backup
+from rusd.backup.reader import BackupReader
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.kv_pb2 import Event, KeyValue
@@ -57,7 +57,7 @@ def state_of(applier: Applier) -> State:
 def state_in(path: Path) -> State:
     """Returns the state in a backup file."""
     keys: dict[bytes, KeyValue] = {}
-    with Backup(path) as backup:
+    with BackupReader(path) as backup:
         for records in backup.records(lambda _: None):
             for is_tombstone, value in zip(records.are_tombstones, records.values, strict=True):
                 kv = KeyValue.FromString(value)

@@ -20,9 +20,9 @@ from unittest.mock import patch
 
 from rocksdict import Env
 
-from rusd.backup.process_pool import Forks
-from rusd.backup.reader import Backup
-from rusd.backup.restore import Bump, restore
+from rusd.backup.process_pool import ProcessPool
+from rusd.backup.reader import BackupReader
+from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.writer import export
 from rusd.config import load
 from rusd.membership import control
@@ -50,7 +50,7 @@ _LIMITS: Final = (
     (log_truncation, "_KEPT_MARKS_AT_MOST", 10),
     (engine, "_modest_threads", Env),
     (Engine, "size", lambda _: 0),
-    (Forks, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
+    (ProcessPool, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
 )
 """Patches that keep logs short, so that a lagging member needs a snapshot, and sizes
 deterministic.
@@ -262,8 +262,8 @@ class Site:
         with tempfile.TemporaryDirectory(dir=self._folder) as scratch:
             path, root = Path(scratch, "backup"), Path(scratch, "data")
             path.write_bytes(snapshot.content)
-            with Backup(path) as backup:
-                restore(backup, founder(load(flags, {})), root, "", Bump(), lambda _: None)
+            with BackupReader(path) as backup:
+                restore(backup, founder(load(flags, {})), root, "", RevisionBump(), lambda _: None)
             paths = [each for each in root.rglob("*") if each.is_file()]
             files = {str(each.relative_to(root)): each.read_bytes() for each in paths}
         return Image(files, snapshot.tip)

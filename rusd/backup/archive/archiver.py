@@ -14,10 +14,10 @@ from math import inf
 from typing import TYPE_CHECKING, Final
 
 from rusd.backup.archive.clock import WallClocks
-from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.errors import ArchiveError, ConflictError
 from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
-from rusd.backup.archive.status import Status
+from rusd.backup.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import Check, Finding, Severity
 from rusd.mvcc.backend import DamagedTableError
@@ -37,7 +37,7 @@ from rusd.storage.objectstore.interface import StoreError
 
 if TYPE_CHECKING:
     from rusd.backup.archive.codec import Keyring
-    from rusd.backup.archive.leader import Session
+    from rusd.backup.archive.leader import ArchiveSession
 
 LEADER_MODULES: Final = ("rusd.backup.archive.leader", "rusd.backup.archive.takeover")
 """The modules that write the archive. They need optional packages, so they are imported late."""
@@ -49,12 +49,12 @@ _FIRST_AGREEMENT_TIMEOUT_S: Final = 10.0
 """How long a new archive waits for the flags of all voters, one of which may have a key."""
 _PROBE_INTERVAL_S: Final = 60.0
 _MAX_STATUS_AGE_S: Final = 30.0
-_YIELD_AFTER_S: Final = 15.0
+_LEADER_TRANSFER_AFTER_S: Final = 15.0
 """If a leader's store fails, leadership moves to a follower that has reached the store this long.
 
 That exceeds the leader's backoff, so the end of an outage does not cause a leader transfer.
 """
-_WRITE_FAILURE_MEMORY_S: Final = 3600.0
+_TAKEOVER_COOLDOWN_S: Final = 3600.0
 """After transferring leadership because of store errors, a member does not offer to take over for
 this long.
 """
@@ -63,7 +63,7 @@ _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving at shutdown. Docker kills a container 10 s after SIGTERM."""
 _CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
 _WRITE_ERRORS: Final = (ArchiveError, DamagedTableError, OSError, StoreError, *UNCONFIRMED)
-_MISSING_PACKAGES: Final = f"the archive needs optional packages: {INSTALL_HINT}"
+_MISSING_PACKAGES_MESSAGE: Final = f"the archive needs optional packages: {INSTALL_HINT}"
 
 
 def _import_leader_modules() -> None:
@@ -85,7 +85,7 @@ def load_keyring(config: Config) -> "Keyring | None":
             check_settings(config.archive_url)
         return Keyring.load(config.archive_key_file)
     except ImportError:
-        raise ConfigError(_MISSING_PACKAGES) from None
+        raise ConfigError(_MISSING_PACKAGES_MESSAGE) from None
     except (ArchiveError, StoreError) as error:
         raise ConfigError(str(error)) from None
 
@@ -97,7 +97,7 @@ class Archiver:
         self,
         config: Config,
         keyring: "Keyring | None",
-        context: Context,
+        context: ArchiveContext,
         peers: Peers,
         transfer: Transfer,
     ) -> None:
@@ -108,18 +108,18 @@ class Archiver:
         self._keyring = keyring
         self._flags = flags_of(config, self._keyring.keys[0].id if self._keyring else b"")
         self.counters = context.counters
-        self._status = Status()
-        self._status_at = self._now()
+        self._status = ArchiveStatus()
+        self._status_updated_at = self._now()
         """When a leader last updated the status."""
         self._logged_failure = self._status.failure
         self._clocks = WallClocks(self._now, self._time)
         self._client: StoreClient | None = None
-        self._session: Session | None = None
-        self._unable = ""
+        self._session: ArchiveSession | None = None
+        self._member_failure = ""
         """Why this member could not write the archive, as found before it tried."""
         self._timelines_started: deque[float] = deque(maxlen=3)
-        self._yielded_at = -inf
-        self._able_followers: dict[int, tuple[float, float]] = {}
+        self._transferred_at = -inf
+        self._takeover_offers: dict[int, tuple[float, float]] = {}
         """When each follower first and last offered to take over, since writing began to fail."""
         self._has_proposed = asyncio.Event()
         """Set once this member has tried to bring its own flags into effect."""
@@ -156,8 +156,13 @@ class Archiver:
         self._changed.set()
         is_needed = self.settings.url or differing_flags(self.settings, self._flags)
         if self._is_started and is_needed and not self._tasks:
-            for job in (self._agree_on_settings, self._note_times, self._work, self._supervise):
-                self._tasks.start(self._keep_running(job))
+            for job in (
+                self._agree_on_settings,
+                self._record_commit_times,
+                self._run_role,
+                self._supervise,
+            ):
+                self._tasks.start(self._restart_on_error(job))
 
     def _on_lead(self) -> None:
         self._changed.set()
@@ -165,7 +170,7 @@ class Archiver:
         if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
             self._context.times.confirm(self._now())
 
-    async def _keep_running(self, job: Callable[[], Awaitable[None]]) -> None:
+    async def _restart_on_error(self, job: Callable[[], Awaitable[None]]) -> None:
         while True:
             try:
                 await job()
@@ -196,19 +201,19 @@ class Archiver:
         if self._session is not None:
             self._session.update_status()
         report = self._status.encode(self._now(), self._time(), self.counters.written_bytes)
-        if not report.failure and self._now() - self._status_at > _MAX_STATUS_AGE_S:
+        if not report.failure and self._now() - self._status_updated_at > _MAX_STATUS_AGE_S:
             report.failure = "this member has no contact with a leader that writes the archive"
         report.url, report.encrypted = settings.url, bool(settings.key_id)
-        report.member_failure = self._unable
+        report.member_failure = self._member_failure
         return report
 
     def findings(self) -> Iterator[Finding]:
         """Yields this member's problems with the archive. Those of the cluster are in `report`."""
-        if self._unable:
+        if self._member_failure:
             yield Finding(
                 Check.BACKUP,
                 Severity.CRITICAL,
-                f"it cannot write the cluster's archive: {self._unable}",
+                f"it cannot write the cluster's archive: {self._member_failure}",
                 "Give it the same packages, credentials and --archive-key-file as the other "
                 "members. Until then, it yields leadership when it can",
             )
@@ -281,26 +286,26 @@ class Archiver:
     async def _serve_flags(self, _member: int, _body: bytes) -> bytes:
         return self._flags.SerializeToString()
 
-    async def _note_times(self) -> None:
+    async def _record_commit_times(self) -> None:
         """Confirms once a second that this member is up to date, which bounds the commit times."""
         while True:
-            began = self._now()
+            started_at = self._now()
             if self.settings.url:
                 with suppress(*UNCONFIRMED):
                     await self._context.reads.confirm()
-                    self._context.times.confirm(began)
-            await asyncio.sleep(max(0.0, began + _TICK_S - self._now()))
+                    self._context.times.confirm(started_at)
+            await asyncio.sleep(max(0.0, started_at + _TICK_S - self._now()))
 
     # Writing, or following the member that does.
 
-    async def _work(self) -> None:
+    async def _run_role(self) -> None:
         """Runs the leader's or the follower's task, and restarts it when the role or settings
         change.
         """
         while True:
             settings, is_leading, _ = role = self._role()
             if not settings.url:
-                self._status, self._unable = Status(), ""
+                self._status, self._member_failure = ArchiveStatus(), ""
                 await self._wait(_TICK_S)
                 continue
             task = asyncio.ensure_future((self._lead if is_leading else self._follow)(settings))
@@ -313,7 +318,7 @@ class Archiver:
             if not task.cancelled():
                 task.result()
             if (self.settings.url, self.settings.key_id) != (settings.url, settings.key_id):
-                self._status, self._unable = Status(), ""
+                self._status, self._member_failure = ArchiveStatus(), ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
         is_leading = self._replica.in_charge
@@ -328,7 +333,7 @@ class Archiver:
         except VersionMismatchError as error:
             raise ArchiveError(str(error)) from None
         except ImportError:
-            raise ArchiveError(_MISSING_PACKAGES) from None
+            raise ArchiveError(_MISSING_PACKAGES_MESSAGE) from None
         from rusd.backup.archive.codec import Keyring
 
         keyring = self._keyring or Keyring()
@@ -345,25 +350,25 @@ class Archiver:
         return self._client, keyring
 
     async def _lead(self, settings: pb.Settings) -> None:
-        self._able_followers.clear()
+        self._takeover_offers.clear()
         if differing_flags(settings, self._flags):
             await self._has_proposed.wait()  # a copied disk must not write to the original's URL
-        if self._unable and not self._replica.is_only_voter:
+        if self._member_failure and not self._replica.is_only_voter:
             await asyncio.sleep(
                 3 * _TICK_S
             )  # it may see a different store: first try a leader transfer
         backoff = _TICK_S / 4
         while True:
-            began = self._now()
+            started_at = self._now()
             try:
-                await self._write(settings)
+                await self._run_session(settings)
             except ConflictError as error:
                 # After a failover, the previous leader's last upload may still arrive.
                 self._log.warn("the archive has another writer; reading it again", error=str(error))
                 await self._limit_new_timelines(str(error))
             except _WRITE_ERRORS as error:
                 self._status.failure = str(error) or type(error).__name__
-            if self._now() - began > 2 * _MAX_BACKOFF_S:
+            if self._now() - started_at > 2 * _MAX_BACKOFF_S:
                 backoff = _TICK_S / 4
             await asyncio.sleep(backoff * self._context.environment.random.uniform(0.5, 1))
             backoff = min(2 * backoff, _MAX_BACKOFF_S)
@@ -378,23 +383,23 @@ class Archiver:
             self._status.failure = reason
             await asyncio.sleep(started[-1] + _NEW_TIMELINE_INTERVAL_S - now)
 
-    async def _write(self, settings: pb.Settings) -> None:
+    async def _run_session(self, settings: pb.Settings) -> None:
         try:
             client, keyring = await self._connect(settings)
         except ArchiveError as error:
-            self._unable = str(error)
+            self._member_failure = str(error)
             raise ArchiveError(f"the leader cannot write the archive: {error}") from None
-        from rusd.backup.archive.leader import Session
+        from rusd.backup.archive.leader import ArchiveSession
         from rusd.backup.archive.takeover import take_over
 
-        self._unable, context, status = "", self._context, self._status
+        self._member_failure, context, status = "", self._context, self._status
         previous = self.timeline
         timeline, end = await take_over(context, client, settings, keyring)
         if timeline.name != previous:
             self._timelines_started.append(self._now())
         if timeline.name != status.timeline:
-            status = self._status = Status()
-        self._session = Session(
+            status = self._status = ArchiveStatus()
+        self._session = ArchiveSession(
             context, client, settings, keyring, self._clocks, status, timeline, end
         )
         try:
@@ -406,36 +411,40 @@ class Archiver:
         """Tests whether this member could take over. Followers never write to the store."""
         next_probe = -inf
         while True:
-            if self._now() >= next_probe or self._status.failure or self._unable:
+            if self._now() >= next_probe or self._status.failure or self._member_failure:
                 next_probe = self._now() + _PROBE_INTERVAL_S
-                self._set_unable(await self._probe(settings))
+                self._set_member_failure(await self._probe(settings))
             await asyncio.sleep(2 * _TICK_S)
 
     async def _probe(self, settings: pb.Settings) -> str:
         try:
             client, _ = await self._connect(settings)
-            from rusd.backup.archive.leader import sees_base_backup
+            from rusd.backup.archive.leader import has_base_backup
 
             if timeline := self.timeline:
                 has_base = self._status.timeline == timeline and not self._status.failure
-                if not await client.run(partial(sees_base_backup, timeline)) and has_base:
+                if not await client.run(partial(has_base_backup, timeline)) and has_base:
                     return f"it does not see the cluster's base backups at {settings.url}"
         except (ArchiveError, StoreError) as error:
             return str(error)
         return ""
 
-    def _set_unable(self, reason: str) -> None:
-        if reason and reason != self._unable:
+    def _set_member_failure(self, reason: str) -> None:
+        if reason and reason != self._member_failure:
             self._log.error("this member cannot write the cluster's archive", reason=reason)
-        self._unable = reason
+        self._member_failure = reason
 
     # Status, and leader transfers.
 
     async def _supervise(self) -> None:
         while True:
-            self._context.times.note()
+            self._context.times.record_applied()
             if self.settings.url:
-                await (self._yield_if_failing() if self._replica.in_charge else self._poll_leader())
+                await (
+                    self._transfer_leadership_if_failing()
+                    if self._replica.in_charge
+                    else self._poll_leader()
+                )
                 self._log_status()
             await asyncio.sleep(_TICK_S)
 
@@ -455,8 +464,8 @@ class Archiver:
         leader, sent = self._replica.leader, self._now()
         if leader in (0, self._replica.id):
             return False
-        has_yielded = sent - self._yielded_at < _WRITE_FAILURE_MEMORY_S
-        can_archive = self._client is not None and not self._unable and not has_yielded
+        has_yielded = sent - self._transferred_at < _TAKEOVER_COOLDOWN_S
+        can_archive = self._client is not None and not self._member_failure and not has_yielded
         request = pb.StatusRequest(can_archive=can_archive, stopping_at_index=stopping_at_index)
         try:
             body = await self._peers.call(
@@ -467,42 +476,42 @@ class Archiver:
         if not self._replica.in_charge:
             written = self.counters.written_bytes
             self._status.copy_from(Archive.FromString(body), sent, written)
-            self._status_at = sent
+            self._status_updated_at = sent
         return True
 
     async def _serve_status(self, member: int, body: bytes) -> bytes:
         request, now = pb.StatusRequest.FromString(body), self._now()
-        first, _ = self._able_followers.pop(member, (now, now))
+        first, _ = self._takeover_offers.pop(member, (now, now))
         if request.stopping_at_index:
             # This member will archive what it has applied, at the latest when it stops itself.
             applied = self._context.keyspace.log_extent.position
-            if not self._is_started or self._unable or applied < request.stopping_at_index:
+            if not self._is_started or self._member_failure or applied < request.stopping_at_index:
                 raise PeerCallError("this member may not archive these changes")
         elif request.can_archive:
-            self._able_followers[member] = first, now
+            self._takeover_offers[member] = first, now
         report = self.report()
         if report is None or not self._replica.in_charge:
             raise PeerCallError("this member does not write the archive")
         return report.SerializeToString()
 
-    async def _yield_if_failing(self) -> None:
+    async def _transfer_leadership_if_failing(self) -> None:
         """Transfers the leadership to a voter that can write the archive, if this member cannot."""
-        now = self._status_at = self._now()
+        now = self._status_updated_at = self._now()
         error = self._status.failure if self._session is None else self._session.store_error
-        if not error and not self._unable:
-            self._able_followers.clear()
+        if not error and not self._member_failure:
+            self._takeover_offers.clear()
             return
-        needed_s = 0.0 if self._unable else _YIELD_AFTER_S
+        needed_s = 0.0 if self._member_failure else _LEADER_TRANSFER_AFTER_S
         voters = self._replica.raw.conf_state.voters
-        for member, (first, last) in self._able_followers.items():
+        for member, (first, last) in self._takeover_offers.items():
             if member in voters and last - first >= needed_s and now - last < 2 * _TICK_S:
                 self._context.events.note(
                     "archive-yield",
                     "transferring leadership, because this member cannot write the archive",
                     to=f"{member:x}",
-                    reason=self._unable or error,
+                    reason=self._member_failure or error,
                 )
-                self._yielded_at = -inf if self._unable else now
+                self._transferred_at = -inf if self._member_failure else now
                 with suppress(TransferError):
                     await self._transfer.to(member)
                 return

@@ -5,24 +5,24 @@ from functools import partial
 from hashlib import sha256
 
 from rusd.backup.archive.catalog import verify_data
-from rusd.backup.archive.codec import Key, encode_stream
-from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.codec import ArchiveKey, encode_stream
+from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.envelope import seal
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
 from rusd.backup.archive.layout import base_data_name, manifest_name
-from rusd.backup.archive.spool import Spool
+from rusd.backup.archive.spool import UploadSpool
 from rusd.backup.archive.writer import SegmentWriter
-from rusd.backup.producer import Backups, OpenBackup
+from rusd.backup.producer import BackupProducer, OpenBackup
 from rusd.pb import archive_pb2 as pb
 from rusd.storage.objectstore.interface import AlreadyExistsError, Store, Writer
 
 
 async def take_base_backup(
-    context: Context,
+    context: ArchiveContext,
     client: StoreClient,
     writer: SegmentWriter,
-    spool: Spool,
-    key: Key,
+    spool: UploadSpool,
+    key: ArchiveKey,
     follows_gap: bool,
 ) -> pb.Header:
     """Takes and uploads a base backup, and returns its manifest once the store has it.
@@ -31,8 +31,8 @@ async def take_base_backup(
     between two segment ends. It becomes restorable at the later one. Raises StoreError,
     BackupError, ArchiveError, and what `SegmentWriter.cut` raises.
     """
-    first = writer.boundary + 1
-    async with Backups(context.engine, context.threads).open() as backup:
+    first = writer.last_complete_sequence + 1
+    async with BackupProducer(context.engine, context.threads).open() as backup:
         cut = await writer.cut(is_forced=True, with_digest=True)
         assert cut.digest is not None
         if writer.gap_sequence >= first:
@@ -55,10 +55,10 @@ async def take_base_backup(
     return manifest
 
 
-def _upload(backup: OpenBackup, manifest: pb.Header, key: Key, store: Store) -> None:
+def _upload(backup: OpenBackup, manifest: pb.Header, key: ArchiveKey, store: Store) -> None:
     """Uploads the data and reads it back, then completes `manifest` and uploads it."""
-    place = manifest.timeline, manifest.base.first_sequence, manifest.sequence
-    name, source = base_data_name(*place, bool(key.id)), _WithChecksum(backup)
+    name_parts = manifest.timeline, manifest.base.first_sequence, manifest.sequence
+    name, source = base_data_name(*name_parts, bool(key.id)), _ChecksumAppendingReader(backup)
     with store.writer(name) as target:
         hashed = _HashingWriter(target)
         encode_stream(source, hashed, key)
@@ -73,10 +73,10 @@ def _upload(backup: OpenBackup, manifest: pb.Header, key: Key, store: Store) -> 
         store.delete([name])
         raise
     with suppress(AlreadyExistsError):  # a retry, or a forgery that the next check finds
-        store.create(manifest_name(*place), seal(manifest, key)[1])
+        store.create(manifest_name(*name_parts), seal(manifest, key)[1])
 
 
-class _WithChecksum:
+class _ChecksumAppendingReader:
     """Reads a snapshot, followed by the SHA-256 trailer that etcdutl expects."""
 
     def __init__(self, backup: OpenBackup) -> None:

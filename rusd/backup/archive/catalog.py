@@ -11,13 +11,13 @@ from typing import Final
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import Segment, copy_content, read_manifest, read_segments
 from rusd.backup.archive.errors import ArchiveKeyError, GapError, InvalidObjectError, TargetError
-from rusd.backup.archive.layout import Listed, Listing, list_archive, list_segments
+from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_archive, list_segments
 from rusd.pb.archive_pb2 import Content, Header
 from rusd.storage.objectstore.interface import NotFoundError, Store
 
 DOWNLOAD_CONCURRENCY: Final = 8
 """The number of parallel downloads, which hide the store's latency."""
-UNUSABLE: Final = (InvalidObjectError, ArchiveKeyError, NotFoundError)
+OBJECT_ERRORS: Final = (InvalidObjectError, ArchiveKeyError, NotFoundError)
 """Errors that make a single object unusable. Other StoreErrors say nothing about the archive."""
 _MAX_TAIL_OBJECTS: Final = 16
 """How many invalid objects at the end of a timeline are skipped to find a valid one."""
@@ -34,14 +34,14 @@ def describe_end(header: Header) -> str:
     return f"log index {header.end.index}, revision {header.end.revision}{when}"
 
 
-def describe_error(listed: Listed, error: Exception) -> str:
+def describe_error(listed: ArchiveObject, error: Exception) -> str:
     """Returns why an object is unusable, for messages."""
     is_missing = isinstance(error, NotFoundError)
     return f"{listed.info.name} {'is missing' if is_missing else f'is rejected: {error}'}"
 
 
 @dataclass(frozen=True, slots=True)
-class Fetched:
+class FetchedSegments:
     """The valid segments at the start of a downloaded object."""
 
     segments: Sequence[Segment]
@@ -50,20 +50,24 @@ class Fetched:
 
 
 def fetch_segments(
-    store: Store, keyring: Keyring, timeline: str, listed: Listed, keeps_content: bool = False
-) -> Fetched:
+    store: Store,
+    keyring: Keyring,
+    timeline: str,
+    listed: ArchiveObject,
+    keeps_content: bool = False,
+) -> FetchedSegments:
     """Downloads and verifies an object with segments. Raises StoreError."""
     segments: list[Segment] = []
     try:
         with store.reader(listed.info.name) as source:
             for segment in read_segments(source, timeline, listed, keyring, keeps_content):
                 segments.append(segment)
-    except UNUSABLE as error:
-        return Fetched(segments, describe_error(listed, error))
-    return Fetched(segments)
+    except OBJECT_ERRORS as error:
+        return FetchedSegments(segments, describe_error(listed, error))
+    return FetchedSegments(segments)
 
 
-def find_tail(store: Store, keyring: Keyring, listing: Listing) -> Segment | None:
+def find_tail(store: Store, keyring: Keyring, listing: TimelineListing) -> Segment | None:
     """Returns a timeline's last valid segment; None if there is none. Raises StoreError."""
     newest = sorted(listing.segments, key=lambda each: (-each.last, each.first))
     for listed in newest[:_MAX_TAIL_OBJECTS]:
@@ -74,9 +78,9 @@ def find_tail(store: Store, keyring: Keyring, listing: Listing) -> Segment | Non
 
 def follow_chain(
     store: Store,
-    listing: Listing,
+    listing: TimelineListing,
     base: Header,
-    fetch: Callable[[Listed], Fetched],
+    fetch: Callable[[ArchiveObject], FetchedSegments],
     threads: Executor | None = None,
 ) -> Generator[Segment, None, None]:
     """Yields the segments that a base backup needs and all later ones, up to the timeline's last.
@@ -84,30 +88,32 @@ def follow_chain(
     Each continues the one before. With `threads`, `fetch` runs ahead on them. Raises StoreError,
     and GapError where the chain breaks.
     """
-    wanted, last = base.base.first_sequence, listing.last_sequence
+    next_sequence, last = base.base.first_sequence, listing.last_sequence
     objects, previous, relisted_at = listing.segments, None, 0
     while True:
         reason = ""
-        needed = [each for each in objects if each.last >= wanted and each.first <= last]
+        needed = [each for each in objects if each.last >= next_sequence and each.first <= last]
         for listed, fetched in _prefetched(needed, fetch, threads):
-            if listed.first > wanted:
+            if listed.first > next_sequence:
                 break
             for segment in fetched.segments:
-                if segment.first.sequence != wanted:
+                if segment.first.sequence != next_sequence:
                     continue
                 if problem := _link_problem(base, previous, segment):
                     reason = f"{listed.info.name} {problem}"
                     break
                 yield (previous := segment)
-                wanted, reason = segment.header.sequence + 1, ""
-                if wanted > last:
+                next_sequence, reason = segment.header.sequence + 1, ""
+                if next_sequence > last:
                     return
-            if listed.last >= wanted:
+            if listed.last >= next_sequence:
                 reason = reason or fetched.error
-        if relisted_at == wanted:
-            raise GapError(reason or f"segment {wanted} of timeline {listing.timeline} is missing")
+        if relisted_at == next_sequence:
+            raise GapError(
+                reason or f"segment {next_sequence} of timeline {listing.timeline} is missing"
+            )
         # The writer may have merged objects since they were listed.
-        objects, relisted_at = list_segments(store, listing.timeline, wanted), wanted
+        objects, relisted_at = list_segments(store, listing.timeline, next_sequence), next_sequence
 
 
 def _link_problem(base: Header, previous: Segment | None, segment: Segment) -> str:
@@ -123,13 +129,17 @@ def _link_problem(base: Header, previous: Segment | None, segment: Segment) -> s
 
 
 def _prefetched(
-    objects: Sequence[Listed], fetch: Callable[[Listed], Fetched], threads: Executor | None
-) -> Iterator[tuple[Listed, Fetched]]:
+    objects: Sequence[ArchiveObject],
+    fetch: Callable[[ArchiveObject], FetchedSegments],
+    threads: Executor | None,
+) -> Iterator[tuple[ArchiveObject, FetchedSegments]]:
     if threads is None:
         yield from ((listed, fetch(listed)) for listed in objects)
         return
     started = ((listed, threads.submit(fetch, listed)) for listed in objects)
-    window: deque[tuple[Listed, Future[Fetched]]] = deque(islice(started, DOWNLOAD_CONCURRENCY))
+    window: deque[tuple[ArchiveObject, Future[FetchedSegments]]] = deque(
+        islice(started, DOWNLOAD_CONCURRENCY)
+    )
     while window:
         listed, future = window.popleft()
         yield listed, future.result()
@@ -141,23 +151,25 @@ class BaseBackup:
     """A base backup with a valid manifest."""
 
     manifest: Header
-    listed: Listed
+    listed: ArchiveObject
     """The manifest's object."""
-    data: Listed
+    data: ArchiveObject
 
 
 @dataclass(slots=True)
-class Bases:
+class BaseBackupSet:
     """A timeline's base backups, divided into valid and unusable ones."""
 
     valid: list[BaseBackup] = field(default_factory=list)
     """The valid base backups, oldest first."""
-    errors: dict[Listed, str] = field(default_factory=dict)
+    errors: dict[ArchiveObject, str] = field(default_factory=dict)
     """The reason why each other base backup is unusable, by manifest, oldest first."""
 
 
-def read_base(store: Store, keyring: Keyring, listing: Listing, listed: Listed) -> BaseBackup:
-    """Reads the manifest `listed`, but not the data. Raises StoreError and `UNUSABLE`."""
+def read_base(
+    store: Store, keyring: Keyring, listing: TimelineListing, listed: ArchiveObject
+) -> BaseBackup:
+    """Reads the manifest `listed`, but not the data. Raises StoreError and `OBJECT_ERRORS`."""
     manifest = read_manifest(store, listing.timeline, listed, keyring)
     data = listing.data_of(listed, bool(manifest.key_id))
     if data is None or data.info.size != manifest.content.size:
@@ -173,22 +185,22 @@ def verify_data(store: Store, name: str, content: Content) -> None:
         copy_content(source, content, None)
 
 
-def read_bases(store: Store, keyring: Keyring, listing: Listing) -> Bases:
+def read_bases(store: Store, keyring: Keyring, listing: TimelineListing) -> BaseBackupSet:
     """Reads all manifests of a timeline. Raises StoreError."""
-    bases = Bases()
+    bases = BaseBackupSet()
     for listed in listing.manifests:
         try:
             bases.valid.append(read_base(store, keyring, listing, listed))
-        except UNUSABLE as error:
+        except OBJECT_ERRORS as error:
             bases.errors[listed] = describe_error(listed, error)
     return bases
 
 
 @dataclass(frozen=True, slots=True)
-class Timeline:
+class StoredTimeline:
     """A timeline's objects, and its newest valid header."""
 
-    listing: Listing
+    listing: TimelineListing
     header: Header | None
     """The newest valid header; None if no recent object can be read with the available keys."""
 
@@ -206,24 +218,24 @@ class Catalog:
         self.store, self.keyring = store, keyring
         self.timelines = {name: self._describe(each) for name, each in list_archive(store).items()}
 
-    def _describe(self, listing: Listing) -> Timeline:
+    def _describe(self, listing: TimelineListing) -> StoredTimeline:
         tail = find_tail(self.store, self.keyring, listing)
         if tail is not None:
-            return Timeline(listing, tail.header)
+            return StoredTimeline(listing, tail.header)
         recent = replace(listing, manifests=listing.manifests[-_MAX_TAIL_OBJECTS:])
         bases = read_bases(self.store, self.keyring, recent).valid
-        return Timeline(listing, bases[-1].manifest if bases else None)
+        return StoredTimeline(listing, bases[-1].manifest if bases else None)
 
-    def parent_of(self, timeline: Timeline) -> Timeline | None:
+    def parent_of(self, timeline: StoredTimeline) -> StoredTimeline | None:
         """Returns the timeline from which `timeline` was started, if the archive has it."""
         return None if timeline.header is None else self.timelines.get(timeline.header.parent.name)
 
-    def superseded_parent(self, timeline: Timeline) -> Timeline | None:
+    def superseded_parent(self, timeline: StoredTimeline) -> StoredTimeline | None:
         """Returns a timeline's parent if the timeline provably continues all of it,
         otherwise None.
         """
         parent = self.parent_of(timeline)
-        if parent is None or timeline.header is None or parent.listing.obstacle:
+        if parent is None or timeline.header is None or parent.listing.unreadable_reason:
             return None
         # Later objects must provably be invalid. Their names alone prove nothing either way.
         last = timeline.header.parent.superseded_at
@@ -234,13 +246,13 @@ class Catalog:
         )
         return parent if is_whole else None
 
-    def candidates(self) -> list[Timeline]:
+    def candidates(self) -> list[StoredTimeline]:
         """Returns the timelines that could be the current one."""
         parents = map(self.superseded_parent, self.timelines.values())
         superseded = {parent.name for parent in parents if parent is not None}
         return [each for name, each in self.timelines.items() if name not in superseded]
 
-    def choose(self, name: str = "") -> Timeline:
+    def choose(self, name: str = "") -> StoredTimeline:
         """Returns the timeline `name`, or else the only candidate. Raises TargetError."""
         if not self.timelines:
             raise TargetError("there is no archive at this URL")
@@ -254,16 +266,17 @@ class Catalog:
                 f"which one you need:{lines}\nChoose one with --timeline NAME"
             )
         (timeline,) = candidates
-        if obstacle := timeline.listing.obstacle:
+        if obstacle := timeline.listing.unreadable_reason:
             raise TargetError(f"timeline {timeline.name} cannot be read: {obstacle}")
         return timeline
 
-    def explain(self, timeline: Timeline) -> str:
+    def explain(self, timeline: StoredTimeline) -> str:
         """Returns where a timeline comes from and where it ends, for messages."""
         header = timeline.header
         if header is None:
             return (
-                timeline.listing.obstacle or "it is corrupt, or cannot be read with the given key"
+                timeline.listing.unreadable_reason
+                or "it is corrupt, or cannot be read with the given key"
             )
         end, parent = f"ends at {describe_end(header)}", header.parent
         if not parent.name:

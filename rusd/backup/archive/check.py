@@ -6,9 +6,9 @@ from functools import partial
 from typing import Final, Generic, TypeVar
 
 from rusd.backup.archive.catalog import (
-    UNUSABLE,
+    OBJECT_ERRORS,
     BaseBackup,
-    Fetched,
+    FetchedSegments,
     describe_error,
     fetch_segments,
     follow_chain,
@@ -18,7 +18,7 @@ from rusd.backup.archive.catalog import (
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import GapError
-from rusd.backup.archive.layout import Listed, Listing, list_recent
+from rusd.backup.archive.layout import ArchiveObject, TimelineListing, list_recent
 from rusd.pb.archive_pb2 import Header
 from rusd.storage.objectstore.interface import Store
 
@@ -37,7 +37,7 @@ _MAX_SCRUBBED_BYTES: Final = 64 << 20
 
 
 @dataclass(frozen=True, slots=True)
-class CheckResult:
+class ChainCheckResult:
     """The result of checking a timeline's objects in the store."""
 
     last_sequence: int
@@ -51,13 +51,13 @@ class CheckResult:
 
 
 @dataclass(frozen=True, slots=True)
-class _Verified(Generic[T]):
+class _CachedVerification(Generic[T]):
     """The cached result of verifying one object."""
 
     key: object
     """The cached result is valid as long as this value is unchanged."""
     size: int
-    check: int
+    check_number: int
     """The number of the check that verified the object."""
     result: T
 
@@ -67,13 +67,13 @@ class ChainChecker:
 
     def __init__(self, timeline: str, keyring: Keyring) -> None:
         self._timeline, self._keyring = timeline, keyring
-        self._checks = 0
+        self._check_count = 0
         self._scrub_credit = 0
-        self._segments: dict[str, _Verified[Fetched]] = {}
-        self._base: _Verified[BaseBackup] | None = None
+        self._segments: dict[str, _CachedVerification[FetchedSegments]] = {}
+        self._base: _CachedVerification[BaseBackup] | None = None
         self._is_base_due = False
 
-    def check(self, store: Store) -> CheckResult:
+    def check(self, store: Store) -> ChainCheckResult:
         """Returns the timeline's newest restorable point. Blocks.
 
         Raises StoreError and ArchiveError if the store cannot be read.
@@ -82,14 +82,14 @@ class ChainChecker:
         last = listing.last_sequence
         names = {each.info.name for each in listing.segments}
         self._segments = {name: each for name, each in self._segments.items() if name in names}
-        self._checks += 1
+        self._check_count += 1
         self._schedule_scrub()
         if not listing.manifests:
-            return CheckResult(last, failure="there is no base backup")
+            return ChainCheckResult(last, failure="there is no base backup")
         try:
             base = self._verify_base(store, listing).manifest
-        except UNUSABLE as error:
-            return CheckResult(last, failure=describe_error(listing.manifests[-1], error))
+        except OBJECT_ERRORS as error:
+            return ChainCheckResult(last, failure=describe_error(listing.manifests[-1], error))
         newest, failure = None, ""
         try:
             for segment in follow_chain(store, listing, base, partial(self._fetch, store, base)):
@@ -97,27 +97,27 @@ class ChainChecker:
                     newest = segment
         except GapError as error:
             failure = str(error)
-        return CheckResult(last, None if newest is None else base, newest, failure)
+        return ChainCheckResult(last, None if newest is None else base, newest, failure)
 
     def _schedule_scrub(self) -> None:
         """Evicts the oldest cached verifications, so that this check repeats them."""
         self._scrub_credit = min(self._scrub_credit, 0) + _SCRUB_BYTES_PER_CHECK
         due: list[tuple[int, int, Callable[[], object]]] = [
-            (each.check, each.size, partial(self._segments.pop, name))
+            (each.check_number, each.size, partial(self._segments.pop, name))
             for name, each in self._segments.items()
         ]
         if self._base is not None and self._base.size <= _MAX_SCRUBBED_BYTES:
-            due.insert(0, (self._base.check, self._base.size, self._scrub_base))
-        for check, size, forget in sorted(due, key=lambda each: each[0]):
-            if self._scrub_credit <= 0 or self._checks - check < _SCRUB_MIN_AGE_CHECKS:
+            due.insert(0, (self._base.check_number, self._base.size, self._scrub_base))
+        for check, size, evict in sorted(due, key=lambda each: each[0]):
+            if self._scrub_credit <= 0 or self._check_count - check < _SCRUB_MIN_AGE_CHECKS:
                 return
             self._scrub_credit -= max(size, _SCRUB_BYTES_PER_REQUEST)
-            forget()
+            evict()
 
     def _scrub_base(self) -> None:
         self._is_base_due = True
 
-    def _verify_base(self, store: Store, listing: Listing) -> BaseBackup:
+    def _verify_base(self, store: Store, listing: TimelineListing) -> BaseBackup:
         base = read_base(store, self._keyring, listing, listing.manifests[-1])
         data, known = base.data.info, self._base
         key = data, base.manifest.content.sha256
@@ -125,10 +125,13 @@ class ChainChecker:
             return base
         if self._is_base_due or data.version != base.manifest.base.version:
             verify_data(store, data.name, base.manifest.content)
-        self._base, self._is_base_due = _Verified(key, data.size, self._checks, base), False
+        self._base, self._is_base_due = (
+            _CachedVerification(key, data.size, self._check_count, base),
+            False,
+        )
         return base
 
-    def _fetch(self, store: Store, base: Header, listed: Listed) -> Fetched:
+    def _fetch(self, store: Store, base: Header, listed: ArchiveObject) -> FetchedSegments:
         # `follow_chain` must see where the base backup's first and last segments start and end.
         starts = {base.base.first_sequence, base.sequence + 1}
         starts = {each for each in starts if listed.first < each <= listed.last}
@@ -139,11 +142,13 @@ class ChainChecker:
         fetched = fetch_segments(store, self._keyring, self._timeline, listed)
         fetched = _summarize(fetched, base.base.first_sequence, starts)
         if not fetched.error:
-            self._segments[name] = _Verified(key, listed.info.size, self._checks, fetched)
+            self._segments[name] = _CachedVerification(
+                key, listed.info.size, self._check_count, fetched
+            )
         return fetched
 
 
-def _summarize(fetched: Fetched, first: int, starts: set[int]) -> Fetched:
+def _summarize(fetched: FetchedSegments, first: int, starts: set[int]) -> FetchedSegments:
     """Joins the segments from `first` on, to save memory. Each of `starts` begins a new summary.
 
     The first segment after a gap is the last one kept, because the chain ends there.
@@ -157,4 +162,4 @@ def _summarize(fetched: Fetched, first: int, starts: set[int]) -> Fetched:
             summaries.append(segment)
         if not continues:
             break
-    return Fetched(summaries, fetched.error)
+    return FetchedSegments(summaries, fetched.error)

@@ -19,8 +19,8 @@ from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
 from rusd.storage.objectstore.interface import Reader, Writer
 
 CHUNK_BYTES: Final = 1 << 20
-_BASE_LEVEL: Final = 3
-_SEGMENT_LEVEL: Final = 1
+_BASE_ZSTD_LEVEL: Final = 3
+_SEGMENT_ZSTD_LEVEL: Final = 1
 """The zstd level for segments, which compete with writes. It takes half the CPU time of level 3."""
 _MAX_WINDOW_BYTES: Final = 8 << 20
 """Limits a decompressor's memory. These levels use at most 2 MiB."""
@@ -28,7 +28,7 @@ _KEY_ID_BYTES: Final = 8
 
 
 @dataclass(frozen=True, slots=True)
-class Key:
+class ArchiveKey:
     """The key that encrypts and authenticates a timeline. `PLAINTEXT` only detects corruption."""
 
     id: bytes
@@ -52,14 +52,14 @@ class Key:
             raise InvalidObjectError(f"decryption failed: {error}") from None
 
 
-PLAINTEXT: Final = Key(b"", b"", None)
+PLAINTEXT: Final = ArchiveKey(b"", b"", None)
 
 
 @dataclass(frozen=True, slots=True)
 class Keyring:
     """The keys that a reader accepts. With any secret key, it does not accept plaintext."""
 
-    keys: Sequence[Key] = (PLAINTEXT,)
+    keys: Sequence[ArchiveKey] = (PLAINTEXT,)
     """The accepted keys. A member proposes the first one as the cluster's key."""
     skips_authentication: bool = False
     """Whether to accept headers of unknown keys. Only for reports, never for a restore."""
@@ -83,11 +83,11 @@ class Keyring:
             )
         return cls(keys)
 
-    def find(self, key_id: bytes) -> Key | None:
+    def find(self, key_id: bytes) -> ArchiveKey | None:
         """Returns the key with this ID, or None."""
         return next((key for key in self.keys if key.id == key_id), None)
 
-    def require(self, key_id: bytes) -> Key:
+    def require(self, key_id: bytes) -> ArchiveKey:
         """Returns the key with this ID. Raises ArchiveKeyError."""
         key = self.find(key_id)
         if key is not None:
@@ -102,13 +102,13 @@ class Keyring:
         raise ArchiveKeyError("it is encrypted with a key that --archive-key-file does not contain")
 
 
-def _derive_key(secret: str) -> Key:
+def _derive_key(secret: str) -> ArchiveKey:
     identity = pyrage.x25519.Identity.from_str(secret)
     key_id, mac_key = (
         hmac.digest(str(identity).encode(), b"rusd archive v1 " + purpose, "sha256")
         for purpose in (b"key id", b"authentication")
     )
-    return Key(key_id[:_KEY_ID_BYTES], mac_key, identity)
+    return ArchiveKey(key_id[:_KEY_ID_BYTES], mac_key, identity)
 
 
 class Compressor:
@@ -123,7 +123,7 @@ class Compressor:
         try:
             compressor = self._idle.pop()
         except IndexError:
-            compressor = zstandard.ZstdCompressor(_SEGMENT_LEVEL, write_checksum=True)
+            compressor = zstandard.ZstdCompressor(_SEGMENT_ZSTD_LEVEL, write_checksum=True)
         frame = compressor.compress(data)
         self._idle.append(compressor)
         return frame
@@ -144,19 +144,19 @@ def decompress(frames: bytes, size: int) -> bytes:
     return data
 
 
-def encode_stream(source: Reader, target: Writer, key: Key) -> None:
+def encode_stream(source: Reader, target: Writer, key: ArchiveKey) -> None:
     """Compresses and encrypts a base backup. Raises what `source` and `target` raise."""
-    compressor = zstandard.ZstdCompressor(_BASE_LEVEL, write_checksum=True)
+    compressor = zstandard.ZstdCompressor(_BASE_ZSTD_LEVEL, write_checksum=True)
     compressed = compressor.stream_reader(cast(IO[bytes], source))
     if key.identity is None:
         while chunk := compressed.read(CHUNK_BYTES):
             target.write(chunk)
         return
-    with _guarded(compressed) as reader, _guarded(target) as writer:
+    with _capturing_errors(compressed) as reader, _capturing_errors(target) as writer:
         pyrage.encrypt_io(reader, writer, [key.identity.to_public()])
 
 
-def decode_stream(source: Reader, target: Writer, key: Key, size: int) -> None:
+def decode_stream(source: Reader, target: Writer, key: ArchiveKey, size: int) -> None:
     """Decrypts and decompresses a base backup, which must have exactly `size` bytes.
 
     Raises InvalidObjectError, and what `source` and `target` raise.
@@ -169,7 +169,7 @@ def decode_stream(source: Reader, target: Writer, key: Key, size: int) -> None:
             while chunk := source.read(CHUNK_BYTES):
                 sink.write(chunk)
         else:
-            with _guarded(source) as reader, _guarded(sink) as writer:
+            with _capturing_errors(source) as reader, _capturing_errors(sink) as writer:
                 try:
                     pyrage.decrypt_io(reader, writer, [key.identity])
                 except (pyrage.DecryptError, OSError) as error:
@@ -181,12 +181,12 @@ def decode_stream(source: Reader, target: Writer, key: Key, size: int) -> None:
 
 
 @contextmanager
-def _guarded(stream: object) -> Iterator["_Guarded"]:
+def _capturing_errors(stream: object) -> Iterator["_ErrorCapturingStream"]:
     """Wraps a stream for pyrage, and raises the stream's exception at the end of the block.
 
     pyrage turns such an exception into a text, and ignores one in its last write.
     """
-    guarded = _Guarded(stream)
+    guarded = _ErrorCapturingStream(stream)
     try:
         yield guarded
     finally:
@@ -194,7 +194,7 @@ def _guarded(stream: object) -> Iterator["_Guarded"]:
             raise guarded.error from None
 
 
-class _Guarded:
+class _ErrorCapturingStream:
     def __init__(self, stream: Any) -> None:
         self._stream = stream
         self.error: Exception | None = None

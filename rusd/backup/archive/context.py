@@ -29,12 +29,12 @@ from rusd.storage.objectstore.interface import Store, StoreError
 
 T = TypeVar("T")
 
-_RETRY_S: Final = 5.0
+_STORE_RETRY_TIMEOUT_S: Final = 5.0
 """For how long the store's client retries a request before the member reports a failure."""
 
 
 @dataclass(slots=True)
-class Counters:
+class ArchiveCounters:
     """The archive's metrics, since the member started."""
 
     spooled_bytes: int = 0
@@ -44,7 +44,7 @@ class Counters:
 
 
 @dataclass(frozen=True, slots=True)
-class Context:
+class ArchiveContext:
     """The parts of a member that the archive uses."""
 
     keyspace: Keyspace
@@ -64,10 +64,10 @@ class Context:
     """A thread pool reserved for the archive, because the store may block its threads."""
     directory: Path
     """A directory for temporary files. It is emptied whenever this member starts to write."""
-    spool_limit: int
+    spool_limit_bytes: int
     """The limit on the size of segments that wait for upload, in bytes."""
     key_file: str
-    counters: Counters
+    counters: ArchiveCounters
     events: Acts
     log: Logger
 
@@ -87,7 +87,7 @@ class Context:
 class StoreClient:
     """Runs requests to one object store on threads."""
 
-    def __init__(self, context: Context, url: str, may_create: bool) -> None:
+    def __init__(self, context: ArchiveContext, url: str, may_create: bool) -> None:
         """`may_create` says whether to create the directory of a `file://` URL."""
         self._context, self.url, self._may_create = context, url, may_create
         self._store: Store | None = None
@@ -106,7 +106,7 @@ class StoreClient:
             raise
 
     def _open(self) -> Store:
-        return self._context.environment.store(self.url, _RETRY_S, self._may_create)
+        return self._context.environment.store(self.url, _STORE_RETRY_TIMEOUT_S, self._may_create)
 
     def close(self) -> None:
         """Aborts the requests in progress."""

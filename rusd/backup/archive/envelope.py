@@ -17,18 +17,18 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from rusd.backup.archive.codec import CHUNK_BYTES, Key, Keyring
+from rusd.backup.archive.codec import CHUNK_BYTES, ArchiveKey, Keyring
 from rusd.backup.archive.errors import ArchiveKeyError, InvalidObjectError
-from rusd.backup.archive.layout import FORMAT, Listed
+from rusd.backup.archive.layout import ARCHIVE_FORMAT, ArchiveObject
 from rusd.pb.archive_pb2 import Content, Header
 from rusd.storage.objectstore.interface import Reader, Store, Writer
 
 MAX_PAYLOAD_BYTES: Final = 128 << 20
 """Limits a segment's payload, compressed or not."""
 _MAGIC: Final = b"rusdarch"
-_PREFIX: Final = Struct(">8sI")
+_ENVELOPE_PREFIX: Final = Struct(">8sI")
 _MAX_HEADER_BYTES: Final = 1024
-_TAG_BYTES: Final = 32
+_HMAC_BYTES: Final = 32
 _MAX_TIME_MS: Final = 250_000_000_000_000
 """The latest valid Unix time, in the year 9892. Later times cannot be formatted."""
 
@@ -57,22 +57,29 @@ class Segment:
         return self.is_linked_to(previous) and self.first.start == previous.header.end
 
 
-def seal(header: Header, key: Key, content: bytes = b"") -> tuple[Segment, bytes]:
+def seal(header: Header, key: ArchiveKey, content: bytes = b"") -> tuple[Segment, bytes]:
     """Completes and authenticates `header`, and returns the segment and its stored form.
 
     `content` is already encrypted. A manifest has none: its header describes the data object.
     """
-    header.format, header.key_id = FORMAT, key.id
+    header.format, header.key_id = ARCHIVE_FORMAT, key.id
     if not header.HasField("base"):
         header.content.size, header.content.sha256 = len(content), sha256(content).digest()
     encoded = header.SerializeToString()
-    prefix, tag = _PREFIX.pack(_MAGIC, len(encoded)), hmac.digest(key.mac_key, encoded, "sha256")
+    prefix, tag = (
+        _ENVELOPE_PREFIX.pack(_MAGIC, len(encoded)),
+        hmac.digest(key.mac_key, encoded, "sha256"),
+    )
     segment = Segment(header, sha256(encoded).digest(), header)
     return segment, b"".join((prefix, encoded, tag, content))
 
 
 def read_segments(
-    source: Reader, timeline: str, listed: Listed, keyring: Keyring, keeps_content: bool = False
+    source: Reader,
+    timeline: str,
+    listed: ArchiveObject,
+    keyring: Keyring,
+    keeps_content: bool = False,
 ) -> Iterator[Segment]:
     """Yields the segments of an object, each after it has been verified.
 
@@ -85,7 +92,7 @@ def read_segments(
             raise InvalidObjectError("it has the content of another object")
         if max(header.content.size, header.content.raw_size) > MAX_PAYLOAD_BYTES:
             raise InvalidObjectError("a segment exceeds the size limit")
-        chunks = _Chunks()
+        chunks = _ChunkCollector()
         copy_content(source, header.content, chunks if keeps_content else None)
         segment = Segment(header, digest, header, b"".join(chunks))
         if previous is not None and not segment.is_linked_to(previous):
@@ -93,7 +100,7 @@ def read_segments(
         yield (previous := segment)
 
 
-def read_manifest(store: Store, timeline: str, listed: Listed, keyring: Keyring) -> Header:
+def read_manifest(store: Store, timeline: str, listed: ArchiveObject, keyring: Keyring) -> Header:
     """Returns a base backup's manifest. Raises InvalidObjectError, ArchiveKeyError, StoreError."""
     with store.reader(listed.info.name) as source:
         header, _ = _read_header(source, keyring)
@@ -117,10 +124,10 @@ def copy_content(source: Reader, content: Content, target: Writer | None) -> Non
 
 
 def _read_header(source: Reader, keyring: Keyring) -> tuple[Header, bytes]:
-    magic, size = _PREFIX.unpack(_read_exactly(source, _PREFIX.size))
+    magic, size = _ENVELOPE_PREFIX.unpack(_read_exactly(source, _ENVELOPE_PREFIX.size))
     if magic != _MAGIC or size > _MAX_HEADER_BYTES:
         raise InvalidObjectError("it is not an archive object")
-    encoded, tag = _read_exactly(source, size), _read_exactly(source, _TAG_BYTES)
+    encoded, tag = _read_exactly(source, size), _read_exactly(source, _HMAC_BYTES)
     try:
         header = Header.FromString(encoded)
     except DecodeError:
@@ -134,7 +141,7 @@ def _read_header(source: Reader, keyring: Keyring) -> tuple[Header, bytes]:
         if not hmac.compare_digest(tag, hmac.digest(key.mac_key, encoded, "sha256")):
             raise InvalidObjectError("it is corrupt or forged: authentication failed")
     times = header.time, header.complete_until, header.base.latest_time
-    if header.format != FORMAT or not all(0 <= time < _MAX_TIME_MS for time in times):
+    if header.format != ARCHIVE_FORMAT or not all(0 <= time < _MAX_TIME_MS for time in times):
         raise InvalidObjectError("its header is invalid")
     return header, sha256(encoded).digest()
 
@@ -146,7 +153,7 @@ def _read_exactly(source: Reader, size: int) -> bytes:
     return data
 
 
-class _Chunks(list[bytes]):
+class _ChunkCollector(list[bytes]):
     def write(self, data: bytes, /) -> int:
         self.append(data)
         return len(data)

@@ -5,10 +5,16 @@ from itertools import pairwise
 from math import inf
 from typing import Final
 
-from rusd.backup.archive.catalog import BaseBackup, Catalog, Timeline, describe_end, read_bases
+from rusd.backup.archive.catalog import (
+    BaseBackup,
+    Catalog,
+    StoredTimeline,
+    describe_end,
+    read_bases,
+)
 from rusd.backup.archive.check import ChainChecker
 from rusd.backup.archive.errors import ArchiveError
-from rusd.backup.archive.layout import Listing
+from rusd.backup.archive.layout import TimelineListing
 from rusd.backup.archive.status import MAX_RECOVERY_POINT_AGE_S
 from rusd.pb.archive_pb2 import Header
 
@@ -19,7 +25,7 @@ _MAX_CLOCK_ERROR_S: Final = 60.0
 class TimelineReport:
     """The state of one timeline in the store."""
 
-    timeline: Timeline
+    timeline: StoredTimeline
     is_candidate: bool
     """Whether a restore without `--timeline` considers this timeline."""
     oldest: Header | None
@@ -34,7 +40,7 @@ class TimelineReport:
     """Earlier periods that cannot be restored."""
 
 
-def inspect_timeline(catalog: Catalog, timeline: Timeline, now: float) -> TimelineReport:
+def inspect_timeline(catalog: Catalog, timeline: StoredTimeline, now: float) -> TimelineReport:
     """Reports a timeline's state, from all manifests and the segments since the newest base backup.
 
     `now` is a Unix time. Raises StoreError and ArchiveError.
@@ -48,7 +54,7 @@ def inspect_timeline(catalog: Catalog, timeline: Timeline, now: float) -> Timeli
         # A label from a clock that was ahead must not make the point look recent.
         stored = max(each.info.modified for each in listing.objects)
         age_s = now - min(newest.complete_until / 1000, stored + 1)
-    failure = listing.obstacle or result.failure
+    failure = listing.unreadable_reason or result.failure
     if not failure and age_s > MAX_RECOVERY_POINT_AGE_S:
         failure = "nothing has been archived for more than five minutes"
     elif not failure and age_s < -_MAX_CLOCK_ERROR_S:
@@ -61,11 +67,11 @@ def inspect_timeline(catalog: Catalog, timeline: Timeline, now: float) -> Timeli
         max(0.0, age_s),
         len(bases.valid),
         failure,
-        [*bases.errors.values(), *_gaps(listing, bases.valid)],
+        [*bases.errors.values(), *_find_gaps(listing, bases.valid)],
     )
 
 
-def _gaps(listing: Listing, bases: list[BaseBackup]) -> list[str]:
+def _find_gaps(listing: TimelineListing, bases: list[BaseBackup]) -> list[str]:
     """Returns the gaps that manifests and object names show. It reads no segments."""
     gaps: list[str] = []
     for earlier, later in pairwise(bases):
@@ -81,7 +87,7 @@ def _gaps(listing: Listing, bases: list[BaseBackup]) -> list[str]:
     return gaps
 
 
-def check_deletable(catalog: Catalog, timeline: Timeline, now: float) -> None:
+def check_deletable(catalog: Catalog, timeline: StoredTimeline, now: float) -> None:
     """Raises ArchiveError if a timeline may be in use, or is the archive's last usable one."""
     written = max((each.info.modified for each in timeline.listing.objects), default=-inf)
     if timeline.header is not None:  # the store's clock may be behind
@@ -96,7 +102,7 @@ def check_deletable(catalog: Catalog, timeline: Timeline, now: float) -> None:
         raise ArchiveError(f"no timeline other than {timeline.name} has a restorable point")
 
 
-def delete_timeline(catalog: Catalog, timeline: Timeline) -> None:
+def delete_timeline(catalog: Catalog, timeline: StoredTimeline) -> None:
     """Deletes a timeline's objects. Raises StoreError.
 
     Manifests go first, so an interrupted deletion leaves nothing that restores to a stale state.

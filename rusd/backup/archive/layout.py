@@ -19,15 +19,17 @@ from typing import Final
 from rusd.backup.archive.errors import ListingLimitError
 from rusd.storage.objectstore.interface import UNREADABLE, ObjectInfo, Store
 
-FORMAT: Final = 1
+ARCHIVE_FORMAT: Final = 1
 MAX_SEGMENTS_PER_OBJECT: Final = 1024
 _MAX_LISTED_OBJECTS: Final = 250_000
 """Limits the memory for a listing to about 100 MB. A busy cluster writes 20,000 in a month."""
 _MAX_TIMELINES: Final = 1000
-_TIMELINE: Final = r"\d{8}T\d{6}Z-[0-9a-f]{8}"
-_DIRECTORY: Final = re.compile(rf"({_TIMELINE})/(changes/|bases/)?", re.ASCII)
-_VERSIONED: Final = re.compile(rf"({_TIMELINE})/(changes|bases)/v(\d{{1,4}})-(.*)", re.ASCII)
-_SUFFIX: Final = re.compile(
+_TIMELINE_PATTERN: Final = r"\d{8}T\d{6}Z-[0-9a-f]{8}"
+_DIRECTORY_PATTERN: Final = re.compile(rf"({_TIMELINE_PATTERN})/(changes/|bases/)?", re.ASCII)
+_VERSIONED_NAME_PATTERN: Final = re.compile(
+    rf"({_TIMELINE_PATTERN})/(changes|bases)/v(\d{{1,4}})-(.*)", re.ASCII
+)
+_NAME_SUFFIX_PATTERN: Final = re.compile(
     r"(\d{19})-(\d{19})\.(segments|manifest|db\.zst|db\.zst\.age)", re.ASCII
 )
 
@@ -39,25 +41,25 @@ def new_timeline_name(time: float, random_bits: int) -> str:
 
 def segments_name(timeline: str, first: int, last: int) -> str:
     """Returns the name of the object with the segments `first` to `last`."""
-    return _name(timeline, "changes", first, last, "segments")
+    return _object_name(timeline, "changes", first, last, "segments")
 
 
 def manifest_name(timeline: str, first: int, last: int) -> str:
     """Returns the name of the manifest of the base backup that needs these segments."""
-    return _name(timeline, "bases", first, last, "manifest")
+    return _object_name(timeline, "bases", first, last, "manifest")
 
 
 def base_data_name(timeline: str, first: int, last: int, is_encrypted: bool) -> str:
     """Returns the name of the data object of the base backup that needs these segments."""
-    return _name(timeline, "bases", first, last, "db.zst.age" if is_encrypted else "db.zst")
+    return _object_name(timeline, "bases", first, last, "db.zst.age" if is_encrypted else "db.zst")
 
 
-def _name(timeline: str, directory: str, first: int, last: int, extension: str) -> str:
-    return f"{timeline}/{directory}/v{FORMAT}-{last:019}-{first:019}.{extension}"
+def _object_name(timeline: str, directory: str, first: int, last: int, extension: str) -> str:
+    return f"{timeline}/{directory}/v{ARCHIVE_FORMAT}-{last:019}-{first:019}.{extension}"
 
 
 @dataclass(frozen=True, slots=True)
-class Listed:
+class ArchiveObject:
     """An object of a timeline, with the sequence numbers in its name."""
 
     first: int
@@ -65,23 +67,23 @@ class Listed:
     info: ObjectInfo
 
 
-def _order(listed: Listed) -> tuple[int, int]:
+def _sort_key(listed: ArchiveObject) -> tuple[int, int]:
     return listed.first, -listed.last
 
 
 @dataclass(slots=True)
-class Listing:
+class TimelineListing:
     """The objects of one timeline. Each list is sorted by `first`, longer objects first."""
 
     timeline: str
-    segments: list[Listed] = field(default_factory=list)
-    manifests: list[Listed] = field(default_factory=list)
-    base_data: list[Listed] = field(default_factory=list)
+    segments: list[ArchiveObject] = field(default_factory=list)
+    manifests: list[ArchiveObject] = field(default_factory=list)
+    base_data: list[ArchiveObject] = field(default_factory=list)
     unreadable_directory: str = ""
     newer_format: int = 0
 
     @property
-    def obstacle(self) -> str:
+    def unreadable_reason(self) -> str:
         """Why the timeline's objects cannot be listed or read; empty if they can."""
         if self.unreadable_directory:
             return f"this user may not read the directory {self.unreadable_directory}"
@@ -91,7 +93,7 @@ class Listing:
         return ""
 
     @property
-    def objects(self) -> list[Listed]:
+    def objects(self) -> list[ArchiveObject]:
         """All of the timeline's objects that have the supported format."""
         return [*self.manifests, *self.base_data, *self.segments]
 
@@ -110,31 +112,33 @@ class Listing:
         """Whether the name of any base backup marks it as encrypted."""
         return any(each.info.name.endswith(".age") for each in self.base_data)
 
-    def data_of(self, manifest: Listed, is_encrypted: bool) -> Listed | None:
+    def data_of(self, manifest: ArchiveObject, is_encrypted: bool) -> ArchiveObject | None:
         """Returns a base backup's data object; None if it is missing."""
         name = base_data_name(self.timeline, manifest.first, manifest.last, is_encrypted)
-        at = bisect_left(self.base_data, _order(manifest), key=_order)
+        at = bisect_left(self.base_data, _sort_key(manifest), key=_sort_key)
         return next((each for each in self.base_data[at : at + 2] if each.info.name == name), None)
 
 
-def list_archive(store: Store) -> dict[str, Listing]:
+def list_archive(store: Store) -> dict[str, TimelineListing]:
     """Lists all timelines, sorted by name. Raises StoreError and ArchiveError."""
-    return dict(sorted(_group(store.scan()).items()))
+    return dict(sorted(_group_by_timeline(store.scan()).items()))
 
 
-def list_segments(store: Store, timeline: str, first: int = 1) -> list[Listed]:
+def list_segments(store: Store, timeline: str, first: int = 1) -> list[ArchiveObject]:
     """Lists the objects with segments from `first` on. Raises StoreError and ArchiveError."""
     prefix = f"{timeline}/changes/"
-    found = _group(store.scan(prefix, f"{prefix}v{FORMAT}-{first:019}"))
+    found = _group_by_timeline(store.scan(prefix, f"{prefix}v{ARCHIVE_FORMAT}-{first:019}"))
     return found[timeline].segments if timeline in found else []
 
 
-def list_bases(store: Store, timeline: str) -> Listing:
+def list_bases(store: Store, timeline: str) -> TimelineListing:
     """Lists a timeline's base backups only. Raises StoreError and ArchiveError."""
-    return _group(store.scan(f"{timeline}/bases/")).get(timeline) or Listing(timeline)
+    return _group_by_timeline(store.scan(f"{timeline}/bases/")).get(timeline) or TimelineListing(
+        timeline
+    )
 
 
-def list_recent(store: Store, timeline: str) -> Listing:
+def list_recent(store: Store, timeline: str) -> TimelineListing:
     """Lists a timeline's base backups, and the segments that the newest one needs or that follow.
 
     Raises StoreError and ArchiveError.
@@ -145,12 +149,12 @@ def list_recent(store: Store, timeline: str) -> Listing:
     return listing
 
 
-def _group(objects: Iterable[ObjectInfo]) -> dict[str, Listing]:
+def _group_by_timeline(objects: Iterable[ObjectInfo]) -> dict[str, TimelineListing]:
     """Groups objects by timeline, and ignores foreign ones."""
-    listings: dict[str, Listing] = {}
+    listings: dict[str, TimelineListing] = {}
     count = 0
     for info in objects:
-        count += _add(listings, info)
+        count += _add_to_listing(listings, info)
         if count > _MAX_LISTED_OBJECTS or len(listings) > _MAX_TIMELINES:
             raise ListingLimitError(
                 f"the archive has more than {_MAX_LISTED_OBJECTS:,} objects or {_MAX_TIMELINES:,} "
@@ -158,28 +162,28 @@ def _group(objects: Iterable[ObjectInfo]) -> dict[str, Listing]:
             )
     for listing in listings.values():
         for listed in (listing.segments, listing.manifests, listing.base_data):
-            listed.sort(key=_order)
+            listed.sort(key=_sort_key)
     return listings
 
 
-def _add(listings: dict[str, Listing], info: ObjectInfo) -> bool:
+def _add_to_listing(listings: dict[str, TimelineListing], info: ObjectInfo) -> bool:
     """Adds an object to its timeline's listing. Returns False for a foreign object."""
 
-    def listing(timeline: str) -> Listing:
-        return listings.get(timeline) or listings.setdefault(timeline, Listing(timeline))
+    def listing(timeline: str) -> TimelineListing:
+        return listings.get(timeline) or listings.setdefault(timeline, TimelineListing(timeline))
 
-    if info.version == UNREADABLE and (directory := _DIRECTORY.fullmatch(info.name)):
+    if info.version == UNREADABLE and (directory := _DIRECTORY_PATTERN.fullmatch(info.name)):
         listing(directory[1]).unreadable_directory = info.name
         return True
-    versioned = _VERSIONED.fullmatch(info.name)
+    versioned = _VERSIONED_NAME_PATTERN.fullmatch(info.name)
     if versioned is None:
         return False
     timeline, kind, version, suffix = versioned.groups()
-    if int(version) > FORMAT:
+    if int(version) > ARCHIVE_FORMAT:
         listing(timeline).newer_format = int(version)
         return True
-    parsed = _SUFFIX.fullmatch(suffix)
-    if parsed is None or version != str(FORMAT):
+    parsed = _NAME_SUFFIX_PATTERN.fullmatch(suffix)
+    if parsed is None or version != str(ARCHIVE_FORMAT):
         return False
     last, first, extension = int(parsed[1]), int(parsed[2]), parsed[3]
     is_segments = extension == "segments"
@@ -189,5 +193,5 @@ def _add(listings: dict[str, Listing], info: ObjectInfo) -> bool:
         return False
     found = listing(timeline)
     kinds = {"segments": found.segments, "manifest": found.manifests}
-    kinds.get(extension, found.base_data).append(Listed(first, last, info))
+    kinds.get(extension, found.base_data).append(ArchiveObject(first, last, info))
     return True

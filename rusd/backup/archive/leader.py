@@ -1,7 +1,7 @@
 """The archive's work on the leader, from the takeover of a timeline until it stops writing.
 
 Four tasks run beside the uploads: one cuts segments, one checks the store, one takes base backups,
-and one applies retention. A failure in a cut or a conflict ends them all, and the next `Session`
+and one applies retention. A failure in a cut or a conflict ends them all, and the next `ArchiveSession`
 starts from what the store has.
 """
 
@@ -15,22 +15,22 @@ from math import inf
 from typing import Final
 
 from rusd.backup.archive.base_backup import take_base_backup
-from rusd.backup.archive.catalog import UNUSABLE, BaseBackup, Catalog, read_bases, verify_data
-from rusd.backup.archive.check import ChainChecker, CheckResult
+from rusd.backup.archive.catalog import OBJECT_ERRORS, BaseBackup, Catalog, read_bases, verify_data
+from rusd.backup.archive.check import ChainChecker, ChainCheckResult
 from rusd.backup.archive.clock import WallClocks
 from rusd.backup.archive.codec import Keyring
-from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.errors import ArchiveError, ConflictError, ListingLimitError
-from rusd.backup.archive.layout import Listing, list_bases
+from rusd.backup.archive.layout import TimelineListing, list_bases
 from rusd.backup.archive.retention import expired_objects, merge_segments
-from rusd.backup.archive.spool import Spool
-from rusd.backup.archive.status import Status
+from rusd.backup.archive.spool import UploadSpool
+from rusd.backup.archive.status import ArchiveStatus
 from rusd.backup.archive.takeover import (
     TimelineEnd,
-    change_of_identity,
     current_timeline,
+    identity_mismatch,
     is_own_history,
-    read_end,
+    read_timeline_end,
 )
 from rusd.backup.archive.writer import SegmentWriter
 from rusd.backup.producer import BackupError
@@ -58,17 +58,17 @@ _DIGEST_DUTY_CYCLE: Final = 0.002
 """The fraction of time spent hashing the state."""
 
 
-class Session:
+class ArchiveSession:
     """The leader's tasks that write, check and apply retention to one timeline."""
 
     def __init__(
         self,
-        context: Context,
+        context: ArchiveContext,
         client: StoreClient,
         settings: pb.Settings,
         keyring: Keyring,
         clocks: WallClocks,
-        status: Status,
+        status: ArchiveStatus,
         timeline: pb.Timeline,
         end: TimelineEnd,
     ) -> None:
@@ -78,21 +78,21 @@ class Session:
         self._key = keyring.require(settings.key_id)
         self._keyring, self._all_keys = Keyring([self._key]), keyring
         self._now = context.environment.now
-        self._spool = Spool(context, client, clocks)
+        self._spool = UploadSpool(context, client, clocks)
         self._writer = SegmentWriter(context, timeline, self._key, end.tail, self._spool, clocks)
         self._checker = ChainChecker(timeline.name, self._keyring)
         self._starts_without_base = status.needs_base or not end.has_base
         self._corrupt_bases: set[ObjectInfo] = set()
-        self._is_over = False
-        self._checking = asyncio.Lock()
-        self._checked: CheckResult | None = None
+        self._is_stopped = False
+        self._check_lock = asyncio.Lock()
+        self._last_check: ChainCheckResult | None = None
         self._checked_at = -inf
         self._errors: dict[str, str] = {}
         """The last failure of each task, until it succeeds."""
         self._has_cut = asyncio.Event()
         self._base_wanted = asyncio.Event()
-        self._base_sequence, self._next_base = 0, inf
-        self._rivals: list[str] = []
+        self._base_sequence, self._next_base_at = 0, inf
+        self._other_candidates: list[str] = []
         """Other timelines that a restore would consider."""
 
     async def run(self) -> None:
@@ -101,9 +101,9 @@ class Session:
         """
         await self._with_uploads(
             self._cut_segments,
-            partial(self._repeat, "check", self._check_periodically),
-            partial(self._repeat, "base backup", self._take_base_when_due),
-            partial(self._repeat, "retention", self._apply_retention),
+            partial(self._repeat_with_retry, "check", self._check_periodically),
+            partial(self._repeat_with_retry, "base backup", self._take_base_when_due),
+            partial(self._repeat_with_retry, "retention", self._apply_retention),
             self._hash_periodically,
         )
 
@@ -136,7 +136,7 @@ class Session:
             done, _ = await asyncio.wait(tasks, return_when=asyncio.FIRST_COMPLETED)
             next(task for task in tasks if task in done).result()
         finally:
-            self._is_over = True
+            self._is_stopped = True
             self._writer.close()
             self._context.counters.spooled_bytes = 0
             for task in tasks:
@@ -147,7 +147,7 @@ class Session:
         shutil.rmtree(self._context.directory, ignore_errors=True)
         self._context.directory.mkdir(0o700, exist_ok=True)
 
-    async def _repeat(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
+    async def _repeat_with_retry(self, name: str, step: Callable[[], Awaitable[None]]) -> None:
         await self._has_cut.wait()
         while True:
             try:
@@ -165,7 +165,7 @@ class Session:
     @property
     def _is_intact(self) -> bool:
         """Whether the last check found no gap, and this writer has left none since."""
-        checked = self._checked
+        checked = self._last_check
         return (
             checked is not None
             and checked.base is not None
@@ -176,7 +176,7 @@ class Session:
     @property
     def _needs_base(self) -> bool:
         """Whether the timeline's end is known not to be restorable."""
-        if self._checked is None:
+        if self._last_check is None:
             return self._starts_without_base or bool(self._writer.gap_sequence)
         return not self._is_intact
 
@@ -186,8 +186,8 @@ class Session:
         return self._spool.error or self._errors.get("check") or self._errors.get("base backup", "")
 
     def update_status(self) -> None:
-        """Brings the shared `Status` up to date."""
-        status, checked, uploaded = self._status, self._checked, self._spool.uploaded
+        """Brings the shared `ArchiveStatus` up to date."""
+        status, checked, uploaded = self._status, self._last_check, self._spool.uploaded
         status.needs_base = self._needs_base
         if failure := self.store_error or self._errors.get("listing"):
             status.failure = failure
@@ -196,14 +196,14 @@ class Session:
             status.failure = "" if self._is_intact else f"{gap}; taking a base backup"
         is_checked = self._now() - self._checked_at <= _MAX_CHECK_AGE_S
         if self._is_intact and is_checked and uploaded is not None and "check" not in self._errors:
-            status.set_recovery_point(uploaded.segment.header, uploaded.current_at)
+            status.set_recovery_point(uploaded.segment.header, uploaded.up_to_date_at)
 
     def findings(self) -> Iterator[Finding]:
         """Yields the problems that do not affect the newest restorable point."""
         warning = partial(Finding, Check.BACKUP, Severity.WARNING)
-        if self._rivals:
+        if self._other_candidates:
             yield warning(
-                f"the archive has other timelines ({', '.join(self._rivals[:3])}), so a restore "
+                f"the archive has other timelines ({', '.join(self._other_candidates[:3])}), so a restore "
                 f"of this cluster needs --timeline {self._timeline.name}",
                 "If this cluster has lost data, restore it from one of them. Otherwise give other "
                 "clusters their own --archive-url, and run `rusd archive delete` for old timelines",
@@ -233,17 +233,17 @@ class Session:
         await self._writer.start()
         heartbeat_due, interval = -inf, _FIRST_HEARTBEAT_S
         while True:
-            before, began = self._writer.sequence, self._now()
-            cut = await self._writer.cut(is_forced=began >= heartbeat_due)
+            before, started_at = self._writer.sequence, self._now()
+            cut = await self._writer.cut(is_forced=started_at >= heartbeat_due)
             if self._writer.sequence != before:
                 has_changes = cut.upload.segment.header.content.size > 0
                 interval = _FIRST_HEARTBEAT_S if has_changes else 2 * interval
                 interval = min(interval, _HEARTBEAT_INTERVAL_S)
-                heartbeat_due = began + interval
+                heartbeat_due = started_at + interval
             self._has_cut.set()
-            if self._needs_base or began >= self._next_base:
+            if self._needs_base or started_at >= self._next_base_at:
                 self._base_wanted.set()
-            await asyncio.sleep(max(0.0, began + _CUT_INTERVAL_S - self._now()))
+            await asyncio.sleep(max(0.0, started_at + _CUT_INTERVAL_S - self._now()))
 
     async def _hash_periodically(self) -> None:
         """Records hashes of the whole state, with which `verify` tests the replay of segments."""
@@ -252,10 +252,10 @@ class Session:
             await asyncio.sleep(interval)
             if self._is_intact and self._context.keyspace.log_extent.position != hashed:
                 cut = await self._writer.cut(with_digest=True)
-                began = self._now()
+                started_at = self._now()
                 assert cut.digest is not None
                 self._writer.digest = digest = await cut.digest
-                interval, hashed = (self._now() - began) / _DIGEST_DUTY_CYCLE, digest.index
+                interval, hashed = (self._now() - started_at) / _DIGEST_DUTY_CYCLE, digest.index
                 interval = min(max(interval, _MIN_DIGEST_INTERVAL_S), _MAX_DIGEST_INTERVAL_S)
 
     # Checks.
@@ -266,8 +266,8 @@ class Session:
 
     async def _check(self) -> None:
         """Compares the store's objects with what this writer has uploaded."""
-        async with self._checking:
-            uploaded, began = self._spool.uploaded, self._now()
+        async with self._check_lock:
+            uploaded, started_at = self._spool.uploaded, self._now()
             assert uploaded is not None
             own = uploaded.segment.header.sequence
             result = await self._client.run(self._checker.check)
@@ -279,22 +279,22 @@ class Session:
                 raise ConflictError(f"another process has written to {self._timeline.name}")
             if result.last_sequence < own and not result.failure:
                 missing = f"segment {result.last_sequence + 1} and later ones are missing"
-                result = CheckResult(result.last_sequence, result.base, newest, missing)
+                result = ChainCheckResult(result.last_sequence, result.base, newest, missing)
             self._writer.hashes = {each: hashes[each] for each in hashes if each >= own}
             self._errors.pop("check", None)
-            self._take_result(result, began)
+            self._apply_check_result(result, started_at)
 
-    def _take_result(self, result: CheckResult, began: float) -> None:
+    def _apply_check_result(self, result: ChainCheckResult, started_at: float) -> None:
         """Updates the status from a check's result, and requests a base backup after a gap."""
-        status, was_intact = self._status, self._checked is None or not self._checked.failure
-        self._checked, self._checked_at, status.checked_at = result, began, began
+        status, was_intact = self._status, self._last_check is None or not self._last_check.failure
+        self._last_check, self._checked_at, status.checked_at = result, started_at, started_at
         offsets = self._clocks.offsets()
         if result.base is not None:
-            status.last_base = result.base.time / 1000
-            age = max(0.0, self._now() + offsets.earliest - status.last_base)
+            status.last_base_time = result.base.time / 1000
+            age = max(0.0, self._now() + offsets.earliest - status.last_base_time)
             if result.base.sequence != self._base_sequence:
                 self._base_sequence = result.base.sequence
-                self._next_base = self._now() + self._settings.base_interval - age
+                self._next_base_at = self._now() + self._settings.base_interval - age
         if result.failure:
             if was_intact and (result.base is not None or status.recovery_point_at > -inf):
                 self._context.events.note(
@@ -312,7 +312,7 @@ class Session:
 
     async def _take_base_when_due(self) -> None:
         await self._base_wanted.wait()
-        if not self._needs_base and self._now() < self._next_base:
+        if not self._needs_base and self._now() < self._next_base_at:
             self._base_wanted.clear()
             self._errors.pop("base backup", None)
             return
@@ -325,7 +325,7 @@ class Session:
         )
         self._errors.pop("base backup", None)
         self._status.size += manifest.content.size
-        self._status.since = self._status.since or manifest.time / 1000
+        self._status.oldest_point_time = self._status.oldest_point_time or manifest.time / 1000
         await self._check()
         context.log.info(
             "the archive has a new base backup",
@@ -367,26 +367,28 @@ class Session:
         cutoff = time - keep if keep and time is not None else -inf
         written = self._context.counters.written_bytes
         try:
-            self._rivals, listing = await self._client.run(self._survey)
+            self._other_candidates, listing = await self._client.run(self._list_timelines)
         except ListingLimitError as error:
             self._errors["listing"] = str(error)  # a restore would fail too
             raise
         self._errors.pop("listing", None)
         self._status.size = listing.size - written
-        self._status.since, deleted = await self._client.run(partial(self._trim, listing, cutoff))
+        self._status.oldest_point_time, deleted = await self._client.run(
+            partial(self._trim, listing, cutoff)
+        )
         self._errors.pop("retention", None)
         if deleted:
             self._context.log.info("deleted old objects of the archive", objects=deleted)
         await asyncio.sleep(max(_CUT_INTERVAL_S, min(_RETENTION_INTERVAL_S, keep or inf)))
 
-    def _survey(self, store: Store) -> tuple[list[str], Listing]:
+    def _list_timelines(self, store: Store) -> tuple[list[str], TimelineListing]:
         """Returns the other candidate timelines, and this one's objects."""
         catalog, name = Catalog(store, self._all_keys), self._timeline.name
         own = catalog.timelines.get(name)
-        rivals = [each.name for each in catalog.candidates() if each.name != name]
-        return rivals, Listing(name) if own is None else own.listing
+        other_candidates = [each.name for each in catalog.candidates() if each.name != name]
+        return other_candidates, TimelineListing(name) if own is None else own.listing
 
-    def _trim(self, listing: Listing, cutoff: float, store: Store) -> tuple[float, int]:
+    def _trim(self, listing: TimelineListing, cutoff: float, store: Store) -> tuple[float, int]:
         """Deletes expired objects and merges segments.
 
         Returns the Unix time of the oldest remaining point, and the number of deleted objects.
@@ -403,7 +405,7 @@ class Session:
 
     def _delete(self, store: Store, names: list[str]) -> None:
         # Canceling a task does not stop its thread, and the timeline may now be another cluster's.
-        if self._is_over:
+        if self._is_stopped:
             raise ArchiveError("this member no longer writes the timeline")
         store.delete(names)
 
@@ -411,12 +413,12 @@ class Session:
         if base.data.info not in self._corrupt_bases:
             try:
                 verify_data(store, base.data.info.name, base.manifest.content)
-            except UNUSABLE:
+            except OBJECT_ERRORS:
                 self._corrupt_bases.add(base.data.info)
         return base.data.info not in self._corrupt_bases
 
 
-def sees_base_backup(timeline: str, store: Store) -> bool:
+def has_base_backup(timeline: str, store: Store) -> bool:
     """Returns whether the store lists a base backup of a timeline.
 
     Blocks. Raises StoreError and ArchiveError.
@@ -425,29 +427,29 @@ def sees_base_backup(timeline: str, store: Store) -> bool:
 
 
 async def flush_without_leader(
-    context: Context,
+    context: ArchiveContext,
     client: StoreClient,
     settings: pb.Settings,
     keyring: Keyring,
     clocks: WallClocks,
-    status: Status,
+    status: ArchiveStatus,
 ) -> None:
     """Appends what this member has applied to the cluster's timeline, without a quorum.
 
     That is safe on any member: applied entries are committed, and a conditional put decides between
-    writers. Raises StoreError, ArchiveError and what `Session.run` raises.
+    writers. Raises StoreError, ArchiveError and what `ArchiveSession.run` raises.
     """
     timeline = current_timeline(context)
-    if change_of_identity(context, timeline, settings):
+    if identity_mismatch(context, timeline, settings):
         raise ArchiveError("the cluster has not started its timeline")
-    end = await client.run(partial(read_end, keyring, timeline))
+    end = await client.run(partial(read_timeline_end, keyring, timeline))
     if end.tail is None or not end.is_intact:
         raise ArchiveError("the timeline's last segment is missing or invalid")
     position, applied = end.tail.header.end, context.keyspace.log_extent.position
     if position.index <= applied and not is_own_history(context, position):
         raise ArchiveError("the timeline has another history")
     if position.index < applied:
-        session = Session(context, client, settings, keyring, clocks, status, timeline, end)
+        session = ArchiveSession(context, client, settings, keyring, clocks, status, timeline, end)
         await session.run_once()
     if status.needs_base or not end.has_base:
         raise ArchiveError("the newest changes need a base backup, which is not complete")

@@ -13,7 +13,7 @@ from rusd.mvcc.change_capture import PUT_MARK, piece_of
 from rusd.mvcc.encoding import REVISION, varint, varint_at
 from rusd.pb.archive_pb2 import Changes
 
-Event = tuple[bytes, bytes]
+EventRow = tuple[bytes, bytes]
 """The key and the value of a row of the events table."""
 
 _CHANGES_TAG, _EVENTS_TAG = b"\x0a", b"\x1a"
@@ -35,11 +35,11 @@ def encode_changes(changes: Changes) -> bytes:
     return _CHANGES_TAG + varint(len(encoded)) + encoded
 
 
-def split_events(piece: bytes, max_bytes: int) -> Iterator[bytes]:
+def split_events(chunk: bytes, max_bytes: int) -> Iterator[bytes]:
     """Splits encoded events into chunks of at most `max_bytes` plus one event."""
-    events: list[Event] = []
+    events: list[EventRow] = []
     size = 0
-    for event in _decode_piece(piece):
+    for event in _decode_chunk(chunk):
         events.append(event)
         size += len(event[1])
         if size > max_bytes:
@@ -49,20 +49,20 @@ def split_events(piece: bytes, max_bytes: int) -> Iterator[bytes]:
         yield bytes(piece_of(events).data)
 
 
-def decode_events(payload: bytes) -> Iterator[Event]:
+def decode_events(payload: bytes) -> Iterator[EventRow]:
     """Yields a payload's rows of the events table. Raises InvalidObjectError."""
-    for message in _messages(payload):
+    for message in _split_messages(payload):
         if message.startswith(_EVENTS_TAG):
             try:
                 _, start = varint_at(message, 1)
-                yield from _decode_piece(message[start:])
+                yield from _decode_chunk(message[start:])
             except IndexError:
                 raise InvalidObjectError("a segment's events are corrupt") from None
 
 
 def decode_changes(payload: bytes) -> Iterator[Changes]:
     """Yields a payload's messages without events. Raises InvalidObjectError."""
-    for message in _messages(payload):
+    for message in _split_messages(payload):
         if message.startswith(_EVENTS_TAG):
             continue
         if len(message) > _MAX_CHANGES_BYTES:
@@ -76,7 +76,7 @@ def decode_changes(payload: bytes) -> Iterator[Changes]:
         yield changes
 
 
-def _messages(payload: bytes) -> Iterator[bytes]:
+def _split_messages(payload: bytes) -> Iterator[bytes]:
     position = 0
     while position < len(payload):
         try:
@@ -89,7 +89,7 @@ def _messages(payload: bytes) -> Iterator[bytes]:
         yield payload[start:position]
 
 
-def _decode_piece(data: bytes) -> Iterator[Event]:
+def _decode_chunk(data: bytes) -> Iterator[EventRow]:
     """Yields the events in a chunk of encoded events. Raises IndexError for a truncated row."""
     position, row = 0, b""
     while position < len(data):

@@ -14,11 +14,11 @@ from rusd.runtime.version_guard import (
     worker_command,
 )
 
-REQUEST: Final = Struct(">BQI")
+REQUEST_HEADER: Final = Struct(">BQI")
 """The header of a request: its kind, the member's revision, and its size in bytes."""
-RESPONSE: Final = Struct(">BI")
+RESPONSE_HEADER: Final = Struct(">BI")
 """The header of a response: its status (0, or 1 for an error message), and its size in bytes."""
-KEYS_AT, HISTORY = 0, 1
+QUERY_KEYS_AT, QUERY_HISTORY = 0, 1
 _IDLE_TIMEOUT_S: Final = 300.0
 """An idle worker is stopped after this time. Until then, it caches the keys of the last query."""
 _QUERY_TIMEOUT_S: Final = 1800.0
@@ -29,7 +29,7 @@ class QueryError(Exception):
     """A query has failed. The text says why."""
 
 
-class Location(Protocol):
+class ArchiveLocation(Protocol):
     """The current URL, key and timeline of the cluster's archive."""
 
     @property
@@ -42,13 +42,13 @@ class Location(Protocol):
 class QueryClient:
     """Sends historical queries to the worker process, one at a time."""
 
-    def __init__(self, location: Location, key_file: str) -> None:
+    def __init__(self, location: ArchiveLocation, key_file: str) -> None:
         self._location, self._key_file = location, key_file
         self._arguments: tuple[str, ...] = ()
         self._process: Process | None = None
         self._lock = asyncio.Lock()
         self._waiting = 0
-        self._idle: asyncio.TimerHandle | None = None
+        self._idle_timer: asyncio.TimerHandle | None = None
 
     @property
     def has_archive(self) -> bool:
@@ -83,8 +83,8 @@ class QueryClient:
         arguments = settings.url, self._key_file, self._location.timeline
         if arguments != self._arguments:
             self.stop()
-        if self._idle is not None:
-            self._idle.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         if self._process is None:
             self._arguments = arguments
             command = worker_command("rusd.backup.archive.query_worker", *arguments)
@@ -93,24 +93,24 @@ class QueryClient:
         source, target = process.stdout, process.stdin
         assert source is not None
         assert target is not None
-        target.write(REQUEST.pack(kind, revision, len(request)) + request)
+        target.write(REQUEST_HEADER.pack(kind, revision, len(request)) + request)
         try:
-            status, size = RESPONSE.unpack(await source.readexactly(RESPONSE.size))
+            status, size = RESPONSE_HEADER.unpack(await source.readexactly(RESPONSE_HEADER.size))
         except asyncio.IncompleteReadError:
             if await process.wait() != VERSION_MISMATCH_EXIT_CODE:
                 raise
             self.stop()
             raise QueryError(str(VersionMismatchError(rusd.__version__))) from None
         response = await source.readexactly(size)
-        self._idle = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self.stop)
+        self._idle_timer = asyncio.get_running_loop().call_later(_IDLE_TIMEOUT_S, self.stop)
         if status:
             raise QueryError(response.decode())
         return response
 
     def stop(self) -> None:
         """Terminates the worker process, if it is running."""
-        if self._idle is not None:
-            self._idle.cancel()
+        if self._idle_timer is not None:
+            self._idle_timer.cancel()
         process, self._process = self._process, None
         if process is not None:
             with suppress(ProcessLookupError):

@@ -19,12 +19,25 @@ from shutil import rmtree
 from tempfile import TemporaryDirectory
 from typing import Final, NamedTuple, NoReturn
 
-from rusd.backup.archive.catalog import BaseBackup, Catalog, Timeline, describe_end, read_bases
+from rusd.backup.archive.catalog import (
+    BaseBackup,
+    Catalog,
+    StoredTimeline,
+    describe_end,
+    read_bases,
+)
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import ArchiveError, GapError, TargetError
 from rusd.backup.archive.layout import list_recent
-from rusd.backup.archive.query_client import KEYS_AT, REQUEST, RESPONSE
-from rusd.backup.archive.restore import NEWEST, READ_ERRORS, Chain, Target, end_of, no_progress
+from rusd.backup.archive.query_client import QUERY_KEYS_AT, REQUEST_HEADER, RESPONSE_HEADER
+from rusd.backup.archive.restore import (
+    NEWEST_TARGET,
+    READ_ERRORS,
+    BackupChain,
+    RecoveryTarget,
+    end_of,
+    no_progress,
+)
 from rusd.mvcc.encoding import REVISION, U64
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event, KeyValue
@@ -36,9 +49,9 @@ _MAX_HISTORY_BYTES: Final = 512 << 20
 """Limits the keys and values of a query, with all their revisions: they are held in memory."""
 _PAGE_BYTES: Final = 2 << 20
 _PAGE_REVISIONS: Final = 1000
-_RETRY_S: Final = 20.0
-_ALL_REVISIONS: Final = 2**63 - 1
-_NICE: Final = 10
+_STORE_RETRY_TIMEOUT_S: Final = 20.0
+_MAX_REVISION: Final = 2**63 - 1
+_NICE_INCREMENT: Final = 10
 
 
 class KeyEvent(NamedTuple):
@@ -53,7 +66,9 @@ class KeyEvent(NamedTuple):
 class ContiguousHistory:
     """The changes of a range of keys from a base backup up to the next gap."""
 
-    def __init__(self, chain: Chain, start: bytes, end: bytes | None, last_revision: int) -> None:
+    def __init__(
+        self, chain: BackupChain, start: bytes, end: bytes | None, last_revision: int
+    ) -> None:
         """Reads a downloaded chain up to `last_revision`. Raises `READ_ERRORS`."""
         self.chain, self.base = chain, chain.base.manifest
         self.last_revision = min(last_revision, chain.end.end.revision)
@@ -78,7 +93,7 @@ class ContiguousHistory:
         self.times = [each for each in self.times if each[0] <= last_revision]
         chain.discard_base()
 
-    def around(self, revision: int) -> tuple[int, int]:
+    def adjacent_revisions(self, revision: int) -> tuple[int, int]:
         """Returns the neighboring revisions at which the keys differ from those at `revision`.
 
         These are the revision before their last change and that of their next change; 0 if there is
@@ -106,7 +121,7 @@ class ArchivedRange:
     """The history of a range of keys since a target, or since the archive's start."""
 
     def __init__(
-        self, catalog: Catalog, name: str, start: bytes, end: bytes | None, since: Target
+        self, catalog: Catalog, name: str, start: bytes, end: bytes | None, since: RecoveryTarget
     ) -> None:
         """Reads the timeline `name`, and what its ancestors share. Raises `READ_ERRORS`."""
         self.start, self.end = start, end
@@ -118,12 +133,12 @@ class ArchivedRange:
             raise TargetError("the archive has no base backup yet")
         usable = since.usable_bases([base for _, base, _ in bases])
         first = next((at for at, each in enumerate(bases) if usable and each[1] is usable[0]), 0)
-        self.has_start = not first
+        self.starts_at_oldest_base = not first
         for timeline, base, last_revision in bases[first:]:
             if self._histories and self._histories[-1].chain.covers(base):
                 continue
-            chain = Chain(catalog, timeline, base, Path(self._scratch.name))
-            chain.download_segments(NEWEST, no_progress)
+            chain = BackupChain(catalog, timeline, base, Path(self._scratch.name))
+            chain.download_segments(NEWEST_TARGET, no_progress)
             chain.download_base(no_progress)
             self._histories.append(ContiguousHistory(chain, start, end, last_revision))
         self._times = sorted({each for history in self._histories for each in history.times})
@@ -133,18 +148,22 @@ class ArchivedRange:
         """Deletes the downloaded files."""
         self._scratch.cleanup()
 
-    def starts_before(self, target: Target) -> bool:
+    def starts_before(self, target: RecoveryTarget) -> bool:
         """Returns whether the loaded history starts early enough for a target."""
-        return self.has_start or bool(target.usable_bases([self._histories[0].chain.base]))
+        return self.starts_at_oldest_base or bool(
+            target.usable_bases([self._histories[0].chain.base])
+        )
 
-    def is_current(self, store: Store, target: Target) -> bool:
+    def is_current(self, store: Store, target: RecoveryTarget) -> bool:
         """Returns whether the archive has nothing newer that a target needs. Raises StoreError."""
         if target.is_reached(self._histories[-1].chain.end):
             return True
         listing = list_recent(store, self._timeline.name)
         return listing.last_sequence == self._timeline.listing.last_sequence
 
-    def locate(self, target: Target, current_revision: int) -> tuple[ContiguousHistory, int]:
+    def locate(
+        self, target: RecoveryTarget, current_revision: int
+    ) -> tuple[ContiguousHistory, int]:
         """Returns the history that has a target, and its revision. Raises ArchiveError.
 
         `current_revision` is the running cluster's.
@@ -157,7 +176,7 @@ class ArchivedRange:
         chain, revision = history.chain, target.revision
         if revision is None:
             point = chain.locate(target)
-            revision = _ALL_REVISIONS if point is None else point.revision
+            revision = _MAX_REVISION if point is None else point.revision
         if revision <= history.last_revision:
             return history, revision
         if chain.gap or chain.timeline is not self._timeline:
@@ -172,7 +191,7 @@ class ArchivedRange:
 
     def events(self) -> Iterator[KeyEvent]:
         """Yields all changes, the newest first."""
-        before = _ALL_REVISIONS
+        before = _MAX_REVISION
         for history in reversed(self._histories):
             for event in reversed(history.events):
                 if event.revision < before:
@@ -190,14 +209,16 @@ class ArchivedRange:
         return self._writers[at - 1][1] if at else ""
 
 
-def _lineage_bases(catalog: Catalog, own: Timeline) -> list[tuple[Timeline, BaseBackup, int]]:
+def _lineage_bases(
+    catalog: Catalog, own: StoredTimeline
+) -> list[tuple[StoredTimeline, BaseBackup, int]]:
     """Returns the base backups in a timeline's history, the oldest first, each with the last
     revision of its timeline that belongs to that history.
     """
-    found: list[tuple[Timeline, BaseBackup, int]] = []
+    found: list[tuple[StoredTimeline, BaseBackup, int]] = []
     seen: set[str] = set()
-    timeline: Timeline | None = own
-    last_revision = _ALL_REVISIONS
+    timeline: StoredTimeline | None = own
+    last_revision = _MAX_REVISION
     while timeline is not None and timeline.header is not None and timeline.name not in seen:
         seen.add(timeline.name)
         bases = read_bases(catalog.store, catalog.keyring, timeline.listing).valid
@@ -218,7 +239,7 @@ class QueryServer:
 
     def respond(self, kind: int, request: bytes, current_revision: int) -> bytes:
         """Returns the serialized response, given the cluster's revision. Raises `READ_ERRORS`."""
-        if kind == KEYS_AT:
+        if kind == QUERY_KEYS_AT:
             keys_at = pb.KeysAtRequest.FromString(request)
             return self._keys_at(keys_at, current_revision).SerializeToString()
         return self._history(pb.ArchivedHistoryRequest.FromString(request)).SerializeToString()
@@ -230,7 +251,12 @@ class QueryServer:
         self._cached = None
 
     def _read(
-        self, start: bytes, end: bytes | None, since: Target, until: Target, is_first_page: bool
+        self,
+        start: bytes,
+        end: bytes | None,
+        since: RecoveryTarget,
+        until: RecoveryTarget,
+        is_first_page: bool,
     ) -> ArchivedRange:
         """Returns the history between two targets. All pages of a response come from one read."""
         cached = self._cached
@@ -249,11 +275,11 @@ class QueryServer:
 
     def _keys_at(self, request: pb.KeysAtRequest, current_revision: int) -> pb.KeysAtResponse:
         start, end = key_range(request.key, request.range_end)
-        target = _target(request.at)
+        target = _recovery_target(request.at)
         archived = self._read(start, end, target, target, not request.after_key)
         history, revision = archived.locate(target, current_revision)
         response = pb.KeysAtResponse(revision=revision, time=archived.time_of(revision))
-        response.earlier, response.later = history.around(revision)
+        response.earlier, response.later = history.adjacent_revisions(revision)
         size = 0
         for kv in history.keys_at(revision, request.after_key):
             if size > _PAGE_BYTES:
@@ -265,8 +291,8 @@ class QueryServer:
 
     def _history(self, request: pb.ArchivedHistoryRequest) -> pb.HistoryResponse:
         start, end = key_range(request.key)
-        limit, since = min(request.limit or 100, _PAGE_REVISIONS), _target(request.since)
-        archived = self._read(start, end, since, NEWEST, not request.before)
+        limit, since = min(request.limit or 100, _PAGE_REVISIONS), _recovery_target(request.since)
+        archived = self._read(start, end, since, NEWEST_TARGET, not request.before)
         response = pb.HistoryResponse()
         size = 0
         for event in archived.events():
@@ -275,16 +301,16 @@ class QueryServer:
             if len(response.revisions) == limit or size > _PAGE_BYTES:
                 response.more = True
                 break
-            response.revisions.append(_revision(archived, event))
+            response.revisions.append(_revision_message(archived, event))
             size += len(event.value or b"")
-            if event.revision <= (since.revision or _ALL_REVISIONS) and (
+            if event.revision <= (since.revision or _MAX_REVISION) and (
                 since.time_ms is None or 1000 * archived.time_of(event.revision) <= since.time_ms
             ):
                 break  # this was the key's state at the target
         return response
 
 
-def _revision(archived: ArchivedRange, change: KeyEvent) -> pb.Revision:
+def _revision_message(archived: ArchivedRange, change: KeyEvent) -> pb.Revision:
     if change.value is None:
         event = Event(type=Event.DELETE, kv=KeyValue(key=change.key, mod_revision=change.revision))
     else:
@@ -297,23 +323,23 @@ def _revision(archived: ArchivedRange, change: KeyEvent) -> pb.Revision:
     )
 
 
-def _target(moment: pb.Moment) -> Target:
+def _recovery_target(moment: pb.Moment) -> RecoveryTarget:
     if moment.WhichOneof("moment") == "time":
-        return Target(time_ms=1000 * moment.time)
-    return Target(revision=moment.revision) if moment.revision > 0 else NEWEST
+        return RecoveryTarget(time_ms=1000 * moment.time)
+    return RecoveryTarget(revision=moment.revision) if moment.revision > 0 else NEWEST_TARGET
 
 
 def main(url: str, key_file: str, timeline: str) -> None:
     """Serves queries until stdin is closed."""
-    os.nice(_NICE)
+    os.nice(_NICE_INCREMENT)
     with TemporaryDirectory(prefix="rusd-archive-") as directory:
         # Backups are decrypted there: nothing may remain when the member terminates this process.
         tempfile.tempdir = directory
-        signal.signal(signal.SIGTERM, lambda *_: _exit(directory))
+        signal.signal(signal.SIGTERM, lambda *_: _clean_up_and_exit(directory))
         _serve(url, key_file, timeline)
 
 
-def _exit(directory: str) -> NoReturn:
+def _clean_up_and_exit(directory: str) -> NoReturn:
     """Deletes `directory` and exits immediately, without waiting for downloads."""
     moved = f"{directory}-old"
     os.rename(directory, moved)  # so that they cannot create more files
@@ -324,17 +350,17 @@ def _exit(directory: str) -> NoReturn:
 def _serve(url: str, key_file: str, timeline: str) -> None:
     source, target = sys.stdin.buffer, sys.stdout.buffer
     server: QueryServer | None = None
-    while head := source.read(REQUEST.size):
-        kind, revision, size = REQUEST.unpack(head)
+    while header := source.read(REQUEST_HEADER.size):
+        kind, revision, size = REQUEST_HEADER.unpack(header)
         request = source.read(size)
         try:
             server = server or QueryServer(
-                open_store(url, _RETRY_S), Keyring.load(key_file), timeline
+                open_store(url, _STORE_RETRY_TIMEOUT_S), Keyring.load(key_file), timeline
             )
             status, response = 0, server.respond(kind, request, revision)
         except READ_ERRORS as error:
             status, response = 1, str(error).encode()
-        target.write(RESPONSE.pack(status, len(response)) + response)
+        target.write(RESPONSE_HEADER.pack(status, len(response)) + response)
         target.flush()
 
 

@@ -19,10 +19,10 @@ from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, US
 from rusd.backup import schema
 from rusd.backup.archive.catalog import (
     DOWNLOAD_CONCURRENCY,
-    UNUSABLE,
+    OBJECT_ERRORS,
     BaseBackup,
     Catalog,
-    Timeline,
+    StoredTimeline,
     describe_end,
     describe_error,
     fetch_segments,
@@ -39,13 +39,13 @@ from rusd.backup.archive.errors import (
     InvalidObjectError,
     TargetError,
 )
-from rusd.backup.archive.payload import Event, decode_changes, decode_events
+from rusd.backup.archive.payload import EventRow, decode_changes, decode_events
 from rusd.backup.bbolt import BboltError
-from rusd.backup.bbolt.reader import Item, Visit
-from rusd.backup.reader import Advance, Backup
-from rusd.backup.records import Records
+from rusd.backup.bbolt.reader import BucketItem, PageVisitor
+from rusd.backup.reader import BackupReader, ProgressCallback
+from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
-from rusd.backup.writer import leases_in, record_of
+from rusd.backup.writer import event_to_record, leases_from_rows
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import COMPACTED_ROW
 from rusd.mvcc.tombstone_blocks import single_events
@@ -57,25 +57,25 @@ from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.revision_authors import ROWS as WRITER_PREFIX
 from rusd.storage.objectstore.interface import StoreError, Writer
 
-RESOLUTION_MS: Final = 2000
+TIME_RESOLUTION_MS: Final = 2000
 """A restore to a time has no later change, and every change that is at least this much older."""
 READ_ERRORS: Final = (ArchiveError, BboltError, OSError, SchemaError, StoreError)
 """The errors that reading an archive can raise."""
 _MAX_LIVE_BYTES: Final = 2 << 30
 """Up to this size, history that a restore discards is filtered out in memory."""
-_RECORDS_PER_STEP: Final = 2000
+_RECORDS_PER_BATCH: Final = 2000
 
-Progress = Callable[[str, int], AbstractContextManager[Advance]]
+ProgressBarFactory = Callable[[str, int], AbstractContextManager[ProgressCallback]]
 """Starts a progress display, given a label and the total number of bytes."""
 
 
-def no_progress(_label: str, _total: int) -> AbstractContextManager[Advance]:
-    """A `Progress` that shows nothing."""
+def no_progress(_label: str, _total: int) -> AbstractContextManager[ProgressCallback]:
+    """A `ProgressBarFactory` that shows nothing."""
     return nullcontext(lambda _: None)
 
 
 @dataclass(frozen=True, slots=True)
-class Target:
+class RecoveryTarget:
     """A recovery target. At most one field is set; none means the newest restorable point."""
 
     revision: int | None = None
@@ -83,7 +83,7 @@ class Target:
     index: int | None = None
     """The state after this log entry."""
     time_ms: int | None = None
-    """The state at this Unix time, to within `RESOLUTION_MS`."""
+    """The state at this Unix time, to within `TIME_RESOLUTION_MS`."""
 
     def is_reached(self, header: pb.Header) -> bool:
         """Returns whether the segment with this header is the last one that the target needs."""
@@ -93,7 +93,7 @@ class Target:
             return header.end.index >= self.index
         if self.time_ms is None:
             return False
-        return min(header.time, header.complete_until + RESOLUTION_MS) >= self.time_ms
+        return min(header.time, header.complete_until + TIME_RESOLUTION_MS) >= self.time_ms
 
     def usable_bases(self, bases: Sequence[BaseBackup]) -> list[BaseBackup]:
         """Returns the base backups that are not after the target, the best first."""
@@ -109,11 +109,11 @@ class Target:
         return list(newest)
 
 
-NEWEST: Final = Target()
+NEWEST_TARGET: Final = RecoveryTarget()
 
 
 @dataclass(frozen=True, slots=True)
-class Point:
+class RecoveryPoint:
     """A restorable log position."""
 
     index: int
@@ -134,9 +134,9 @@ class Point:
         return f"log index {self.index}, revision {self.revision}{when}"
 
 
-def end_of(header: pb.Header) -> Point:
+def end_of(header: pb.Header) -> RecoveryPoint:
     """Returns the point at the end of a segment."""
-    return Point(header.end.index, header.end.revision, header.time)
+    return RecoveryPoint(header.end.index, header.end.revision, header.time)
 
 
 class UncertainTimeError(TargetError):
@@ -144,7 +144,7 @@ class UncertainTimeError(TargetError):
 
 
 @dataclass(frozen=True, slots=True)
-class _Cut:
+class _SegmentGroup:
     """The changes between two restorable points: a segment and the partial ones before it."""
 
     header: pb.Header
@@ -152,18 +152,18 @@ class _Cut:
     """Offset and size in the chain's file, and size after decompression."""
 
 
-class Chain:
+class BackupChain:
     """A base backup and the unbroken segments after it, downloaded into a directory."""
 
     def __init__(
-        self, catalog: Catalog, timeline: Timeline, base: BaseBackup, scratch: Path
+        self, catalog: Catalog, timeline: StoredTimeline, base: BaseBackup, scratch: Path
     ) -> None:
         """Creates a directory in `scratch`. Raises OSError."""
         self._store, self._keyring = catalog.store, catalog.keyring
         self._key = catalog.keyring.require(base.manifest.key_id)
         self.timeline, self.base = timeline, base
         self._directory = Path(mkdtemp(dir=scratch))
-        self._cuts: list[_Cut] = []
+        self._groups: list[_SegmentGroup] = []
         self.end = base.manifest
         """The header of the last segment that has been downloaded."""
         self.gap = ""
@@ -172,21 +172,23 @@ class Chain:
     @property
     def start(self) -> pb.Position:
         """The position before the first segment, after `download_segments`."""
-        return self._cuts[0].header.start
+        return self._groups[0].header.start
 
     @property
     def size(self) -> int:
         """The uncompressed size of the downloaded changes, in bytes."""
-        return sum(size for cut in self._cuts for _, _, size in cut.payloads)
+        return sum(size for group in self._groups for _, _, size in group.payloads)
 
     @property
     def headers(self) -> list[pb.Header]:
         """The headers of the restorable segment ends, starting with the base backup's manifest."""
         manifest = self.base.manifest
-        later = [cut.header for cut in self._cuts if cut.header.sequence > manifest.sequence]
+        later = [
+            group.header for group in self._groups if group.header.sequence > manifest.sequence
+        ]
         return [manifest, *later]
 
-    def download_segments(self, target: Target, progress: Progress) -> None:
+    def download_segments(self, target: RecoveryTarget, progress: ProgressBarFactory) -> None:
         """Downloads segments until `target` is reached, or the chain ends.
 
         Raises GapError if the base backup itself is incomplete, StoreError and OSError.
@@ -213,7 +215,9 @@ class Chain:
                     if header.is_partial:
                         continue
                     # A writer that finds partial segments voids them with an empty segment.
-                    self._cuts.append(_Cut(header, [] if header.end == header.start else pending))
+                    self._groups.append(
+                        _SegmentGroup(header, [] if header.end == header.start else pending)
+                    )
                     pending = []
                     if reached >= manifest.sequence:
                         self.end = header
@@ -232,7 +236,7 @@ class Chain:
         file.write(frames)
         return offset, len(frames), segment.header.content.raw_size
 
-    def download_base(self, progress: Progress) -> None:
+    def download_base(self, progress: ProgressBarFactory) -> None:
         """Downloads, verifies and decodes the base backup.
 
         Raises GapError if it is unusable, ArchiveError, StoreError and OSError.
@@ -253,12 +257,12 @@ class Chain:
                 copy_content(source, content, _ReportingWriter(file, advance))
             with stored.open("rb") as verified, (self._directory / "base").open("xb") as file:
                 decode_stream(verified, file, self._key, content.raw_size)
-        except UNUSABLE as error:
+        except OBJECT_ERRORS as error:
             raise GapError(describe_error(data, error)) from None
         finally:
             stored.unlink(missing_ok=True)
 
-    def open(self, point: Point, keeps_history: bool = True) -> "PointInTimeBackup":
+    def open(self, point: RecoveryPoint, keeps_history: bool = True) -> "PointInTimeBackup":
         """Returns the state at a point, after `download_base`. Raises `READ_ERRORS`."""
         return PointInTimeBackup(self._directory / "base", self, point, keeps_history)
 
@@ -275,26 +279,26 @@ class Chain:
         """Deletes the downloaded files."""
         shutil.rmtree(self._directory, ignore_errors=True)
 
-    def _payloads(self, cut: _Cut) -> Iterator[bytes]:
-        for offset, size, raw_size in cut.payloads:
+    def _payloads(self, group: _SegmentGroup) -> Iterator[bytes]:
+        for offset, size, raw_size in group.payloads:
             with (self._directory / "segments").open("rb") as file:
                 file.seek(offset)
                 frames = file.read(size)
             yield decompress(frames, raw_size)
 
-    def _changes(self, cut: _Cut) -> Iterator[pb.Changes]:
-        for payload in self._payloads(cut):
+    def _changes(self, group: _SegmentGroup) -> Iterator[pb.Changes]:
+        for payload in self._payloads(group):
             yield from decode_changes(payload)
 
     def changes(self) -> Iterator[pb.Changes]:
         """Yields the labels and the changes of the state table. Raises InvalidObjectError."""
-        for cut in self._cuts:
-            yield from self._changes(cut)
+        for group in self._groups:
+            yield from self._changes(group)
 
-    def events(self, last_revision: int, advance: Advance) -> Iterator[Event]:
+    def events(self, last_revision: int, advance: ProgressCallback) -> Iterator[EventRow]:
         """Yields the events up to a revision. Raises InvalidObjectError if one is missing."""
         revision = self.start.revision
-        for payload in (each for cut in self._cuts for each in self._payloads(cut)):
+        for payload in (each for group in self._groups for each in self._payloads(group)):
             for event in single_events(decode_events(payload), b""):
                 (main,) = U64.unpack_from(event[0])
                 if main > last_revision == revision:
@@ -307,57 +311,57 @@ class Chain:
         if revision != last_revision:
             raise InvalidObjectError(f"the events after revision {revision} are missing")
 
-    def locate(self, target: Target) -> Point | None:
+    def locate(self, target: RecoveryTarget) -> RecoveryPoint | None:
         """Returns the point for a target; None if it is after the chain's end.
 
         The base backup must be usable for it. Raises UncertainTimeError and InvalidObjectError.
         """
         if target.time_ms is not None:
             return self._locate_time(target.time_ms)
-        if target == NEWEST:
+        if target == NEWEST_TARGET:
             return None if self.gap else end_of(self.end)
         if target.is_reached(self.base.manifest):
             return end_of(self.base.manifest)
-        cut = next((each for each in self._cuts if target.is_reached(each.header)), None)
-        if cut is None:
+        group = next((each for each in self._groups if target.is_reached(each.header)), None)
+        if group is None:
             return None
-        revision, time_ms = cut.header.start.revision, cut.header.time
-        for changes in self._changes(cut):
+        revision, time_ms = group.header.start.revision, group.header.time
+        for changes in self._changes(group):
             for index, last in zip(changes.entry_indexes, changes.entry_revisions, strict=True):
                 if target.revision is not None and last >= target.revision:
-                    return Point(index, target.revision, time_ms, is_whole_entry=False)
+                    return RecoveryPoint(index, target.revision, time_ms, is_whole_entry=False)
                 if target.index is not None and index <= target.index:
                     revision = last
         if target.index is None:
             raise InvalidObjectError(f"no log entry has created revision {target.revision}")
-        return Point(target.index, revision, time_ms)
+        return RecoveryPoint(target.index, revision, time_ms)
 
-    def _locate_time(self, time_ms: int) -> Point | None:
+    def _locate_time(self, time_ms: int) -> RecoveryPoint | None:
         """Returns the last labeled point that is not after `time_ms`."""
         manifest = self.base.manifest
         point, after = end_of(manifest), None
         # The changes after `point`, of which `after` is the first, were committed later than this.
         current_until = manifest.complete_until
-        for cut in self._cuts:
-            if cut.header.sequence <= manifest.sequence:
+        for group in self._groups:
+            if group.header.sequence <= manifest.sequence:
                 continue
-            for label in self._changes(cut):
+            for label in self._changes(group):
                 if not label.time:
                     continue
                 if label.time <= time_ms:
-                    point, after = Point(label.index, label.last, label.time), None
+                    point, after = RecoveryPoint(label.index, label.last, label.time), None
                 elif after is None:
-                    after = Point(label.index, label.last, cut.header.time)
+                    after = RecoveryPoint(label.index, label.last, group.header.time)
                 else:
                     continue
                 current_until = max(current_until, label.since)
             if after is None:
-                current_until = max(current_until, cut.header.complete_until)
-            if Target(time_ms=time_ms).is_reached(cut.header):
+                current_until = max(current_until, group.header.complete_until)
+            if RecoveryTarget(time_ms=time_ms).is_reached(group.header):
                 break
         if after is None and self.end.time < time_ms:
             return None
-        if time_ms - current_until > RESOLUTION_MS or self._clock_has_returned(time_ms):
+        if time_ms - current_until > TIME_RESOLUTION_MS or self._has_clock_jumped_back(time_ms):
             choices = f"--at-index {point.index} restores {point}, which is before it"
             if after is not None:
                 choices += f"; --at-index {after.index} restores {after}, which may be after it"
@@ -367,7 +371,7 @@ class Chain:
             )
         return point
 
-    def _clock_has_returned(self, time_ms: int) -> bool:
+    def _has_clock_jumped_back(self, time_ms: int) -> bool:
         """Returns whether the clocks jumped forward over `time_ms`, and later went back to before
         it.
 
@@ -376,11 +380,11 @@ class Chain:
         headers = self.headers
         before = max((each.time for each in headers if each.time < time_ms), default=time_ms)
         later = (each for each in headers if each.time >= time_ms)
-        return any(before <= each.clock_time <= time_ms - RESOLUTION_MS for each in later)
+        return any(before <= each.clock_time <= time_ms - TIME_RESOLUTION_MS for each in later)
 
 
 class _ReportingWriter:
-    def __init__(self, target: Writer, advance: Advance) -> None:
+    def __init__(self, target: Writer, advance: ProgressCallback) -> None:
         self._target, self._advance = target, advance
 
     def write(self, data: bytes, /) -> int:
@@ -389,42 +393,44 @@ class _ReportingWriter:
 
 
 @dataclass(frozen=True, slots=True)
-class Recovery:
+class PreparedRecovery:
     """Everything that a restore to one point needs, downloaded and verified."""
 
-    chain: Chain
-    point: Point
+    chain: BackupChain
+    point: RecoveryPoint
     warnings: Sequence[str]
     """Unusable objects that others have replaced, and data loss that was accepted."""
 
 
 def prepare_recovery(
     catalog: Catalog,
-    timeline: Timeline,
-    target: Target,
+    timeline: StoredTimeline,
+    target: RecoveryTarget,
     scratch: Path,
-    progress: Progress = no_progress,
+    progress: ProgressBarFactory = no_progress,
     accepts_data_loss: bool = False,
-) -> Recovery:
+) -> PreparedRecovery:
     """Downloads what `target` needs from a timeline, or from those that it supersedes.
 
     With `accepts_data_loss`, a target behind a gap becomes the last point before the gap. Raises
     GapError, TargetError and the other `READ_ERRORS`.
     """
     problems: list[str] = []
-    fallbacks: list[Chain] = []
+    fallbacks: list[BackupChain] = []
     """Chains that end before the target."""
     for owner, base in _usable_bases(catalog, timeline, target, problems):
         # An older base backup only helps if it replaces an object that is missing or invalid.
         if fallbacks and not accepts_data_loss and not _may_bridge(fallbacks[-1], base):
             continue
-        chain = Chain(catalog, owner, base, scratch)
+        chain = BackupChain(catalog, owner, base, scratch)
         try:
             chain.download_segments(target, progress)
-            point = chain.locate(target) if owner is timeline or target != NEWEST else None
+            point = chain.locate(target) if owner is timeline or target != NEWEST_TARGET else None
             if point is not None:
                 chain.download_base(progress)
-                return Recovery(chain, point, [f"{each}; using other objects" for each in problems])
+                return PreparedRecovery(
+                    chain, point, [f"{each}; using other objects" for each in problems]
+                )
         except GapError as error:
             problems.append(str(error))
             chain.discard()
@@ -442,21 +448,21 @@ def prepare_recovery(
                 problems.append(str(error))
                 continue
             lost = f"all changes after {describe_end(chain.end)} are lost"
-            return Recovery(chain, end_of(chain.end), [*problems, lost])
-    raise _unrestorable(catalog, timeline, problems, fallbacks)
+            return PreparedRecovery(chain, end_of(chain.end), [*problems, lost])
+    raise _unrestorable_error(catalog, timeline, problems, fallbacks)
 
 
-def _may_bridge(broken: Chain, base: BaseBackup) -> bool:
+def _may_bridge(broken: BackupChain, base: BaseBackup) -> bool:
     """Returns whether `base` is after the end of a broken chain, and so avoids the same gap."""
     return base.manifest.end.index > broken.end.end.index
 
 
 def _usable_bases(
-    catalog: Catalog, timeline: Timeline, target: Target, problems: list[str]
-) -> Iterator[tuple[Timeline, BaseBackup]]:
+    catalog: Catalog, timeline: StoredTimeline, target: RecoveryTarget, problems: list[str]
+) -> Iterator[tuple[StoredTimeline, BaseBackup]]:
     """Yields the base backups to try, and adds the reasons for unusable ones to `problems`."""
     seen: set[str] = set()
-    current: Timeline | None = timeline
+    current: StoredTimeline | None = timeline
     while current is not None and current.name not in seen:
         seen.add(current.name)
         if current.listing.is_encrypted and catalog.keyring.find(b"") is not None:
@@ -472,8 +478,8 @@ def _usable_bases(
         current = catalog.superseded_parent(current)
 
 
-def _unrestorable(
-    catalog: Catalog, timeline: Timeline, problems: list[str], fallbacks: list[Chain]
+def _unrestorable_error(
+    catalog: Catalog, timeline: StoredTimeline, problems: list[str], fallbacks: list[BackupChain]
 ) -> ArchiveError:
     reasons = "; ".join(list(dict.fromkeys(problems))[:3])
     if fallbacks:
@@ -493,14 +499,16 @@ def _unrestorable(
     return TargetError(f"timeline {timeline.name} {text}")
 
 
-class PointInTimeBackup(Backup):
+class PointInTimeBackup(BackupReader):
     """A base backup plus its segments, replayed up to a point.
 
     The base backup already contains some of the first segments' changes. Replaying those again is
     harmless, because every point is at or after the base backup's own position.
     """
 
-    def __init__(self, base: Path, chain: Chain, point: Point, keeps_history: bool) -> None:
+    def __init__(
+        self, base: Path, chain: BackupChain, point: RecoveryPoint, keeps_history: bool
+    ) -> None:
         """Without `keeps_history`, `records` may omit all but the last record of each live key."""
         self._chain, self._point, self._keeps_history = chain, point, keeps_history
         self._rows: dict[bytes, bytes | None] = {
@@ -519,25 +527,33 @@ class PointInTimeBackup(Backup):
     def size(self) -> int:
         return super().size + self._chain.size
 
-    def records(self, advance: Advance, visit: Visit | None = None) -> Iterator[Records]:
+    def records(
+        self, advance: ProgressCallback, visit: PageVisitor | None = None
+    ) -> Iterator[RecordBatch]:
         records = self._all_records(advance, visit)
-        return records if self._keeps_history or self.size > _MAX_LIVE_BYTES else _live(records)
+        return (
+            records
+            if self._keeps_history or self.size > _MAX_LIVE_BYTES
+            else _live_records(records)
+        )
 
-    def _all_records(self, advance: Advance, visit: Visit | None) -> Iterator[Records]:
+    def _all_records(
+        self, advance: ProgressCallback, visit: PageVisitor | None
+    ) -> Iterator[RecordBatch]:
         # A compaction may have removed the records of the base backup's last revisions.
         compacted = super().meta().get(schema.SCHEDULED_COMPACTION)
         last = 0 if compacted is None else schema.unpack_revision(compacted).main
         for records in super().records(advance, visit):
-            last = max(last, *U64.unpack_from(records.rows[-1]))
+            last = max(last, *U64.unpack_from(records.revisions[-1]))
             yield records
         start = U64.pack(last + 1)
         events = (
-            (row, *record_of(value))
+            (row, *event_to_record(value))
             for row, value in self._chain.events(self._point.revision, advance)
             if row >= start
         )
-        while step := list(islice(events, _RECORDS_PER_STEP)):
-            yield Records(*map(list, zip(*step, strict=True)))
+        while batch := list(islice(events, _RECORDS_PER_BATCH)):
+            yield RecordBatch(*map(list, zip(*batch, strict=True)))
 
     def meta(self) -> dict[bytes, bytes]:
         meta = super().meta()
@@ -547,16 +563,16 @@ class PointInTimeBackup(Backup):
 
     def leases(self) -> Iterator[Lease]:
         kept = [each for each in super().leases() if Lessor.row_name(each.ID) not in self._rows]
-        return iter([*kept, *leases_in(self._present(ROW_PREFIX))])
+        return iter([*kept, *leases_from_rows(self._existing_rows(ROW_PREFIX))])
 
     def alarms(self) -> Iterator[AlarmMember]:
         """Yields nothing: alarms concern members that are not part of the restored cluster."""
         return iter(())
 
-    def users(self) -> Iterator[Item]:
+    def users(self) -> Iterator[BucketItem]:
         return self._merged(super().users(), USER_PREFIX)
 
-    def roles(self) -> Iterator[Item]:
+    def roles(self) -> Iterator[BucketItem]:
         return self._merged(super().roles(), ROLE_PREFIX)
 
     def auth(self) -> dict[bytes, bytes]:
@@ -569,26 +585,26 @@ class PointInTimeBackup(Backup):
                 auth[name] = self._rows[row] or b""
         return {name: value for name, value in auth.items() if value}
 
-    def more_rows(self) -> list[Item]:
+    def extra_state_rows(self) -> list[BucketItem]:
         """Returns the rows with each revision's author, and with the new timeline's parent."""
         parent = pb.Parent(name=self._chain.timeline.name, shared_revision=self._point.revision)
         return [*self.writers(), (TIMELINE_ROW, pb.Timeline(parent=parent).SerializeToString())]
 
-    def writers(self) -> list[Item]:
+    def writers(self) -> list[BucketItem]:
         """Returns the rows of `rusd.statemachine.revision_authors`."""
-        return self._present(WRITER_PREFIX)
+        return self._existing_rows(WRITER_PREFIX)
 
-    def _present(self, prefix: bytes) -> list[Item]:
+    def _existing_rows(self, prefix: bytes) -> list[BucketItem]:
         rows = self._rows.items()
         return [(name, row) for name, row in rows if row is not None and name.startswith(prefix)]
 
-    def _merged(self, base: Iterator[Item], prefix: bytes) -> Iterator[Item]:
+    def _merged(self, base: Iterator[BucketItem], prefix: bytes) -> Iterator[BucketItem]:
         kept = [(name, row) for name, row in base if prefix + name not in self._rows]
-        changed = [(name.removeprefix(prefix), row) for name, row in self._present(prefix)]
+        changed = [(name.removeprefix(prefix), row) for name, row in self._existing_rows(prefix)]
         return iter(sorted(kept + changed))
 
 
-def _live(history: Iterator[Records]) -> Iterator[Records]:
+def _live_records(history: Iterator[RecordBatch]) -> Iterator[RecordBatch]:
     """Yields the last record of each live key, and a record for the last revision."""
     live: dict[bytes, tuple[bytes, bytes]] = {}
     last = b""
@@ -598,11 +614,11 @@ def _live(history: Iterator[Records]) -> Iterator[Records]:
                 live.pop(key, None)
             else:
                 live[key] = row, value
-        last = records.rows[-1]
+        last = records.revisions[-1]
     ordered = sorted(live.values())
     del live
-    for start in range(0, len(ordered), _RECORDS_PER_STEP):
-        rows, values = map(list, zip(*ordered[start : start + _RECORDS_PER_STEP], strict=True))
-        yield Records(rows, [False] * len(rows), values)
+    for start in range(0, len(ordered), _RECORDS_PER_BATCH):
+        rows, values = map(list, zip(*ordered[start : start + _RECORDS_PER_BATCH], strict=True))
+        yield RecordBatch(rows, [False] * len(rows), values)
     if last and (not ordered or ordered[-1][0] != last):
-        yield Records([last], [False], [b""])
+        yield RecordBatch([last], [False], [b""])

@@ -10,13 +10,13 @@ from io import BytesIO
 from itertools import chain, islice
 from typing import Final
 
-from rusd.backup.archive.catalog import UNUSABLE, BaseBackup, fetch_segments
+from rusd.backup.archive.catalog import OBJECT_ERRORS, BaseBackup, fetch_segments
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.envelope import read_segments
-from rusd.backup.archive.layout import Listed, Listing, segments_name
+from rusd.backup.archive.layout import ArchiveObject, TimelineListing, segments_name
 from rusd.storage.objectstore.interface import AlreadyExistsError, Store
 
-_MERGED_SEGMENTS: Final = 256
+_MAX_SEGMENTS_PER_MERGE: Final = 256
 _MAX_MERGED_BYTES: Final = 16 << 20
 """The size limit of a merged object, which is built in memory."""
 _MAX_MERGES_PER_PASS: Final = 256
@@ -25,7 +25,7 @@ _UNMERGED_SEGMENTS: Final = 128
 
 
 def expired_objects(
-    listing: Listing,
+    listing: TimelineListing,
     bases: Sequence[BaseBackup],
     cutoff: float,
     is_intact: Callable[[BaseBackup], bool],
@@ -45,7 +45,7 @@ def expired_objects(
 
 
 def merge_segments(
-    store: Store, keyring: Keyring, listing: Listing, delete: Callable[[list[str]], None]
+    store: Store, keyring: Keyring, listing: TimelineListing, delete: Callable[[list[str]], None]
 ) -> int:
     """Replaces runs of small objects by one each. Returns how many it has passed to `delete`.
 
@@ -54,10 +54,10 @@ def merge_segments(
     """
     timeline, deleted = listing.timeline, 0
     newest = max((each.last for each in listing.segments), default=0) - _UNMERGED_SEGMENTS
-    singles: list[Listed] = []
+    singles: list[ArchiveObject] = []
     # A crash or a failed deletion may have left objects that are already merged.
-    leftovers: defaultdict[Listed, list[Listed]] = defaultdict(list)
-    cover: Listed | None = None
+    leftovers: defaultdict[ArchiveObject, list[ArchiveObject]] = defaultdict(list)
+    cover: ArchiveObject | None = None
     for listed in listing.segments:
         if listed.first < listed.last:
             cover = listed if cover is None or listed.last > cover.last else cover
@@ -76,14 +76,14 @@ def merge_segments(
     return deleted
 
 
-def _full_groups(singles: Sequence[Listed]) -> Iterator[list[Listed]]:
+def _full_groups(singles: Sequence[ArchiveObject]) -> Iterator[list[ArchiveObject]]:
     """Yields runs of consecutive objects, except the last one, which may still grow."""
-    group: list[Listed] = []
+    group: list[ArchiveObject] = []
     size = 0
     for listed in singles:
         if group and (
             listed.first != group[-1].last + 1
-            or len(group) == _MERGED_SEGMENTS
+            or len(group) == _MAX_SEGMENTS_PER_MERGE
             or size + listed.info.size > _MAX_MERGED_BYTES
         ):
             if len(group) > 1:
@@ -93,7 +93,9 @@ def _full_groups(singles: Sequence[Listed]) -> Iterator[list[Listed]]:
         size += listed.info.size
 
 
-def _merge(store: Store, keyring: Keyring, timeline: str, group: list[Listed]) -> Listed | None:
+def _merge(
+    store: Store, keyring: Keyring, timeline: str, group: list[ArchiveObject]
+) -> ArchiveObject | None:
     """Writes the concatenation of `group`. Returns None if that would not be a valid object."""
     first, last = group[0].first, group[-1].last
     content = BytesIO()
@@ -104,11 +106,13 @@ def _merge(store: Store, keyring: Keyring, timeline: str, group: list[Listed]) -
             next(read_segments(BytesIO(stored), timeline, listed, keyring))  # fails early if forged
             content.write(stored)
         content.seek(0)
-        for _ in read_segments(content, timeline, Listed(first, last, group[0].info), keyring):
+        for _ in read_segments(
+            content, timeline, ArchiveObject(first, last, group[0].info), keyring
+        ):
             pass
-    except UNUSABLE:
+    except OBJECT_ERRORS:
         return None
     name = segments_name(timeline, first, last)
     with suppress(AlreadyExistsError):
         store.create(name, content.getvalue())
-    return Listed(first, last, store.stat(name))
+    return ArchiveObject(first, last, store.stat(name))

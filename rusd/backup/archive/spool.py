@@ -11,7 +11,7 @@ from pathlib import Path
 from tempfile import mkstemp
 
 from rusd.backup.archive.clock import WallClocks
-from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import ConflictError
 from rusd.backup.archive.layout import segments_name
@@ -28,18 +28,18 @@ class Upload:
     size: int
     stored: bytes | Path
     """The segment's stored form, or the file that holds it."""
-    current_at: float
+    up_to_date_at: float
     """The timeline up to this segment has everything committed before this monotonic time."""
-    first_sent: float | None = None
+    first_sent_at: float | None = None
     """When the first attempt to upload it started. Any attempt may have written it."""
 
 
-class Spool:
+class UploadSpool:
     """A bounded queue of segments, and the task that uploads them."""
 
-    def __init__(self, context: Context, client: StoreClient, clocks: WallClocks) -> None:
+    def __init__(self, context: ArchiveContext, client: StoreClient, clocks: WallClocks) -> None:
         self._context, self._client, self._clocks = context, client, clocks
-        self._waiting: deque[Upload] = deque()
+        self._queue: deque[Upload] = deque()
         self._changed = asyncio.Condition()
         self.uploaded: Upload | None = None
         """The last segment that the store has accepted."""
@@ -50,17 +50,17 @@ class Spool:
     @property
     def is_full(self) -> bool:
         """Whether the queued segments exceed the size limit, so that `add` would wait."""
-        return self._context.counters.spooled_bytes > self._context.spool_limit
+        return self._context.counters.spooled_bytes > self._context.spool_limit_bytes
 
-    async def add(self, segment: Segment, stored: bytes, current_at: float) -> Upload:
+    async def add(self, segment: Segment, stored: bytes, up_to_date_at: float) -> Upload:
         """Queues a segment for upload, first waiting while the spool is full. Raises OSError."""
         async with self._changed:
             await self._changed.wait_for(lambda: not self.is_full)
-        upload = Upload(segment, len(stored), stored, current_at)
+        upload = Upload(segment, len(stored), stored, up_to_date_at)
         # The usual single segment gets no file, which would delay the WAL's fsync.
-        if self._waiting:
+        if self._queue:
             upload.stored = await self._context.run(partial(self._save, stored))
-        self._waiting.append(upload)
+        self._queue.append(upload)
         self._context.counters.spooled_bytes += upload.size
         await self._notify()
         return upload
@@ -77,8 +77,8 @@ class Spool:
         counters, backoff = self._context.counters, _MIN_BACKOFF_S
         while True:
             async with self._changed:
-                await self._changed.wait_for(lambda: self._waiting)
-            upload = self._waiting[0]
+                await self._changed.wait_for(lambda: self._queue)
+            upload = self._queue[0]
             try:
                 await self._client.run(partial(self._upload, upload))
             except StoreError as error:
@@ -86,7 +86,7 @@ class Spool:
                 await asyncio.sleep(backoff)
                 backoff = min(2 * backoff, _MAX_BACKOFF_S)
                 continue
-            self._waiting.popleft()
+            self._queue.popleft()
             self.error, backoff, self.uploaded, upload.stored = "", _MIN_BACKOFF_S, upload, b""
             counters.spooled_bytes -= upload.size
             counters.written_bytes += upload.size
@@ -107,7 +107,7 @@ class Spool:
         name = segments_name(header.timeline, header.sequence, header.sequence)
         stored = upload.stored.read_bytes() if isinstance(upload.stored, Path) else upload.stored
         sent = now()
-        upload.first_sent = first_sent = upload.first_sent or sent
+        upload.first_sent_at = first_sent = upload.first_sent_at or sent
         try:
             store.create(name, stored)
         except AlreadyExistsError:

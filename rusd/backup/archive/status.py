@@ -13,7 +13,7 @@ MAX_RECOVERY_POINT_AGE_S: Final = 300.0
 
 
 @dataclass(slots=True)
-class Status:
+class ArchiveStatus:
     """The archive's health. The leader derives it from the store, and followers copy the leader's.
 
     Ages are measured on the monotonic clock, so they grow when no update arrives, and no wall clock
@@ -28,9 +28,9 @@ class Status:
     revision: int = 0
     checked_at: float = -inf
     """The monotonic time of the leader's last check of the store."""
-    last_base: float = 0.0
+    last_base_time: float = 0.0
     """The Unix time of the newest base backup."""
-    since: float = 0.0
+    oldest_point_time: float = 0.0
     """Unix time of the oldest restorable point."""
     size: int = 0
     """The timeline's size in bytes, minus what this member has written since it started."""
@@ -59,8 +59,8 @@ class Status:
             index=self.index,
             revision=self.revision,
             check_age_ms=_milliseconds(now - self.checked_at),
-            last_base=int(self.last_base),
-            since=int(self.since),
+            last_base=int(self.last_base_time),
+            since=int(self.oldest_point_time),
             size=max(0, self.size + written_bytes),
             unrestorable=self.unrestorable,
             needs_base=self.needs_base,
@@ -72,7 +72,7 @@ class Status:
         self.timeline, self.index, self.revision = leader.timeline, leader.index, leader.revision
         is_checked = leader.HasField("check_age_ms")
         self.checked_at = sent - leader.check_age_ms / 1000 if is_checked else -inf
-        self.last_base, self.since = leader.last_base, leader.since
+        self.last_base_time, self.oldest_point_time = leader.last_base, leader.since
         self.needs_base = leader.needs_base
         self.size, self.unrestorable = leader.size - written_bytes, leader.unrestorable
 

@@ -9,7 +9,7 @@ from functools import partial
 
 from rusd.backup.archive.catalog import find_tail
 from rusd.backup.archive.codec import PLAINTEXT, Keyring
-from rusd.backup.archive.context import Context, StoreClient
+from rusd.backup.archive.context import ArchiveContext, StoreClient
 from rusd.backup.archive.envelope import Segment
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.layout import list_archive, list_recent, list_segments, new_timeline_name
@@ -36,7 +36,7 @@ class TimelineEnd:
         return self.last_sequence == (0 if self.tail is None else self.tail.header.sequence)
 
 
-def read_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineEnd:
+def read_timeline_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineEnd:
     """Finds the end of a timeline. Blocks. Raises StoreError and ArchiveError."""
     key = keyring.find(timeline.key_id) if timeline.key_id else PLAINTEXT
     if not timeline.name or key is None:
@@ -47,7 +47,7 @@ def read_end(keyring: Keyring, timeline: pb.Timeline, store: Store) -> TimelineE
     return TimelineEnd(listing.last_sequence, tail, bool(listing.manifests))
 
 
-def is_own_history(context: Context, end: pb.Position) -> bool:
+def is_own_history(context: ArchiveContext, end: pb.Position) -> bool:
     """Returns whether the log position `end` is part of the history that this member has
     applied.
     """
@@ -59,12 +59,12 @@ def is_own_history(context: Context, end: pb.Position) -> bool:
     return own == end
 
 
-def current_timeline(context: Context) -> pb.Timeline:
+def current_timeline(context: ArchiveContext) -> pb.Timeline:
     """Returns the timeline that the cluster's replicated state names."""
     return pb.Timeline.FromString(context.rows.values[TIMELINE_ROW])
 
 
-def change_of_identity(context: Context, timeline: pb.Timeline, settings: pb.Settings) -> str:
+def identity_mismatch(context: ArchiveContext, timeline: pb.Timeline, settings: pb.Settings) -> str:
     """Returns why the cluster cannot continue a timeline, regardless of its content; or ""."""
     if not timeline.name:
         return "the cluster was restored" if timeline.parent.name else "it is the cluster's first"
@@ -76,14 +76,14 @@ def change_of_identity(context: Context, timeline: pb.Timeline, settings: pb.Set
 
 
 async def take_over(
-    context: Context, client: StoreClient, settings: pb.Settings, keyring: Keyring
+    context: ArchiveContext, client: StoreClient, settings: pb.Settings, keyring: Keyring
 ) -> tuple[pb.Timeline, TimelineEnd]:
     """Returns the timeline that the leader is to write, and its end. Starts a new one if necessary.
 
     Raises StoreError, ArchiveError and `rusd.node.linearizable_read.UNCONFIRMED`.
     """
     timeline = current_timeline(context)
-    end = await client.run(partial(read_end, keyring, timeline))
+    end = await client.run(partial(read_timeline_end, keyring, timeline))
     # A deposed leader may only be behind the segments that it has just read. After this, it has
     # applied every entry that any member of its history can have archived before.
     await context.reads.confirm()
@@ -92,20 +92,20 @@ async def take_over(
     if not context.replica.raw.position().incarnation:
         raise ArchiveError("the cluster's history has no identity yet")
     is_own = end.tail is not None and is_own_history(context, end.tail.header.end)
-    reason = change_of_identity(context, timeline, settings)
+    reason = identity_mismatch(context, timeline, settings)
     if not reason and not end.is_intact:
         reason = "the timeline's last segment is missing, corrupt or forged"
     elif not reason and end.tail is not None and not is_own:
         reason = "the timeline has another history: a member was rolled back or cloned"
     if reason or end.tail is None:
-        await client.run(partial(_refuse_plaintext, settings))
+        await client.run(partial(_reject_plaintext, settings))
     if not reason:
         return timeline, end
     shared = end if is_own else None
     return await _start_timeline(context, settings, timeline, shared, reason), TimelineEnd()
 
 
-def _refuse_plaintext(settings: pb.Settings, store: Store) -> None:
+def _reject_plaintext(settings: pb.Settings, store: Store) -> None:
     """Raises ArchiveError if a timeline without a key would be added to an encrypted archive.
 
     It lists the store in any case, so that no timeline is started in one that cannot be read.
@@ -118,7 +118,7 @@ def _refuse_plaintext(settings: pb.Settings, store: Store) -> None:
 
 
 async def _start_timeline(
-    context: Context,
+    context: ArchiveContext,
     settings: pb.Settings,
     old: pb.Timeline,
     shared: TimelineEnd | None,

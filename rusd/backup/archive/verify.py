@@ -19,17 +19,17 @@ from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.digest import compute_digest
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.restore import (
-    NEWEST,
+    NEWEST_TARGET,
     READ_ERRORS,
-    Chain,
-    Point,
-    Progress,
-    Target,
+    BackupChain,
+    ProgressBarFactory,
+    RecoveryPoint,
+    RecoveryTarget,
     end_of,
     no_progress,
     prepare_recovery,
 )
-from rusd.backup.restore import Bump, restore
+from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
 from rusd.mvcc.backend import rows_under
 from rusd.mvcc.keyspace import Keyspace
@@ -41,24 +41,24 @@ from rusd.storage.datadir import current
 from rusd.storage.engine import tables_of
 from rusd.storage.objectstore.connect import open_store
 
-RETRY_S: Final = 120.0
+RESTORE_RETRY_TIMEOUT_S: Final = 120.0
 """For how long a restore retries a request to the store."""
-_NICE: Final = 15
+_NICE_INCREMENT: Final = 15
 
 
-class MismatchError(ArchiveError):
+class RestoreMismatchError(ArchiveError):
     """A restored state differs from the one that the cluster recorded."""
 
 
 @dataclass(frozen=True, slots=True)
-class Verification:
+class VerifyResult:
     """The result of a successful test restore."""
 
     timeline: str
-    base: Point
-    hashed: Point
+    base: RecoveryPoint
+    hashed_point: RecoveryPoint
     """The newest point for which the cluster has recorded hashes of its whole state."""
-    newest: Point
+    newest: RecoveryPoint
     summary: Summary
     is_authenticated: bool
 
@@ -67,26 +67,28 @@ class Verification:
         return (
             f"Verified revisions {self.base.revision} to {self.newest.revision} of timeline "
             f"{self.timeline}: all objects are {checks}, and no revision is missing.\n"
-            f"Restored {self.hashed}: keys, leases, users, roles and the auth flag match the "
+            f"Restored {self.hashed_point}: keys, leases, users, roles and the auth flag match the "
             "cluster's hashes.\n"
             f"Restored the newest point, {self.newest}: {self.summary.keys:,} keys, "
             f"{self.summary.leases:,} leases and the auth revision match the cluster's counts."
         )
 
 
-def verify(catalog: Catalog, name: str, scratch: Path, progress: Progress) -> Verification:
+def verify(
+    catalog: Catalog, name: str, scratch: Path, progress: ProgressBarFactory
+) -> VerifyResult:
     """Verifies the newest base backup of a timeline and all later changes, using `scratch`.
 
-    `name` is as in `Catalog.choose`. Raises MismatchError and the other `READ_ERRORS`.
+    `name` is as in `Catalog.choose`. Raises RestoreMismatchError and the other `READ_ERRORS`.
     """
     timeline = catalog.choose(name)
-    recovery = prepare_recovery(catalog, timeline, NEWEST, scratch, progress)
+    recovery = prepare_recovery(catalog, timeline, NEWEST_TARGET, scratch, progress)
     if recovery.warnings:
         raise ArchiveError(f"{recovery.warnings[0]}, a restore would still succeed")
     chain, newest = recovery.chain, recovery.point
     digests = [header.digest for header in chain.headers if header.HasField("digest")]
     expected = max(digests, key=lambda digest: digest.index)
-    hashed = chain.locate(Target(index=expected.index))
+    hashed = chain.locate(RecoveryTarget(index=expected.index))
     assert hashed is not None, "a digest is never ahead of its segment"
     summary, digest = _restore(chain, hashed, scratch, progress)
     for what, is_equal in (
@@ -94,25 +96,32 @@ def verify(catalog: Catalog, name: str, scratch: Path, progress: Progress) -> Ve
         ("leases, users or roles", digest.state == expected.state),
     ):
         if not is_equal:
-            raise MismatchError(f"the restored {what} at {hashed} differ from the cluster's")
+            raise RestoreMismatchError(f"the restored {what} at {hashed} differ from the cluster's")
     if newest.index != hashed.index:
         summary, _ = _restore(chain, newest, scratch, progress)
     if summary != chain.end.summary:
-        raise MismatchError(
+        raise RestoreMismatchError(
             f"the restored number of keys or leases, or the auth revision, at {newest} differs "
             "from the cluster's"
         )
     manifest = chain.base.manifest
     base, is_authenticated = end_of(manifest), bool(manifest.key_id)
-    return Verification(timeline.name, base, hashed, newest, summary, is_authenticated)
+    return VerifyResult(timeline.name, base, hashed, newest, summary, is_authenticated)
 
 
 def _restore(
-    chain: Chain, point: Point, scratch: Path, progress: Progress
+    chain: BackupChain, point: RecoveryPoint, scratch: Path, progress: ProgressBarFactory
 ) -> tuple[Summary, Digest]:
     data = scratch / "restored"
     with chain.open(point) as backup, progress("Restoring", backup.size) as advance:
-        restore(backup, founder(load((), {})), data, "", Bump(least=point.revision), advance)
+        restore(
+            backup,
+            founder(load((), {})),
+            data,
+            "",
+            RevisionBump(min_revision=point.revision),
+            advance,
+        )
     with tables_of(current(data / "member")) as tables:
         lessor = Lessor(lambda: 0.0)
         lessor.load(rows_under(tables.state, ROW_PREFIX))
@@ -127,9 +136,12 @@ def _restore(
 
 def main(url: str, key_file: str, timeline: str, scratch: str) -> int:
     """Verifies a timeline in the directory `scratch`, and prints the result."""
-    os.nice(_NICE)
+    os.nice(_NICE_INCREMENT)
     try:
-        with closing(open_store(url, RETRY_S)) as store, TemporaryDirectory(dir=scratch) as path:
+        with (
+            closing(open_store(url, RESTORE_RETRY_TIMEOUT_S)) as store,
+            TemporaryDirectory(dir=scratch) as path,
+        ):
             catalog = Catalog(store, Keyring.load(key_file))
             print(verify(catalog, timeline, Path(path), no_progress))
     except READ_ERRORS as error:

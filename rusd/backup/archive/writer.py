@@ -12,14 +12,14 @@ from functools import partial
 from math import inf
 from typing import Final, TypeVar
 
-from rusd.backup.archive.clock import Note, Offsets, WallClocks
-from rusd.backup.archive.codec import Compressor, Key
-from rusd.backup.archive.context import Context
+from rusd.backup.archive.clock import ClockOffsets, CommitInterval, WallClocks
+from rusd.backup.archive.codec import ArchiveKey, Compressor
+from rusd.backup.archive.context import ArchiveContext
 from rusd.backup.archive.digest import compute_digest
 from rusd.backup.archive.envelope import MAX_PAYLOAD_BYTES, Segment, seal
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.payload import encode_changes, events_prefix, split_events
-from rusd.backup.archive.spool import Spool, Upload
+from rusd.backup.archive.spool import Upload, UploadSpool
 from rusd.mvcc.backend import rows
 from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
 from rusd.mvcc.encoding import REVISION
@@ -46,18 +46,18 @@ _DIGEST_PAUSE_S: Final = 0.002
 
 
 @dataclass(frozen=True, slots=True)
-class _Block:
+class _CompressedBlock:
     """A compressed part of a payload."""
 
     frames: bytes
     raw_size: int
 
 
-_Recorded = Future[list[_Block]] | Packs
+_RecordedEvents = Future[list[_CompressedBlock]] | Packs
 
 
 @dataclass(frozen=True, slots=True)
-class Cut:
+class SegmentCut:
     """The result of `SegmentWriter.cut`, which ends a segment at the current applied index."""
 
     upload: Upload
@@ -68,7 +68,7 @@ class Cut:
     """The task that hashes the state at the cut, if that was requested."""
 
 
-def position_of(context: Context, index: int) -> pb.Position | None:
+def position_of(context: ArchiveContext, index: int) -> pb.Position | None:
     """Returns the position of an applied entry; None if the journal does not have it."""
     mark = mark_at(context.keyspace.tables.state, index)
     if mark is None:
@@ -82,11 +82,11 @@ class SegmentWriter:
 
     def __init__(
         self,
-        context: Context,
+        context: ArchiveContext,
         timeline: pb.Timeline,
-        key: Key,
+        key: ArchiveKey,
         tail: Segment | None,
-        spool: Spool,
+        spool: UploadSpool,
         clocks: WallClocks,
     ) -> None:
         """`tail` is None for an empty timeline."""
@@ -97,16 +97,16 @@ class SegmentWriter:
         self._tail_hash = b"" if tail is None else tail.hash
         self._content = self._keyspace.content
         self._recorder: Recorder | None = None
-        self._recorded: list[_Recorded] = []
+        self._recorded: list[_RecordedEvents] = []
         self._recorded_bytes = 0
-        self._cutting = asyncio.Lock()
+        self._cut_lock = asyncio.Lock()
         self._is_closed = False
-        self._last: Upload | None = None
-        self._covered = self._tail.end.index
+        self._last_upload: Upload | None = None
+        self._covered_index = self._tail.end.index
         """The entries up to this one have no change that is missing from the segments."""
         self.hashes: dict[int, bytes] = {}
         """The hashes of this writer's segments, by sequence number. The caller removes old ones."""
-        self.boundary = self._tail.sequence
+        self.last_complete_sequence = self._tail.sequence
         """The sequence number of the last segment that is not partial."""
         self.gap_sequence = 0
         """The sequence number of the last segment that follows a gap; 0 if this writer
@@ -136,10 +136,10 @@ class SegmentWriter:
             header.end.CopyFrom(self._tail.end)
             header.summary.CopyFrom(self._tail.summary)
         else:
-            await self._entry_boundary()
+            await self._wait_for_entry_boundary()
             header.end.CopyFrom(self._position())
             header.summary.CopyFrom(self._summary())
-            self._covered = header.end.index
+            self._covered_index = header.end.index
         header.start.CopyFrom(header.end)
         header.time, header.complete_until = self._tail.time, self._tail.complete_until
         await self._append(header, [], -inf)
@@ -156,73 +156,75 @@ class SegmentWriter:
             self._keyspace.stop_capture(self._recorder)
         self._recorder, self._recorded, self._recorded_bytes = None, [], 0
 
-    async def cut(self, is_forced: bool = False, with_digest: bool = False) -> Cut:
+    async def cut(self, is_forced: bool = False, with_digest: bool = False) -> SegmentCut:
         """Queues segments with all changes that are applied now.
 
         Without changes it queues nothing, unless `is_forced`. Raises ArchiveError,
         DamagedTableError and OSError.
         """
-        async with self._cutting:
+        async with self._cut_lock:
             if self._is_closed:
                 raise ArchiveError("an earlier segment could not be made")
             if self._spool.is_full:
                 self._stop_recording()
                 await self._spool.wait_uploaded(self.sequence)
-            await self._entry_boundary()
+            await self._wait_for_entry_boundary()
             try:
                 return await self._cut(is_forced, with_digest)
             except BaseException:
                 self.close()  # the events that it has taken are lost
                 raise
 
-    async def _entry_boundary(self) -> None:
+    async def _wait_for_entry_boundary(self) -> None:
         keyspace = self._keyspace
         while keyspace.log_extent.requests or not keyspace.content.unwritten.batch.is_empty():
             await asyncio.sleep(_ENTRY_POLL_S)  # a long request is being applied
 
-    async def _cut(self, is_forced: bool, with_digest: bool) -> Cut:
+    async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
         # 1. Capture everything without yielding, so that it belongs to one log position.
         context, state, floor = self._context, self._keyspace.tables.state, self._tail.time
         end, now, offsets = self._position(), context.environment.now(), self._clocks.offsets()
         header = pb.Header(start=self._tail.end, end=end, summary=self._summary())
-        after, events = self._covered, self._take_events(end)
+        after, events = self._covered_index, self._take_events(end)
         if events is None:
             self._report_gap(end)
             header.start.CopyFrom(end)
             after, events, is_forced = end.index, _no_blocks(), True
-        labels = _Labels(context.times.between(after, end.index), offsets, floor)
-        journal, current_at = read_journal(state, after, end.index), context.times.current_at
+        labels = _JournalEncoder(context.times.between(after, end.index), offsets, floor)
+        journal, up_to_date_at = read_journal(state, after, end.index), context.times.up_to_date_at
         writer = current_row(state) if with_digest else None
         digest = self._start_digest() if with_digest else None
         # 2. Encode it, in partial segments if it is large.
-        payload = _Payload()
+        payload = _PayloadBuilder()
         try:
             changes = labels.encode(journal, header.start.revision)
             async for block in _concat(events, self._compress_all(changes)):
                 if payload.raw_size > _SEGMENT_BYTES:
-                    await self._append(self._partial(header), payload.take(), -inf)
+                    await self._append(self._partial_header(header), payload.take(), -inf)
                 payload.add(block)
             if writer is not None:
                 # Base backups lack these rows, and the current user may write on for days.
                 row = pb.Row(name=writer[0], value=writer[1])
                 payload.add(self._compress(encode_changes(pb.Changes(state=[row]))))
             # 3. End it with a segment that makes the position restorable.
-            self._covered = end.index
+            self._covered_index = end.index
             if payload.blocks or is_forced:
                 header.time = max(offsets.lower_ms(now), floor + 1)
                 header.clock_time = offsets.upper_ms(now)
-                header.complete_until = max(offsets.lower_ms(current_at), self._tail.complete_until)
+                header.complete_until = max(
+                    offsets.lower_ms(up_to_date_at), self._tail.complete_until
+                )
                 if self.digest is not None and self.digest.index <= end.index:
                     header.digest.CopyFrom(self.digest)
                     self.digest = None
-                await self._append(header, payload.take(), current_at)
+                await self._append(header, payload.take(), up_to_date_at)
         except BaseException:
             if digest is not None:
                 digest.cancel()
             raise
-        assert self._last is not None
-        self._last.current_at = current_at
-        return Cut(self._last, max(offsets.upper_ms(now), floor + 1), digest)
+        assert self._last_upload is not None
+        self._last_upload.up_to_date_at = up_to_date_at
+        return SegmentCut(self._last_upload, max(offsets.upper_ms(now), floor + 1), digest)
 
     def _position(self) -> pb.Position:
         keyspace = self._keyspace
@@ -240,7 +242,7 @@ class SegmentWriter:
             auth_revision=self._context.auth_store.revision,
         )
 
-    def _partial(self, final: pb.Header) -> pb.Header:
+    def _partial_header(self, final: pb.Header) -> pb.Header:
         """Returns the header of a segment that does not advance the timeline's position."""
         tail = self._tail
         return pb.Header(
@@ -263,7 +265,9 @@ class SegmentWriter:
                 until_revision=end.revision,
             )
 
-    async def _append(self, header: pb.Header, blocks: list[_Block], current_at: float) -> None:
+    async def _append(
+        self, header: pb.Header, blocks: list[_CompressedBlock], up_to_date_at: float
+    ) -> None:
         timeline = self._timeline
         header.timeline, header.incarnation = timeline.name, timeline.incarnation
         header.parent.CopyFrom(timeline.parent)
@@ -282,8 +286,8 @@ class SegmentWriter:
         self._tail, self._tail_hash = header, segment.hash
         self.hashes[header.sequence] = segment.hash
         if not header.is_partial:
-            self.boundary = header.sequence
-        self._last = await self._spool.add(segment, stored, current_at)
+            self.last_complete_sequence = header.sequence
+        self._last_upload = await self._spool.add(segment, stored, up_to_date_at)
 
     def _start_digest(self) -> "asyncio.Task[pb.Digest]":
         """Hashes the current state in the background."""
@@ -307,7 +311,7 @@ class SegmentWriter:
 
     # Events.
 
-    def _take_events(self, end: pb.Position) -> AsyncIterator[_Block] | None:
+    def _take_events(self, end: pb.Position) -> AsyncIterator[_CompressedBlock] | None:
         """Returns the events since the last cut, and records from now on. None for a gap."""
         keyspace, recorder, start = self._keyspace, self._recorder, self._tail.end
         if recorder is not None:
@@ -317,7 +321,7 @@ class SegmentWriter:
         if not is_recorded:
             self._recorder = Recorder(self._record)
             keyspace.start_capture(self._recorder)
-        if mark_at(keyspace.tables.state, self._covered) is None:
+        if mark_at(keyspace.tables.state, self._covered_index) is None:
             return None
         if is_recorded:
             return self._recorded_blocks(recorded)
@@ -335,7 +339,7 @@ class SegmentWriter:
             self._recorded.append(events)
             return
 
-        def compress() -> list[_Block]:
+        def compress() -> list[_CompressedBlock]:
             blocks = self._compress_events(events.data)
             recorder.reuse(events)
             return blocks
@@ -346,62 +350,68 @@ class SegmentWriter:
         else:
             self._recorded.append(self._context.threads.submit(compress))
 
-    async def _recorded_blocks(self, recorded: list[_Recorded]) -> AsyncIterator[_Block]:
+    async def _recorded_blocks(
+        self, recorded: list[_RecordedEvents]
+    ) -> AsyncIterator[_CompressedBlock]:
         for each in recorded:
             if isinstance(each, Packs):
-                async for block in self._piece_blocks(each.pieces()):
+                async for block in self._chunk_blocks(each.pieces()):
                     yield block
             else:
                 for block in await asyncio.wrap_future(each):
                     yield block
 
-    def _stored_blocks(self, events: Iterator[tuple[bytes, bytes]]) -> AsyncIterator[_Block]:
-        return self._piece_blocks(map(piece_of, _steps(events)))
+    def _stored_blocks(
+        self, events: Iterator[tuple[bytes, bytes]]
+    ) -> AsyncIterator[_CompressedBlock]:
+        return self._chunk_blocks(map(piece_of, _batch_events(events)))
 
-    async def _piece_blocks(self, pieces: Iterable[Piece]) -> AsyncIterator[_Block]:
-        for piece in pieces:
-            for block in await self._context.run(partial(self._compress_events, piece.data)):
+    async def _chunk_blocks(self, chunks: Iterable[Piece]) -> AsyncIterator[_CompressedBlock]:
+        for chunk in chunks:
+            for block in await self._context.run(partial(self._compress_events, chunk.data)):
                 yield block
 
-    async def _compress_all(self, messages: Iterable[bytes]) -> AsyncIterator[_Block]:
+    async def _compress_all(self, messages: Iterable[bytes]) -> AsyncIterator[_CompressedBlock]:
         for message in messages:
             if message:
                 yield await self._context.run(partial(self._compress, message))
             else:
                 await asyncio.sleep(0)
 
-    def _compress_events(self, piece: bytes | memoryview) -> list[_Block]:
-        parts: Iterable[bytes | memoryview] = [piece] if len(piece) else []
-        if len(piece) > _MAX_BLOCK_BYTES:
-            parts = split_events(bytes(piece), _STEP_BYTES)
+    def _compress_events(self, chunk: bytes | memoryview) -> list[_CompressedBlock]:
+        parts: Iterable[bytes | memoryview] = [chunk] if len(chunk) else []
+        if len(chunk) > _MAX_BLOCK_BYTES:
+            parts = split_events(bytes(chunk), _STEP_BYTES)
         return [self._compress(events_prefix(len(part)), part) for part in parts]
 
-    def _compress(self, *parts: bytes | memoryview) -> _Block:
-        return _Block(b"".join(map(self._compressor.compress, parts)), sum(map(len, parts)))
+    def _compress(self, *parts: bytes | memoryview) -> _CompressedBlock:
+        return _CompressedBlock(
+            b"".join(map(self._compressor.compress, parts)), sum(map(len, parts))
+        )
 
 
-class _Payload:
+class _PayloadBuilder:
     """The blocks of the segment that is being made."""
 
     def __init__(self) -> None:
-        self.blocks: list[_Block] = []
+        self.blocks: list[_CompressedBlock] = []
         self.raw_size = 0
 
-    def add(self, block: _Block) -> None:
+    def add(self, block: _CompressedBlock) -> None:
         self.blocks.append(block)
         self.raw_size += block.raw_size
 
-    def take(self) -> list[_Block]:
+    def take(self) -> list[_CompressedBlock]:
         blocks, self.blocks, self.raw_size = self.blocks, [], 0
         return blocks
 
 
 @dataclass(frozen=True, slots=True)
-class _Labels:
+class _JournalEncoder:
     """Encodes the journal, with a time label at the end of each commit interval."""
 
-    notes: list[Note]
-    offsets: Offsets
+    intervals: list[CommitInterval]
+    offsets: ClockOffsets
     floor_ms: int
     """The previous segment's time. Later labels never change what it restores to."""
 
@@ -410,7 +420,7 @@ class _Labels:
 
         `revision` is the one before the journal's first entry.
         """
-        notes = {note.index: note for note in self.notes}
+        intervals = {interval.index: interval for interval in self.intervals}
         changes, is_labeled = pb.Changes(), True
         parts: list[bytes] = []
         size = 0
@@ -425,10 +435,10 @@ class _Labels:
                     revision, is_labeled = row.revision, False
                     changes.entry_indexes.append(row.entry)
                     changes.entry_revisions.append(revision)
-                if not is_labeled and (note := notes.get(row.entry)) is not None:
+                if not is_labeled and (interval := intervals.get(row.entry)) is not None:
                     changes.index, changes.last = row.entry, revision
-                    changes.since = self.offsets.lower_ms(note.since)
-                    changes.time = max(self.offsets.upper_ms(note.time), self.floor_ms + 1)
+                    changes.since = self.offsets.lower_ms(interval.since)
+                    changes.time = max(self.offsets.upper_ms(interval.time), self.floor_ms + 1)
                     parts.append(encode_changes(changes))
                     changes, is_labeled = pb.Changes(), True
             if size > _STEP_BYTES or number % _STEP_ROWS == 0:
@@ -441,7 +451,7 @@ class _Labels:
             yield b"".join(parts)
 
 
-def _steps(events: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
+def _batch_events(events: Iterator[tuple[bytes, bytes]]) -> Iterator[list[tuple[bytes, bytes]]]:
     step: list[tuple[bytes, bytes]] = []
     size = 0
     for event in events:
@@ -460,6 +470,6 @@ async def _concat(*sources: AsyncIterator[T]) -> AsyncIterator[T]:
             yield each
 
 
-async def _no_blocks() -> AsyncIterator[_Block]:
-    for block in list[_Block]():
+async def _no_blocks() -> AsyncIterator[_CompressedBlock]:
+    for block in list[_CompressedBlock]():
         yield block

@@ -23,13 +23,13 @@ page is 0, the bucket is inline: its only leaf page follows the header.
 from struct import Struct
 from typing import Final
 
-HEAD: Final = Struct("<QHHI")
-META: Final = Struct("<IIIIQQQQQ")
+PAGE_HEADER: Final = Struct("<QHHI")
+META_FIELDS: Final = Struct("<IIIIQQQQQ")
 """The fields of a meta page, without the checksum that follows them."""
 CHECKSUM: Final = Struct("<Q")
-BRANCH: Final = Struct("<IIQ")
-LEAF: Final = Struct("<IIII")
-BUCKET: Final = Struct("<QQ")
+BRANCH_ELEMENT: Final = Struct("<IIQ")
+LEAF_ELEMENT: Final = Struct("<IIII")
+BUCKET_HEADER: Final = Struct("<QQ")
 """A bucket header: root page ID and sequence."""
 
 KIND_BRANCH: Final = 0x01
@@ -48,13 +48,13 @@ VERSION: Final = 2
 FLAG_BUCKET: Final = 0x01
 NO_FREELIST: Final = 2**64 - 1
 """The freelist's page ID in a file that does not store a freelist."""
-MANY: Final = 0xFFFF
+FREELIST_COUNT_OVERFLOW: Final = 0xFFFF
 """A freelist page's count if the actual count is in the first eight bytes of its body."""
 PAGE_SIZES: Final = tuple(1 << power for power in range(10, 17))
 """The supported page sizes, 1 KiB to 64 KiB. bbolt uses that of the machine that creates
 the file.
 """
-MAX_KEY: Final = 32768
+MAX_KEY_BYTES: Final = 32768
 
 _FNV_BASIS: Final = 0xCBF29CE484222325
 _FNV_PRIME: Final = 0x100000001B3
@@ -63,8 +63,8 @@ _FNV_PRIME: Final = 0x100000001B3
 class BboltError(Exception):
     """The file is not a valid bbolt database. The message names the corrupt page."""
 
-    def __init__(self, page: int, what: str) -> None:
-        super().__init__(f"page {page}: {what}")
+    def __init__(self, page: int, reason: str) -> None:
+        super().__init__(f"page {page}: {reason}")
         self.page = page
 
 

@@ -10,58 +10,58 @@ from struct import unpack
 from typing import Final, NamedTuple, Self
 
 from rusd.backup.bbolt.layout import (
-    BRANCH,
-    BUCKET,
+    BRANCH_ELEMENT,
+    BUCKET_HEADER,
     CHECKSUM,
     FLAG_BUCKET,
-    HEAD,
+    FREELIST_COUNT_OVERFLOW,
     KIND_BRANCH,
     KIND_FREELIST,
     KIND_LEAF,
     KIND_META,
     KIND_NAMES,
-    LEAF,
+    LEAF_ELEMENT,
     MAGIC,
-    MANY,
-    META,
+    META_FIELDS,
     NO_FREELIST,
+    PAGE_HEADER,
     PAGE_SIZES,
     VERSION,
     BboltError,
     fnv1a,
 )
 
-Item = tuple[bytes, bytes]
-Visit = Callable[[int, int], None]
+BucketItem = tuple[bytes, bytes]
+PageVisitor = Callable[[int, int], None]
 """A callback for each page that a traversal reads: its ID, and its length including
 overflow pages.
 """
-_DEPTH: Final = 64
+_MAX_TREE_DEPTH: Final = 64
 """The maximum depth of a tree. With two children per branch, no valid file is deeper."""
 
 
-class Meta(NamedTuple):
+class MetaPage(NamedTuple):
     """The fields of a meta page that are needed to read the file."""
 
     page_size: int
     root: int
     freelist: int
-    pages: int
+    page_count: int
     """The number of pages in use (the high water mark). The file may end after them."""
-    transaction: int
+    txid: int
 
 
-class Page(NamedTuple):
+class BboltPage(NamedTuple):
     """A page with its overflow pages. `body` starts with the page header."""
 
     id: int
     kind: int
-    items: int
-    pages: int
+    item_count: int
+    page_count: int
     body: memoryview
 
 
-class Child(NamedTuple):
+class ChildPage(NamedTuple):
     """A page of a tree, and the range of keys that it may hold: `first` inclusive, `end`
     exclusive.
     """
@@ -71,17 +71,17 @@ class Child(NamedTuple):
     end: bytes | None
 
 
-class Bucket(NamedTuple):
+class BucketLocation(NamedTuple):
     """The location of a bucket: its root page, or the bytes in `inline` if `root` is 0."""
 
-    holder: int
+    parent_page: int
     """The page that contains the bucket's header."""
     root: int
     sequence: int
     inline: bytes
 
 
-class Leaf(NamedTuple):
+class LeafPage(NamedTuple):
     """The items of a leaf page in key order, as parallel lists of flags, keys and values."""
 
     page: int
@@ -90,27 +90,27 @@ class Leaf(NamedTuple):
     values: list[bytes]
 
 
-class Database:
+class BboltDatabase:
     """An open, read-only bbolt file. Raises OSError on I/O errors and BboltError on corruption."""
 
     def __init__(self, path: Path) -> None:
         self.path = path
-        self.damaged_meta: BboltError | None = None
+        self.meta_page_error: BboltError | None = None
         """The error of the unused meta page, if one of the two is corrupt."""
         with path.open("rb") as file:
             self.file_size = os.fstat(file.fileno()).st_size
-            if self.file_size < HEAD.size + META.size + CHECKSUM.size:
+            if self.file_size < PAGE_HEADER.size + META_FIELDS.size + CHECKSUM.size:
                 raise BboltError(0, f"the file has only {self.file_size} bytes")
             self._map = mmap.mmap(file.fileno(), 0, prot=mmap.PROT_READ)
         self._view = memoryview(self._map)
         try:
             self.meta = self._choose_meta()
-            if self.meta.pages * self.meta.page_size > self.file_size:
+            if self.meta.page_count * self.meta.page_size > self.file_size:
                 raise BboltError(
                     self.file_size // self.meta.page_size,
-                    f"the file is truncated here; {self.meta.pages} pages are in use",
+                    f"the file is truncated here; {self.meta.page_count} pages are in use",
                 )
-            self.buckets = self._buckets()
+            self.buckets = self._read_buckets()
         except BaseException:
             self.close()
             raise
@@ -134,9 +134,9 @@ class Database:
     @property
     def size(self) -> int:
         """The size of the pages in use, in bytes."""
-        return self.meta.pages * self.meta.page_size
+        return self.meta.page_count * self.meta.page_size
 
-    def items(self, bucket: bytes, visit: Visit | None = None) -> Iterator[Item]:
+    def items(self, bucket: bytes, visit: PageVisitor | None = None) -> Iterator[BucketItem]:
         """Yields a bucket's keys and values in key order, or nothing if the bucket does
         not exist.
         """
@@ -144,7 +144,7 @@ class Database:
             yield from zip(keys, values, strict=True)
 
     def pages(
-        self, bucket: bytes, visit: Visit | None = None
+        self, bucket: bytes, visit: PageVisitor | None = None
     ) -> Iterator[tuple[list[bytes], list[bytes]]]:
         """Yields a bucket's keys and values one leaf page at a time, which is faster than
         `items`.
@@ -155,123 +155,133 @@ class Database:
         for number, flags, keys, values in self._leaves(found, visit):
             if any(flags):
                 key = next(key for key, flag in zip(keys, flags, strict=True) if flag)
-                raise BboltError(number, f"key {_shown(key)} is a nested bucket")
+                raise BboltError(number, f"key {_format_key(key)} is a nested bucket")
             yield keys, values
 
-    def visit_root(self, visit: Visit) -> None:
+    def visit_root(self, visit: PageVisitor) -> None:
         """Calls `visit` for each page of the root bucket, which holds the names of the buckets."""
-        self._buckets(visit)
+        self._read_buckets(visit)
 
-    def free_pages(self, visit: Visit | None = None) -> memoryview:
+    def free_pages(self, visit: PageVisitor | None = None) -> memoryview:
         """Returns the page IDs in the freelist as 8-byte integers, or none if it was not stored."""
         if self.meta.freelist == NO_FREELIST:
             return memoryview(b"").cast("Q")
         page = self.page(self.meta.freelist)
         if page.kind != KIND_FREELIST:
-            raise BboltError(page.id, f"a {_kind(page.kind)} page where the freelist should be")
+            raise BboltError(
+                page.id, f"a {_kind_name(page.kind)} page where the freelist should be"
+            )
         if visit is not None:
-            visit(page.id, page.pages)
-        start, count = HEAD.size, page.items
-        if count == MANY:
+            visit(page.id, page.page_count)
+        start, count = PAGE_HEADER.size, page.item_count
+        if count == FREELIST_COUNT_OVERFLOW:
             count = int.from_bytes(page.body[start : start + 8], "little")
             start += 8
         if start + 8 * count > len(page.body):
             raise BboltError(page.id, f"a freelist of {count} pages does not fit")
         return page.body[start : start + 8 * count].cast("Q")
 
-    def page(self, number: int) -> Page:
+    def page(self, number: int) -> BboltPage:
         """Returns the page with ID `number`, including its overflow pages. It must not be a meta
         page.
         """
         size = self.meta.page_size
-        if not 2 <= number < self.meta.pages:
-            raise BboltError(number, f"outside of the {self.meta.pages} pages in use")
+        if not 2 <= number < self.meta.page_count:
+            raise BboltError(number, f"outside of the {self.meta.page_count} pages in use")
         start = number * size
-        own, kind, count, overflow = HEAD.unpack_from(self._view, start)
-        if own != number:
-            raise BboltError(number, f"its header has the page ID {own}")
-        if number + overflow >= self.meta.pages:
+        stored_id, kind, count, overflow = PAGE_HEADER.unpack_from(self._view, start)
+        if stored_id != number:
+            raise BboltError(number, f"its header has the page ID {stored_id}")
+        if number + overflow >= self.meta.page_count:
             raise BboltError(number, f"its {overflow} overflow pages extend past the last page")
-        return Page(
+        return BboltPage(
             number, kind, count, overflow + 1, self._view[start : start + (overflow + 1) * size]
         )
 
-    def _choose_meta(self) -> Meta:
-        found: list[Meta] = []
+    def _choose_meta(self) -> MetaPage:
+        found: list[MetaPage] = []
         problems: list[BboltError] = []
         sizes = [*PAGE_SIZES]
         for number in (0, 1):
             # If the first meta page is corrupt, the page size is unknown, so try every size to find
             # the second one.
-            best: BboltError | None = None
+            first_error: BboltError | None = None
             for size in sizes:
                 try:
                     meta = self._read_meta(number, number * size)
                     if number and meta.page_size != size:
                         raise BboltError(number, f"inconsistent page size {meta.page_size}")
                 except BboltError as error:
-                    best = best or error
+                    first_error = first_error or error
                     continue
                 found.append(meta)
                 sizes = [meta.page_size]
                 break
             else:
-                assert best is not None, "at least one size was tried"
-                problems.append(best)
+                assert first_error is not None, "at least one size was tried"
+                problems.append(first_error)
         if not found:
             raise problems[0]
-        self.damaged_meta = problems[0] if problems else None
-        return max(found, key=lambda meta: meta.transaction)
+        self.meta_page_error = problems[0] if problems else None
+        return max(found, key=lambda meta: meta.txid)
 
-    def _read_meta(self, number: int, start: int) -> Meta:
-        end = start + HEAD.size + META.size
+    def _read_meta(self, number: int, start: int) -> MetaPage:
+        end = start + PAGE_HEADER.size + META_FIELDS.size
         if end + CHECKSUM.size > self.file_size:
             raise BboltError(number, "the file is truncated before this page")
-        own, kind, _, _ = HEAD.unpack_from(self._view, start)
-        packed = bytes(self._view[start + HEAD.size : end])
-        magic, version, page_size, _, root, _, freelist, pages, transaction = META.unpack(packed)
+        stored_id, kind, _, _ = PAGE_HEADER.unpack_from(self._view, start)
+        packed = bytes(self._view[start + PAGE_HEADER.size : end])
+        magic, version, page_size, _, root, _, freelist, pages, transaction = META_FIELDS.unpack(
+            packed
+        )
         if magic != MAGIC:
             raise BboltError(number, "not a bbolt database: invalid magic number")
         if version != VERSION:
             raise BboltError(number, f"format version {version}, not {VERSION}")
         if CHECKSUM.unpack_from(self._view, end)[0] != fnv1a(packed):
             raise BboltError(number, "the meta page's checksum is wrong")
-        if own != number or kind != KIND_META:
-            raise BboltError(number, f"expected a meta page, found {_kind(kind)} page {own}")
+        if stored_id != number or kind != KIND_META:
+            raise BboltError(
+                number, f"expected a meta page, found {_kind_name(kind)} page {stored_id}"
+            )
         if page_size not in PAGE_SIZES:
             raise BboltError(number, f"unsupported page size {page_size}")
-        return Meta(page_size, root, freelist, pages, transaction)
+        return MetaPage(page_size, root, freelist, pages, transaction)
 
-    def _buckets(self, visit: Visit | None = None) -> dict[bytes, Bucket]:
-        root = Bucket(0, self.meta.root, 0, b"")
-        buckets: dict[bytes, Bucket] = {}
+    def _read_buckets(self, visit: PageVisitor | None = None) -> dict[bytes, BucketLocation]:
+        root = BucketLocation(0, self.meta.root, 0, b"")
+        buckets: dict[bytes, BucketLocation] = {}
         for leaf in self._leaves(root, visit):
             for flags, name, value in zip(leaf.flags, leaf.keys, leaf.values, strict=True):
                 if flags != FLAG_BUCKET:
-                    raise BboltError(leaf.page, f"item {_shown(name)} is not a bucket")
-                if len(value) < BUCKET.size:
-                    raise BboltError(leaf.page, f"the header of bucket {_shown(name)} is truncated")
-                page, sequence = BUCKET.unpack_from(value)
-                buckets[name] = Bucket(leaf.page, page, sequence, value[BUCKET.size :])
+                    raise BboltError(leaf.page, f"item {_format_key(name)} is not a bucket")
+                if len(value) < BUCKET_HEADER.size:
+                    raise BboltError(
+                        leaf.page, f"the header of bucket {_format_key(name)} is truncated"
+                    )
+                page, sequence = BUCKET_HEADER.unpack_from(value)
+                buckets[name] = BucketLocation(
+                    leaf.page, page, sequence, value[BUCKET_HEADER.size :]
+                )
         return buckets
 
-    def _leaves(self, bucket: Bucket, visit: Visit | None) -> Iterator[Leaf]:
+    def _leaves(self, bucket: BucketLocation, visit: PageVisitor | None) -> Iterator[LeafPage]:
         last: list[bytes] = []
-        for leaf in self._unordered_leaves(bucket, visit):
+        for leaf in self._walk_leaves(bucket, visit):
             keys = last + leaf.keys
             if not all(map(lt, keys, keys[1:])):
                 key = next(after for before, after in pairwise(keys) if before >= after)
-                raise BboltError(leaf.page, f"key {_shown(key)} is out of order")
+                raise BboltError(leaf.page, f"key {_format_key(key)} is out of order")
             last = keys[-1:]
             yield leaf
 
-    def _unordered_leaves(self, bucket: Bucket, visit: Visit | None) -> Iterator[Leaf]:
+    def _walk_leaves(self, bucket: BucketLocation, visit: PageVisitor | None) -> Iterator[LeafPage]:
         if not bucket.root:
-            yield _inline(bucket)
+            yield _parse_inline_bucket(bucket)
             return
-        seen = bytearray((self.meta.pages + 7) // 8)
+        seen = bytearray((self.meta.page_count + 7) // 8)
         # For each level of the tree, the children that remain to be visited.
-        levels: list[Iterator[Child]] = [iter([Child(bucket.root, None, None)])]
+        levels: list[Iterator[ChildPage]] = [iter([ChildPage(bucket.root, None, None)])]
         while levels:
             child = next(levels[-1], None)
             if child is None:
@@ -283,61 +293,63 @@ class Database:
                 raise BboltError(number, "referenced twice in the tree")
             seen[number >> 3] |= 1 << (number & 7)
             if visit is not None:
-                visit(number, page.pages)
+                visit(number, page.page_count)
             if page.kind == KIND_LEAF:
-                leaf = _leaf(page)
+                leaf = _parse_leaf(page)
                 _check_bounds(leaf, child)
                 yield leaf
             elif page.kind == KIND_BRANCH:
-                if len(levels) == _DEPTH:
-                    raise BboltError(number, f"a tree of more than {_DEPTH} levels")
-                levels.append(iter(_children(page, child)))
+                if len(levels) == _MAX_TREE_DEPTH:
+                    raise BboltError(number, f"a tree of more than {_MAX_TREE_DEPTH} levels")
+                levels.append(iter(_parse_branch(page, child)))
             else:
-                raise BboltError(number, f"a {_kind(page.kind)} page within a tree")
+                raise BboltError(number, f"a {_kind_name(page.kind)} page within a tree")
 
 
-def _inline(bucket: Bucket) -> Leaf:
+def _parse_inline_bucket(bucket: BucketLocation) -> LeafPage:
     body = memoryview(bucket.inline)
-    if len(body) < HEAD.size:
-        raise BboltError(bucket.holder, "an inline bucket is truncated")
-    _, kind, count, overflow = HEAD.unpack_from(body)
+    if len(body) < PAGE_HEADER.size:
+        raise BboltError(bucket.parent_page, "an inline bucket is truncated")
+    _, kind, count, overflow = PAGE_HEADER.unpack_from(body)
     if kind != KIND_LEAF or overflow:
-        raise BboltError(bucket.holder, "an inline bucket is not a leaf")
-    leaf = _leaf(Page(bucket.holder, kind, count, 0, body))
-    size = HEAD.size + count * LEAF.size + sum(map(len, chain(leaf.keys, leaf.values)))
+        raise BboltError(bucket.parent_page, "an inline bucket is not a leaf")
+    leaf = _parse_leaf(BboltPage(bucket.parent_page, kind, count, 0, body))
+    size = (
+        PAGE_HEADER.size + count * LEAF_ELEMENT.size + sum(map(len, chain(leaf.keys, leaf.values)))
+    )
     if size != len(body):
-        raise BboltError(bucket.holder, "an inline bucket has trailing data")
+        raise BboltError(bucket.parent_page, "an inline bucket has trailing data")
     return leaf
 
 
-def _children(page: Page, child: Child) -> list[Child]:
+def _parse_branch(page: BboltPage, child: ChildPage) -> list[ChildPage]:
     """Returns the children of a branch page, whose own key range is given by `child`."""
     _, _, count, _, body = page
     if not count:
         raise BboltError(page.id, "a branch without children")
-    table = HEAD.size + count * BRANCH.size
-    if table > len(body):
+    headers_end = PAGE_HEADER.size + count * BRANCH_ELEMENT.size
+    if headers_end > len(body):
         raise BboltError(page.id, f"{count} children do not fit")
     keys: list[bytes] = []
     numbers: list[int] = []
-    head, start = HEAD.size, table
-    for position, size, number in BRANCH.iter_unpack(body[HEAD.size : table]):
+    header_offset, start = PAGE_HEADER.size, headers_end
+    for position, size, number in BRANCH_ELEMENT.iter_unpack(body[PAGE_HEADER.size : headers_end]):
         stop = start + size
-        if head + position != start or stop > len(body):
+        if header_offset + position != start or stop > len(body):
             raise BboltError(page.id, f"the key of child page {number} has an invalid offset")
         keys.append(bytes(body[start:stop]))
         numbers.append(number)
-        head, start = head + BRANCH.size, stop
+        header_offset, start = header_offset + BRANCH_ELEMENT.size, stop
     if child.first is not None and keys[0] < child.first:
-        raise BboltError(page.id, f"key {_shown(keys[0])} is out of range")
-    children = list(map(Child, numbers, keys, [*keys[1:], child.end]))
+        raise BboltError(page.id, f"key {_format_key(keys[0])} is out of range")
+    children = list(map(ChildPage, numbers, keys, [*keys[1:], child.end]))
     for one in children:
         if one.end is not None and one.first is not None and one.first >= one.end:
-            raise BboltError(page.id, f"key {_shown(one.first)} is out of order")
+            raise BboltError(page.id, f"key {_format_key(one.first)} is out of order")
     return children
 
 
-def _check_bounds(leaf: Leaf, child: Child) -> None:
+def _check_bounds(leaf: LeafPage, child: ChildPage) -> None:
     """Raises BboltError if a leaf has keys outside the range that its parent branches allow."""
     if child.first is None:
         return
@@ -345,43 +357,45 @@ def _check_bounds(leaf: Leaf, child: Child) -> None:
         raise BboltError(leaf.page, "a leaf without items below a branch")
     first, last = leaf.keys[0], leaf.keys[-1]
     if first < child.first or (child.end is not None and last >= child.end):
-        raise BboltError(leaf.page, f"keys out of range: {_shown(first)} to {_shown(last)}")
+        raise BboltError(
+            leaf.page, f"keys out of range: {_format_key(first)} to {_format_key(last)}"
+        )
 
 
-def _leaf(page: Page) -> Leaf:
+def _parse_leaf(page: BboltPage) -> LeafPage:
     """Parses all items of a leaf page in bulk. Parsing them one by one takes three times
     as long.
     """
     _, _, count, _, body = page
-    table = HEAD.size + count * LEAF.size
+    headers_end = PAGE_HEADER.size + count * LEAF_ELEMENT.size
     end = len(body)
-    if table > end:
+    if headers_end > end:
         raise BboltError(page.id, f"{count} items do not fit")
-    sizes = list(unpack(f"<{4 * count}I", body[HEAD.size : table]))
+    sizes = list(unpack(f"<{4 * count}I", body[PAGE_HEADER.size : headers_end]))
     flags = tuple(sizes[::4])
     del sizes[::4]
     positions = sizes[::3]
     del sizes[::3]
     # Keys and values alternate without gaps. Otherwise, a size or a position is corrupt.
-    edges = list(accumulate(sizes, initial=table))
-    starts = list(map(add, positions, range(HEAD.size, table, LEAF.size)))
-    if starts != edges[:-1:2] or edges[-1] > end:
+    boundaries = list(accumulate(sizes, initial=headers_end))
+    starts = list(map(add, positions, range(PAGE_HEADER.size, headers_end, LEAF_ELEMENT.size)))
+    if starts != boundaries[:-1:2] or boundaries[-1] > end:
         wrong = next(
             number
             for number, start in enumerate(starts)
-            if start != edges[2 * number] or edges[2 * number + 2] > end
+            if start != boundaries[2 * number] or boundaries[2 * number + 2] > end
         )
         raise BboltError(page.id, f"item {wrong} has an invalid offset")
     data = bytes(body)
-    parts = [data[start:stop] for start, stop in pairwise(edges)]
-    return Leaf(page.id, flags, parts[::2], parts[1::2])
+    parts = [data[start:stop] for start, stop in pairwise(boundaries)]
+    return LeafPage(page.id, flags, parts[::2], parts[1::2])
 
 
-def _kind(kind: int) -> str:
+def _kind_name(kind: int) -> str:
     return KIND_NAMES.get(kind, f"0x{kind:x}")
 
 
-def _shown(key: bytes) -> str:
+def _format_key(key: bytes) -> str:
     return (
         key[:32].hex()
         if not key.isascii() or not key[:32].decode().isprintable()

@@ -9,61 +9,61 @@ from struct import pack
 from typing import BinaryIO, Final, NamedTuple
 
 from rusd.backup.bbolt.layout import (
-    BRANCH,
-    BUCKET,
+    BRANCH_ELEMENT,
+    BUCKET_HEADER,
     CHECKSUM,
     FLAG_BUCKET,
-    HEAD,
     KIND_BRANCH,
     KIND_FREELIST,
     KIND_LEAF,
     KIND_META,
-    LEAF,
+    LEAF_ELEMENT,
     MAGIC,
-    MAX_KEY,
-    META,
+    MAX_KEY_BYTES,
+    META_FIELDS,
+    PAGE_HEADER,
     VERSION,
     fnv1a,
 )
 
 _FREELIST_PAGE: Final = 2
 
-_FULL: Final = 16
+_LEAF_FREE_SPACE_DIVISOR: Final = 16
 """A leaf is full when the next item needs another page and at most 1/16 of the leaf is free.
 
 With single-page leaves, large values would leave up to half of each page unused.
 """
-_LEAF_BYTES: Final = 64 << 10
+_MAX_LEAF_BYTES: Final = 64 << 10
 """A larger leaf is always full, because bbolt rewrites a leaf as a whole."""
 
-Items = Iterable[tuple[bytes, bytes]]
+BucketItems = Iterable[tuple[bytes, bytes]]
 """The keys and values of a bucket, in key order."""
-Buckets = Iterable[tuple[bytes, Items]]
+Buckets = Iterable[tuple[bytes, BucketItems]]
 """The names of buckets, in any order, each with its items."""
 
 
-class Layout(NamedTuple):
+class FileLayout(NamedTuple):
     """The values that the meta pages need: page size, page count and root page ID."""
 
     page_size: int
-    pages: int
+    page_count: int
     root: int
 
     @property
     def size(self) -> int:
         """The file size in bytes."""
-        return self.pages * self.page_size
+        return self.page_count * self.page_size
 
 
-def measure(buckets: Buckets, page_size: int = 4096) -> Layout:
+def measure(buckets: Buckets, page_size: int = 4096) -> FileLayout:
     """Returns the layout of the file that `write` would produce.
 
     Raises ValueError for duplicate buckets, and for keys that are empty, too long or out of order.
     """
-    return _Writer(None, page_size).write(buckets)
+    return _PageWriter(None, page_size).write(buckets)
 
 
-def write(file: BinaryIO, buckets: Buckets, layout: Layout) -> None:
+def write(file: BinaryIO, buckets: Buckets, layout: FileLayout) -> None:
     """Writes a database sequentially, with the `layout` that `measure` returned for the same
     buckets.
 
@@ -71,7 +71,7 @@ def write(file: BinaryIO, buckets: Buckets, layout: Layout) -> None:
     """
     # Both meta pages refer to the same root, so either one is sufficient.
     for number in (0, 1):
-        meta = META.pack(
+        meta = META_FIELDS.pack(
             MAGIC,
             VERSION,
             layout.page_size,
@@ -79,124 +79,135 @@ def write(file: BinaryIO, buckets: Buckets, layout: Layout) -> None:
             layout.root,
             0,
             _FREELIST_PAGE,
-            layout.pages,
+            layout.page_count,
             number,
         )
-        page = HEAD.pack(number, KIND_META, 0, 0) + meta + CHECKSUM.pack(fnv1a(meta))
+        page = PAGE_HEADER.pack(number, KIND_META, 0, 0) + meta + CHECKSUM.pack(fnv1a(meta))
         file.write(page.ljust(layout.page_size, b"\0"))
-    if _Writer(file, layout.page_size).write(buckets) != layout:
+    if _PageWriter(file, layout.page_size).write(buckets) != layout:
         raise ValueError("the buckets do not match the measured layout")
 
 
-class _Writer:
+class _PageWriter:
     """Writes the pages that follow the meta pages. Without a file, it only counts them."""
 
     def __init__(self, file: BinaryIO | None, page_size: int) -> None:
         self._file, self._page_size = file, page_size
-        self._next = _FREELIST_PAGE
+        self._next_page_id = _FREELIST_PAGE
 
-    def write(self, buckets: Buckets) -> Layout:
-        self._write(KIND_FREELIST, 0, HEAD.size, ())
+    def write(self, buckets: Buckets) -> FileLayout:
+        self._write_page(KIND_FREELIST, 0, PAGE_HEADER.size, ())
         headers: dict[bytes, bytes] = {}
         for name, items in buckets:
             if name in headers:
                 raise ValueError(f"duplicate bucket {name!r}")
-            headers[name] = self._tree(items, self._page_size // 4)
-        root, _ = BUCKET.unpack(self._tree(sorted(headers.items()), 0, FLAG_BUCKET))
-        return Layout(self._page_size, self._next, root)
+            headers[name] = self._write_tree(items, self._page_size // 4)
+        root, _ = BUCKET_HEADER.unpack(self._write_tree(sorted(headers.items()), 0, FLAG_BUCKET))
+        return FileLayout(self._page_size, self._next_page_id, root)
 
-    def _tree(self, items: Items, inline_bytes: int, flags: int = 0) -> bytes:
+    def _write_tree(self, items: BucketItems, inline_bytes: int, flags: int = 0) -> bytes:
         """Writes a bucket's B+ tree and returns its header.
 
         A bucket that fits in `inline_bytes` is not written, but appended to the header.
         """
-        levels: list[_Branch] = []
+        levels: list[_BranchBuilder] = []
         keys: list[bytes] = []
         values: list[bytes] = []
-        size, last, page_size = HEAD.size, b"", self._page_size
+        size, last, page_size = PAGE_HEADER.size, b"", self._page_size
         for key, value in items:
             if not last < key:
                 raise ValueError(f"key {key!r} does not come after {last!r}")
-            if len(key) > MAX_KEY:
+            if len(key) > MAX_KEY_BYTES:
                 raise ValueError(f"a key of {len(key)} bytes is too long")
             last = key
-            needed = LEAF.size + len(key) + len(value)
+            needed = LEAF_ELEMENT.size + len(key) + len(value)
             free = -size % page_size
-            if needed > free and keys and (free * _FULL <= size or size > _LEAF_BYTES):
-                page = self._write(KIND_LEAF, len(keys), size, _leaf(keys, values, flags))
-                self._add(levels, 0, keys[0], page)
-                keys, values, size = [], [], HEAD.size
+            if (
+                needed > free
+                and keys
+                and (free * _LEAF_FREE_SPACE_DIVISOR <= size or size > _MAX_LEAF_BYTES)
+            ):
+                page = self._write_page(
+                    KIND_LEAF, len(keys), size, _encode_leaf(keys, values, flags)
+                )
+                self._add_child(levels, 0, keys[0], page)
+                keys, values, size = [], [], PAGE_HEADER.size
             keys.append(key)
             values.append(value)
             size += needed
-        leaf = _leaf(keys, values, flags)
+        leaf = _encode_leaf(keys, values, flags)
         if not levels and size <= inline_bytes:
-            return b"".join((BUCKET.pack(0, 0), HEAD.pack(0, KIND_LEAF, len(keys), 0), *leaf))
-        root = self._write(KIND_LEAF, len(keys), size, leaf)
+            return b"".join(
+                (BUCKET_HEADER.pack(0, 0), PAGE_HEADER.pack(0, KIND_LEAF, len(keys), 0), *leaf)
+            )
+        root = self._write_page(KIND_LEAF, len(keys), size, leaf)
         first = keys[0] if keys else b""
         for level, branch in enumerate(levels):
             branch.add(first, root)
             if level + 1 < len(levels) or len(branch.children) > 1:
                 first = branch.keys[0]
-                root = self._write(KIND_BRANCH, *branch.take())
-        return BUCKET.pack(root, 0)
+                root = self._write_page(KIND_BRANCH, *branch.take())
+        return BUCKET_HEADER.pack(root, 0)
 
-    def _add(self, levels: list["_Branch"], level: int, key: bytes, page: int) -> None:
+    def _add_child(self, levels: list["_BranchBuilder"], level: int, key: bytes, page: int) -> None:
         """Adds a child page to the branch at `level`, first writing that branch if it is full."""
         if level == len(levels):
-            levels.append(_Branch())
+            levels.append(_BranchBuilder())
         branch = levels[level]
-        if branch.size + BRANCH.size + len(key) > self._page_size and len(branch.children) > 1:
+        if (
+            branch.size + BRANCH_ELEMENT.size + len(key) > self._page_size
+            and len(branch.children) > 1
+        ):
             first = branch.keys[0]
-            self._add(levels, level + 1, first, self._write(KIND_BRANCH, *branch.take()))
+            self._add_child(levels, level + 1, first, self._write_page(KIND_BRANCH, *branch.take()))
         branch.add(key, page)
 
-    def _write(self, kind: int, count: int, size: int, body: Iterable[bytes]) -> int:
+    def _write_page(self, kind: int, count: int, size: int, body: Iterable[bytes]) -> int:
         """Writes a page, with as many overflow pages as it needs. Returns its id."""
-        number, page_size = self._next, self._page_size
+        number, page_size = self._next_page_id, self._page_size
         pages = -(-size // page_size)
         if self._file is not None:
-            head = HEAD.pack(number, kind, count, pages - 1)
-            self._file.write(b"".join((head, *body, bytes(pages * page_size - size))))
-        self._next += pages
+            header = PAGE_HEADER.pack(number, kind, count, pages - 1)
+            self._file.write(b"".join((header, *body, bytes(pages * page_size - size))))
+        self._next_page_id += pages
         return number
 
 
-class _Branch:
+class _BranchBuilder:
     """A branch page that is being filled."""
 
     def __init__(self) -> None:
         self.keys: list[bytes] = []
         self.children: list[int] = []
-        self.size = HEAD.size
+        self.size = PAGE_HEADER.size
 
     def add(self, key: bytes, page: int) -> None:
         self.keys.append(key)
         self.children.append(page)
-        self.size += BRANCH.size + len(key)
+        self.size += BRANCH_ELEMENT.size + len(key)
 
     def take(self) -> tuple[int, int, list[bytes]]:
         """Returns the page's element count, size and body, and empties the branch."""
         keys, children, size = self.keys, self.children, self.size
-        heads: list[bytes] = []
-        position = BRANCH.size * len(keys)
+        headers: list[bytes] = []
+        position = BRANCH_ELEMENT.size * len(keys)
         for key, child in zip(keys, children, strict=True):
-            heads.append(BRANCH.pack(position, len(key), child))
-            position += len(key) - BRANCH.size
-        self.keys, self.children, self.size = [], [], HEAD.size
-        return len(keys), size, heads + keys
+            headers.append(BRANCH_ELEMENT.pack(position, len(key), child))
+            position += len(key) - BRANCH_ELEMENT.size
+        self.keys, self.children, self.size = [], [], PAGE_HEADER.size
+        return len(keys), size, headers + keys
 
 
-def _leaf(keys: list[bytes], values: list[bytes], flags: int) -> Iterator[bytes]:
+def _encode_leaf(keys: list[bytes], values: list[bytes], flags: int) -> Iterator[bytes]:
     """Yields the body of a leaf page. It is a generator, so that `measure` skips the encoding."""
-    heads: list[int] = []
+    headers: list[int] = []
     data: list[bytes] = []
-    position = LEAF.size * len(keys)
+    position = LEAF_ELEMENT.size * len(keys)
     for key, value in zip(keys, values, strict=True):
         key_size, value_size = len(key), len(value)
-        heads += (flags, position, key_size, value_size)
-        position += key_size + value_size - LEAF.size
+        headers += (flags, position, key_size, value_size)
+        position += key_size + value_size - LEAF_ELEMENT.size
         data += (key, value)
     # One call of `pack` for the page takes a third of the time of one for each item.
-    yield pack(f"<{len(heads)}I", *heads)
+    yield pack(f"<{len(headers)}I", *headers)
     yield from data

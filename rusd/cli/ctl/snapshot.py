@@ -21,7 +21,7 @@ from rusd.pb.rpc_pb2 import SnapshotRequest
 
 # The packages that do the work are imported inside the commands: `--help` does not need them.
 if TYPE_CHECKING:
-    from rusd.backup.reader import Advance, Backup, Status
+    from rusd.backup.reader import BackupReader, ProgressCallback, SnapshotStatus
     from rusd.node.identity import Identity
 
 _COMPRESSED: Final = {
@@ -129,7 +129,7 @@ def restore(
 
     Run it for every member with the same file, then start them with the same names and URLs.
     """
-    from rusd.backup.restore import Bump, RestoreError
+    from rusd.backup.restore import RestoreError, RevisionBump
     from rusd.backup.restore import restore as make
 
     if bool(bump_revision) != mark_compacted:
@@ -137,7 +137,7 @@ def restore(
             "--mark-compacted required if --bump-revision > 0, disallowed otherwise"
         )
     data, identity = founding(**of_member)
-    bump = Bump(bump_revision, mark_compacted)
+    bump = RevisionBump(bump_revision, mark_compacted)
     with _opened(args, "restore") as backup:
         if not skip_hash_check:
             _with_progress("Checking the checksum", backup, backup.check_digest)
@@ -146,8 +146,8 @@ def restore(
                 marks = make(backup, identity, data, wal_dir, bump, advance)
             except RestoreError as error:
                 raise Exit(str(error)) from None
-        if backup.database.damaged_meta is not None:
-            click.echo(f"Warning: {args[0]}: {backup.database.damaged_meta}", err=True)
+        if backup.database.meta_page_error is not None:
+            click.echo(f"Warning: {args[0]}: {backup.database.meta_page_error}", err=True)
     click.echo(f"Restored revision {marks.revision} of {args[0]} to {data}")
 
 
@@ -210,19 +210,19 @@ def founding(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]
 
 
 @contextmanager
-def _opened(args: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
+def _opened(args: tuple[str, ...], subcommand: str) -> "Iterator[BackupReader]":
     """Opens the snapshot that is the command's only argument. Any error in it raises
     `CommandError`.
     """
     from rusd.backup.bbolt import BboltError
-    from rusd.backup.reader import Backup, DigestError
+    from rusd.backup.reader import BackupReader, DigestError
     from rusd.backup.schema import SchemaError
 
     if len(args) != 1:
         raise bad_arguments(f"snapshot {subcommand} requires exactly one argument")
     path = Path(args[0])
     try:
-        with Backup(path) as backup:
+        with BackupReader(path) as backup:
             yield backup
     except DigestError as error:
         raise Exit(f"{path}: {error} (pass --skip-hash-check to use it anyway)") from None
@@ -238,7 +238,7 @@ def _opened(args: tuple[str, ...], subcommand: str) -> "Iterator[Backup]":
 
 
 @contextmanager
-def progress(label: str, size: int) -> "Iterator[Advance]":
+def progress(label: str, size: int) -> "Iterator[ProgressCallback]":
     """Shows a progress bar if stderr is a terminal, and yields the function that advances it."""
     if not sys.stderr.isatty():
         yield lambda _: None
@@ -248,12 +248,14 @@ def progress(label: str, size: int) -> "Iterator[Advance]":
         bar.update(size - bar.pos)  # sizes are estimates, so complete the bar
 
 
-def _with_progress(label: str, backup: "Backup", work: "Callable[[Advance], None]") -> None:
+def _with_progress(
+    label: str, backup: "BackupReader", work: "Callable[[ProgressCallback], None]"
+) -> None:
     with progress(label, backup.size) as advance:
         work(advance)
 
 
-def _show(session: Session, backup: "Backup") -> None:
+def _show(session: Session, backup: "BackupReader") -> None:
     """Prints the status of a snapshot as etcdutl does."""
     form = session.printer.name
     if form == "protobuf":
@@ -263,8 +265,8 @@ def _show(session: Session, backup: "Backup") -> None:
     click.echo(_shown(found, form), nl=False)
 
 
-def _shown(status: "Status", form: str) -> str:
-    document = status.document()
+def _shown(status: "SnapshotStatus", form: str) -> str:
+    document = status.to_json_dict()
     if form == "json":
         return encoded(document)
     if form == "yaml":

@@ -11,7 +11,7 @@ import pytest
 
 from rusd.api import errors, snapshot
 from rusd.api.snapshot import SnapshotService
-from rusd.backup.producer import Backups
+from rusd.backup.producer import BackupProducer
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from rusd.runtime.log import Logger
 from rusd.wire.service import StreamHandler
@@ -26,7 +26,7 @@ async def service(directory: Path, keys: int = 1500) -> AsyncIterator[SnapshotSe
     async with site(directory, SENDER) as member:
         member.fill(keys)
         backup = SnapshotService(
-            Backups(member.engine), directory / "last-backup", Logger(outputs=())
+            BackupProducer(member.engine), directory / "last-backup", Logger(outputs=())
         )
         try:
             yield backup
@@ -153,7 +153,7 @@ async def test_a_member_that_stops_ends_the_call(tmp_path: Path) -> None:
 async def test_a_defect_ends_the_call(tmp_path: Path) -> None:
     async with service(tmp_path) as backup:
         stream = RecordedStream()
-        with patch.object(Backups, "run", side_effect=AttributeError("a bug")):
+        with patch.object(BackupProducer, "run", side_effect=AttributeError("a bug")):
             called(backup, stream)
             await until(lambda: stream.ended, "the end")
         assert stream.ended == [errors.INTERNAL]

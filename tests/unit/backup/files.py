@@ -6,8 +6,8 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from rusd.backup import schema
-from rusd.backup.reader import Backup
-from rusd.backup.restore import Bump, restore
+from rusd.backup.reader import BackupReader
+from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.writer import export
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.hashing import hash_history
@@ -101,10 +101,10 @@ def exported(site: Site, target: Path) -> Path:
     return target
 
 
-def restored(backup: Path, data: Path, bump: Bump | None = None, wal: str = "") -> Marks:
+def restored(backup: Path, data: Path, bump: RevisionBump | None = None, wal: str = "") -> Marks:
     """Restores a snapshot file into the data directory `data`."""
-    with Backup(backup) as opened:
-        return restore(opened, IDENTITY, data, wal, bump or Bump(), lambda _: None)
+    with BackupReader(backup) as opened:
+        return restore(opened, IDENTITY, data, wal, bump or RevisionBump(), lambda _: None)
 
 
 @contextmanager

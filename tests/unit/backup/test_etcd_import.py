@@ -12,9 +12,9 @@ from pathlib import Path
 import pytest
 
 from rusd.backup import schema
-from rusd.backup.etcd_import import convert
-from rusd.backup.reader import Backup
-from rusd.backup.restore import Bump, restore
+from rusd.backup.etcd_import import convert_etcd_data_dir
+from rusd.backup.reader import BackupReader
+from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
 from rusd.node.identity import founder
 from rusd.pb import rpc_pb2 as rpc
@@ -73,10 +73,12 @@ def small(original: Path, tmp_path: Path) -> Path:
 
 
 @pytest.mark.parametrize(
-    ("version", "bump"), [("3.5", Bump()), ("3.7", Bump()), ("3.7", Bump(1000, True))], ids=str
+    ("version", "bump"),
+    [("3.5", RevisionBump()), ("3.7", RevisionBump()), ("3.7", RevisionBump(1000, True))],
+    ids=str,
 )
 async def test_a_converted_directory_is_what_rusd_would_have_restored(
-    version: str, bump: Bump, tmp_path: Path, request: pytest.FixtureRequest
+    version: str, bump: RevisionBump, tmp_path: Path, request: pytest.FixtureRequest
 ) -> None:
     """With the same flags, both have the same history, leases, alarms, members and IDs."""
     if version == "3.5":
@@ -89,8 +91,8 @@ async def test_a_converted_directory_is_what_rusd_would_have_restored(
     theirs, ours = tmp_path / "theirs", tmp_path / "ours"
     bumped = (f"--bump-revision={bump.revisions}", "--mark-compacted") if bump.revisions else ()
     etcdutl_restore(programs, backup, theirs, *FOUNDERS, *bumped)
-    convert(theirs, "", QUIET)
-    with Backup(backup) as opened:
+    convert_etcd_data_dir(theirs, "", QUIET)
+    with BackupReader(backup) as opened:
         restore(opened, founder(load(FOUNDERS, {})), ours, "", bump, lambda _: None)
     with serving(theirs) as converted, serving(ours) as restored:
         assert content(converted) == content(restored)
@@ -110,7 +112,7 @@ def test_etcd_can_go_back_and_what_it_has_used_is_refused(
         etcd.start()
         assert ask(etcd, rpc.PutRequest(key=b"k"), rpc.PutResponse).header.revision == 3
         with pytest.raises(EtcdDataError, match="it is running"):
-            convert(etcd.data_dir, "", QUIET)
+            convert_etcd_data_dir(etcd.data_dir, "", QUIET)
         etcd.kill()
         before = files(etcd.data_dir)
         with pytest.raises(NotReadyError, match=r"an etcd that has run .*see docs/migrate\.md"):
@@ -143,7 +145,7 @@ def test_a_log_that_etcdutl_has_not_just_made_is_refused(
     change(small / "member" / name)
     before = files(small)
     with pytest.raises(EtcdDataError, match=match):
-        convert(small, "", QUIET)
+        convert_etcd_data_dir(small, "", QUIET)
     assert files(small) == before
 
 
@@ -152,7 +154,7 @@ def test_a_database_that_is_ahead_of_the_log_is_refused(small: Path) -> None:
     ahead = {schema.CONSISTENT_INDEX: (2).to_bytes(8, "big")}
     made(small / "member" / "snap" / "db", dict([record(2)]), meta=ahead)
     with pytest.raises(EtcdDataError, match="has writes that its WAL lacks"):
-        convert(small, "", QUIET)
+        convert_etcd_data_dir(small, "", QUIET)
 
 
 STEPS = (
@@ -170,7 +172,7 @@ def test_a_crash_anywhere_leaves_etcds_directory_or_the_converted_one(
     for survived in range(200):
         if not data.exists():
             shutil.copytree(original, data)
-        has_crashed = crashes(partial(convert, data, "", QUIET), survived, STEPS)
+        has_crashed = crashes(partial(convert_etcd_data_dir, data, "", QUIET), survived, STEPS)
         seen.append(is_etcds(data))
         if seen[-1]:
             assert before.items() <= files(data).items()

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.backup.process_pool import Forks
+from rusd.backup.process_pool import ProcessPool
 
 SECONDS = 30.0
 
@@ -22,7 +22,7 @@ def test_work_begins_with_what_is_in_memory_and_all_of_it_is_done(tmp_path: Path
         (tmp_path / name).write_text(name)
 
     names = [str(number) for number in range(5)]
-    with Forks(2) as forks:
+    with ProcessPool(2) as forks:
         for name in names:
             forks.start(partial(write, name))
         forks.finish()
@@ -30,7 +30,7 @@ def test_work_begins_with_what_is_in_memory_and_all_of_it_is_done(tmp_path: Path
 
 
 def one(work: Callable[[], None]) -> None:
-    with Forks(1) as forks:
+    with ProcessPool(1) as forks:
         forks.start(work)
         forks.start(lambda: None)
         forks.finish()
@@ -54,7 +54,7 @@ def test_a_process_that_is_killed_is_an_error() -> None:
 def test_who_gives_up_leaves_no_process() -> None:
 
     def give_up() -> None:
-        with Forks(2) as forks:
+        with ProcessPool(2) as forks:
             forks.start(lambda: time.sleep(SECONDS))
             raise ValueError("enough")
 

@@ -9,17 +9,17 @@ from pathlib import Path
 import pytest
 
 from rusd.backup import producer
-from rusd.backup.producer import BackupError, Backups, TooManyBackupsError
+from rusd.backup.producer import BackupError, BackupProducer, TooManyBackupsError
 from tests.unit.node.snapshot.transferring import SENDER, Site, site
 from tests.unit.running import SECONDS, until
 
 
 @asynccontextmanager
-async def opened(directory: Path) -> AsyncIterator[tuple[Site, Backups]]:
+async def opened(directory: Path) -> AsyncIterator[tuple[Site, BackupProducer]]:
     """Yields a member with data and its backup producer. Checks that no checkpoint is left."""
     async with site(directory / "member", SENDER) as member:
         member.fill(100)
-        backups = Backups(member.engine)
+        backups = BackupProducer(member.engine)
         kept = member.folders()
         try:
             yield member, backups
@@ -40,7 +40,7 @@ async def test_only_a_large_backup_takes_a_process(
 
         made_elsewhere = await content()
         monkeypatch.setattr(sys, "executable", "/bin/false")
-        monkeypatch.setattr(producer, "_SMALL_BYTES", 1 << 20)
+        monkeypatch.setattr(producer, "_MAX_IN_PROCESS_BYTES", 1 << 20)
         assert await content() == made_elsewhere
 
 

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.backup import schema
-from rusd.backup.reader import Backup, DigestError
+from rusd.backup.reader import BackupReader, DigestError
 from rusd.pb.kv_pb2 import KeyValue
 from tests.unit.backup.files import Items, made, record
 
@@ -31,7 +31,7 @@ def test_a_status_counts_the_keys_that_live(
     records: Items, revision: int, keys: int, tmp_path: Path
 ) -> None:
     """The counts match those of etcdutl 3.6 and 3.7, which also count a record without a key."""
-    with Backup(made(tmp_path / "backup", records)) as backup:
+    with BackupReader(made(tmp_path / "backup", records)) as backup:
         status = backup.status(lambda _: None)
     assert (status.revision, status.total_key) == (revision, keys)
 
@@ -47,6 +47,6 @@ def test_damage_that_contradicts_no_page_is_found_by_the_checksum(tmp_path: Path
         path.write_bytes(data)
         with (
             pytest.raises(DigestError, match="location of the corruption is unknown"),
-            Backup(path) as backup,
+            BackupReader(path) as backup,
         ):
             backup.check_digest(lambda _: None)

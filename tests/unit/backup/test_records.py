@@ -2,7 +2,7 @@
 
 import random
 
-from rusd.backup.records import Records
+from rusd.backup.records import RecordBatch
 from rusd.backup.schema import SchemaError
 from rusd.mvcc.encoding import REVISION
 from rusd.pb.kv_pb2 import KeyValue
@@ -25,18 +25,18 @@ def test_numbers_are_protobufs_or_there_are_none() -> None:
         value = kv.SerializeToString()
         wanted = kv.create_revision, kv.version, kv.lease
         row = REVISION.pack(mod, 0)
-        assert Records([row], [False], [value]).numbers() == [wanted]
+        assert RecordBatch([row], [False], [value]).numeric_fields() == [wanted]
         # Keys and values are all zeros, so this picks a tag, a length or a number.
         place = chance.choice([at for at, byte in enumerate(value) if byte])
         broken = bytearray(value)
         broken[place] = chance.randrange(256)
-        records = Records([row], [False], [bytes(broken)])
-        for found in records.numbers():
-            (read,) = records.parsed()
+        records = RecordBatch([row], [False], [bytes(broken)])
+        for found in records.numeric_fields():
+            (read,) = records.parse()
             assert found == (read.create_revision, read.version, read.lease)
             assert records.keys() == [read.key]
         try:
-            records.parsed()
+            records.parse()
         except SchemaError:
             damaged += 1
     assert damaged
@@ -45,5 +45,5 @@ def test_numbers_are_protobufs_or_there_are_none() -> None:
 def test_a_tombstone_has_no_numbers() -> None:
     """A tombstone stores only its key."""
     row, value = REVISION.pack(5, 0), KeyValue(key=b"k").SerializeToString()
-    assert Records([row], [True], [value]).numbers() == [(0, 0, 0)]
-    assert Records([row], [False], [value]).numbers() == []
+    assert RecordBatch([row], [True], [value]).numeric_fields() == [(0, 0, 0)]
+    assert RecordBatch([row], [False], [value]).numeric_fields() == []

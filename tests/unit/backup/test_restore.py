@@ -7,8 +7,8 @@ import pytest
 
 from rusd.auth.store import AuthStore
 from rusd.backup import reader, schema, sst_builder
-from rusd.backup.reader import Backup, DigestError
-from rusd.backup.restore import Bump, RestoreError
+from rusd.backup.reader import BackupReader, DigestError
+from rusd.backup.restore import RestoreError, RevisionBump
 from rusd.backup.schema import SchemaError
 from rusd.mvcc.encoding import field
 from rusd.pb.auth_pb2 import Role, User
@@ -37,14 +37,14 @@ async def test_a_restored_member_has_what_the_one_before_had(
     The records are converted in one run in the first round, and in many runs in the second.
     """
     if round_ % 2:
-        monkeypatch.setattr(reader, "_PAGES_A_STEP", 1)
+        monkeypatch.setattr(reader, "_PAGES_PER_BATCH", 1)
         monkeypatch.setattr(sst_builder, "_RUN_BYTES", 5000)
     seed = random.SystemRandom().randrange(1 << 32)
     print(f"seed {seed}, round {round_}")
     async with site(tmp_path / "before", SENDER) as before:
         fill(before, random.Random(seed))
         backup = exported(before, tmp_path / "backup")
-        with Backup(backup) as opened:
+        with BackupReader(backup) as opened:
             opened.verify(lambda _: None)
         restored(backup, tmp_path / "after")
         keyspace = before.applier.keyspace
@@ -64,7 +64,7 @@ async def test_a_bump_raises_the_revision_and_compacts(tmp_path: Path) -> None:
         backup = exported(before, tmp_path / "backup")
         keyspace = before.applier.keyspace
         wanted, revision = before.content(), keyspace.revision + 1000
-    marks = restored(backup, tmp_path / "after", Bump(1000, True))
+    marks = restored(backup, tmp_path / "after", RevisionBump(1000, True))
     assert (marks.revision, marks.compacted) == (revision, revision)
     with serving(tmp_path / "after") as after:
         swept(after.keyspace)
@@ -169,7 +169,7 @@ def test_content_that_is_not_etcds_is_refused_by_name(
 ) -> None:
     """Both errors name the invalid content, and the failed restore leaves no files."""
     backup = made(tmp_path / "backup", buckets.pop("key"), **buckets)
-    with Backup(backup) as opened, pytest.raises(SchemaError, match=match):
+    with BackupReader(backup) as opened, pytest.raises(SchemaError, match=match):
         opened.verify(lambda _: None)
     with pytest.raises(SchemaError, match=match):
         restored(backup, tmp_path / "data")
@@ -180,14 +180,14 @@ def test_a_database_of_something_else_is_refused(tmp_path: Path) -> None:
     path = tmp_path / "other"
     made(path, {})
     path.write_bytes(path.read_bytes().replace(b"key", b"kex"))
-    with Backup(path) as opened, pytest.raises(SchemaError, match="not an etcd database"):
+    with BackupReader(path) as opened, pytest.raises(SchemaError, match="not an etcd database"):
         opened.verify(lambda _: None)
 
 
 def test_the_checksum_is_that_of_all_before_it(tmp_path: Path) -> None:
     path = made(tmp_path / "backup", dict([record(2)]))
-    with Backup(path) as opened, pytest.raises(DigestError, match="no checksum"):
+    with BackupReader(path) as opened, pytest.raises(DigestError, match="no checksum"):
         opened.check_digest(lambda _: None)
     path.write_bytes(path.read_bytes() + bytes(32))
-    with Backup(path) as opened, pytest.raises(DigestError, match="SHA-256"):
+    with BackupReader(path) as opened, pytest.raises(DigestError, match="SHA-256"):
         opened.check_digest(lambda _: None)

@@ -14,10 +14,10 @@ from google.protobuf.message import Message
 
 from rusd.auth.store import AUTH_ENABLED_ROW, USER_PREFIX
 from rusd.backup import schema
-from rusd.backup.reader import Backup
-from rusd.backup.restore import Bump, restore
-from rusd.backup.salvage import Report, salvage
-from rusd.backup.wal_replay import quoted
+from rusd.backup.reader import BackupReader
+from rusd.backup.restore import RevisionBump, restore
+from rusd.backup.salvage import SalvageReport, salvage
+from rusd.backup.wal_replay import quote_key
 from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, rows_under
 from rusd.mvcc.compaction import sweep
 from rusd.mvcc.keyspace import Keyspace
@@ -83,7 +83,7 @@ class Source:
         (segment,) = (self.data / "member" / "wal").glob("*.log")
         flip(segment, segment.read_bytes().index(text))
 
-    def salvage(self, *, include_uncommitted: bool = False) -> tuple[Report, Items]:
+    def salvage(self, *, include_uncommitted: bool = False) -> tuple[SalvageReport, Items]:
         """Returns the report, and the keys of a member that is restored from the snapshot."""
         target, restored = self.data.with_name("out.db"), self.data.with_name("restored")
         before = self.files()
@@ -96,10 +96,10 @@ class Source:
         )
         assert before == self.files()
         shutil.rmtree(restored, ignore_errors=True)
-        with Backup(target) as backup:
+        with BackupReader(target) as backup:
             backup.check_digest(lambda _: None)
             backup.verify(lambda _: None)
-            marks = restore(backup, IDENTITY, restored, "", Bump(), lambda _: None)
+            marks = restore(backup, IDENTITY, restored, "", RevisionBump(), lambda _: None)
         assert marks.revision == report.revision
         with closing(Engine(restored / "member")) as engine:
             lessor = Lessor(lambda: 0.0)
@@ -107,7 +107,7 @@ class Source:
             return report, _items(Keyspace(engine.tables, lessor))
 
     def is_auth_enabled_in_snapshot(self) -> bool:
-        with Backup(self.data.with_name("out.db")) as backup:
+        with BackupReader(self.data.with_name("out.db")) as backup:
             return backup.auth().get(schema.AUTH_ENABLED) == b"\x01"
 
 
@@ -162,8 +162,8 @@ def _put(key: bytes, value: bytes) -> tuple[int, Message]:
     return Kind.PUT, rpc.PutRequest(key=key, value=value)
 
 
-def _named(report: Report, keys: Items) -> set[bytes]:
-    return {key for key in keys if any(f"key {quoted(key)}:" in line for line in report.losses)}
+def _named(report: SalvageReport, keys: Items) -> set[bytes]:
+    return {key for key in keys if any(f"key {quote_key(key)}:" in line for line in report.losses)}
 
 
 def _paths(source: Source, table: str) -> Iterator[Path]:

@@ -8,7 +8,7 @@ import pytest
 
 import rusd
 from rusd.auth.password_hasher import PasswordHasher
-from rusd.backup.archive.query_client import KEYS_AT, QueryClient, QueryError
+from rusd.backup.archive.query_client import QUERY_KEYS_AT, QueryClient, QueryError
 from rusd.pb.archive_pb2 import Settings
 from rusd.runtime.version_guard import (
     VERSION_MISMATCH_EXIT_CODE,
@@ -67,7 +67,7 @@ def test_archive_query_reports_the_version_mismatch() -> None:
         settings, timeline = Settings(url="file:///none"), "none"
 
     with pytest.raises(QueryError, match="Restart the member"):
-        asyncio.run(QueryClient(Location(), "").query(KEYS_AT, b"", 1))
+        asyncio.run(QueryClient(Location(), "").query(QUERY_KEYS_AT, b"", 1))
 
 
 @pytest.mark.usefixtures("upgraded")

@@ -12,7 +12,7 @@ import zstandard
 
 from rusd.backup.archive import catalog, layout
 from rusd.backup.archive.catalog import Catalog, find_tail
-from rusd.backup.archive.codec import PLAINTEXT, Key, Keyring
+from rusd.backup.archive.codec import PLAINTEXT, ArchiveKey, Keyring
 from rusd.backup.archive.envelope import seal
 from rusd.backup.archive.layout import list_segments, segments_name
 from rusd.pb.archive_pb2 import Header
@@ -42,7 +42,9 @@ class Sample(Archive):
                 return self.directory / listed.info.name
         raise AssertionError(value)
 
-    def append(self, key: Key, content: bytes = b"", raw_size: int = 0, **changed: int) -> None:
+    def append(
+        self, key: ArchiveKey, content: bytes = b"", raw_size: int = 0, **changed: int
+    ) -> None:
         """Adds a well-formed segment that continues the chain."""
         store = open_store(self.url, 0)
         tail = find_tail(store, self.keyring, layout.list_recent(store, self.timeline))
@@ -236,7 +238,7 @@ def test_unreadable_timeline_is_a_candidate(
 def test_restore_finds_segments_that_were_merged_after_the_listing(
     sample: Sample, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def list_and_merge(store: Store) -> dict[str, layout.Listing]:
+    def list_and_merge(store: Store) -> dict[str, layout.TimelineListing]:
         listings, paths = layout.list_archive(store), sample.objects("*.segments")[:-1]
         merged = sample.directory / segments_name(sample.timeline, 1, len(paths))
         merged.write_bytes(b"".join(path.read_bytes() for path in paths))

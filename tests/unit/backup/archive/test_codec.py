@@ -10,8 +10,8 @@ import pytest
 
 from rusd.backup.archive.codec import (
     PLAINTEXT,
+    ArchiveKey,
     Compressor,
-    Key,
     Keyring,
     decode_stream,
     decompress,
@@ -25,14 +25,14 @@ _DATA = b"one, two, " * 100_000
 
 
 @pytest.fixture(params=["plaintext", "encrypted"])
-def key(request: pytest.FixtureRequest, tmp_path: Path) -> Key:
+def key(request: pytest.FixtureRequest, tmp_path: Path) -> ArchiveKey:
     new_key(tmp_path / "key")
     return (
         PLAINTEXT if request.param == "plaintext" else Keyring.load(str(tmp_path / "key")).keys[0]
     )
 
 
-def encoded(key: Key) -> bytes:
+def encoded(key: ArchiveKey) -> bytes:
     target = BytesIO()
     encode_stream(BytesIO(_DATA), target, key)
     return target.getvalue()
@@ -50,14 +50,14 @@ def test_frames_can_be_concatenated() -> None:
             decompress(content, size)
 
 
-def test_base_backup_is_readable_with_age_and_zstd(key: Key) -> None:
+def test_base_backup_is_readable_with_age_and_zstd(key: ArchiveKey) -> None:
     if not (zstd := shutil.which("zstd")):
         pytest.skip("needs the program zstd")
     content = pyrage.decrypt(encoded(key), [key.identity]) if key.id else encoded(key)
     assert subprocess.check_output((zstd, "-d"), input=content) == _DATA
 
 
-def test_stream_must_have_the_stated_size(key: Key) -> None:
+def test_stream_must_have_the_stated_size(key: ArchiveKey) -> None:
     content, target = encoded(key), BytesIO()
     decode_stream(BytesIO(content), target, key, len(_DATA))
     assert target.getvalue() == _DATA
@@ -68,7 +68,7 @@ def test_stream_must_have_the_stated_size(key: Key) -> None:
         assert target.tell() <= size
 
 
-def test_error_of_the_store_is_not_taken_for_corruption(key: Key) -> None:
+def test_error_of_the_store_is_not_taken_for_corruption(key: ArchiveKey) -> None:
     class Failing:
         def write(self, _: bytes, /) -> int:
             raise StoreError("no space")

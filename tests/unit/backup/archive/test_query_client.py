@@ -6,7 +6,7 @@ from unittest.mock import Mock
 
 import pytest
 
-from rusd.backup.archive.query_client import KEYS_AT, QueryClient
+from rusd.backup.archive.query_client import QUERY_KEYS_AT, QueryClient
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.archive_pb2 import Settings
 from tests.unit.running import until
@@ -25,7 +25,7 @@ async def test_a_process_that_is_ended_leaves_no_data(
     settings = Settings(url=f"file://{tmp_path / 'archive'}")
     client = QueryClient(Mock(settings=settings, timeline=""), "")
     request = pb.KeysAtRequest(key=b"\0", range_end=b"\0")
-    response = await client.query(KEYS_AT, request.SerializeToString(), 0)
+    response = await client.query(QUERY_KEYS_AT, request.SerializeToString(), 0)
     assert b"changed" in {kv.key for kv in pb.KeysAtResponse.FromString(response).kvs}
     (place,) = places.iterdir()
     (place / "unpacked").touch()

@@ -6,7 +6,7 @@ import pytest
 
 from rusd.backup.archive.codec import Keyring
 from rusd.backup.archive.errors import GapError, TargetError
-from rusd.backup.archive.query_client import HISTORY, KEYS_AT
+from rusd.backup.archive.query_client import QUERY_HISTORY, QUERY_KEYS_AT
 from rusd.backup.archive.query_worker import QueryServer
 from rusd.pb import insight_pb2 as pb
 from rusd.storage.objectstore.connect import open_store
@@ -19,7 +19,7 @@ def server_of(archive: Archive, timeline: str) -> closing[QueryServer]:
 
 def value_at(server: QueryServer, current: int = 0, **moment: int) -> bytes:
     request = pb.KeysAtRequest(key=b"k", at=pb.Moment(**moment)).SerializeToString()
-    (kv,) = pb.KeysAtResponse.FromString(server.respond(KEYS_AT, request, current)).kvs
+    (kv,) = pb.KeysAtResponse.FromString(server.respond(QUERY_KEYS_AT, request, current)).kvs
     return kv.value
 
 
@@ -45,7 +45,7 @@ async def test_history_continues_in_the_parent_up_to_the_restored_point(archive:
     with server_of(archive, member.archiver.timeline) as server:
         request = pb.ArchivedHistoryRequest(key=b"k", since=pb.Moment(revision=1))
         response = pb.HistoryResponse.FromString(
-            server.respond(HISTORY, request.SerializeToString(), new)
+            server.respond(QUERY_HISTORY, request.SerializeToString(), new)
         )
         assert [each.event.kv.value for each in response.revisions] == [b"new", b"shared"]
         assert value_at(server, revision=shared) == b"shared"

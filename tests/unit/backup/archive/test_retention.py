@@ -158,7 +158,7 @@ async def test_failed_deletion_is_a_warning_and_archiving_goes_on(archive: Archi
 
 @pytest.fixture
 def small_merges(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(retention, "_MERGED_SEGMENTS", 4)
+    monkeypatch.setattr(retention, "_MAX_SEGMENTS_PER_MERGE", 4)
     monkeypatch.setattr(retention, "_UNMERGED_SEGMENTS", 2)
 
 

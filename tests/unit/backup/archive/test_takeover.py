@@ -2,7 +2,7 @@
 
 import shutil
 
-from rusd.backup.archive.context import Context
+from rusd.backup.archive.context import ArchiveContext
 from rusd.backup.archive.layout import segments_name
 from rusd.backup.archive.takeover import is_own_history
 from rusd.backup.archive.writer import position_of
@@ -71,7 +71,7 @@ async def test_copy_of_a_running_process_has_another_history(archive: Archive) -
     """A VM snapshot with memory keeps the leader's epoch, so only the checksum differs."""
     async with archive.member("data") as member:
         await archive.put(member, b"v")
-        context: Context = member.archiver._context
+        context: ArchiveContext = member.archiver._context
         position = position_of(context, member.keyspace.log_extent.position)
         assert position is not None
         assert is_own_history(context, position)

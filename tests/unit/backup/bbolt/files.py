@@ -2,8 +2,8 @@
 
 from pathlib import Path
 
-from rusd.backup.bbolt import Database, measure, write
-from rusd.backup.bbolt.check import Accounting
+from rusd.backup.bbolt import BboltDatabase, measure, write
+from rusd.backup.bbolt.check import PageUsageChecker
 
 Buckets = dict[bytes, dict[bytes, bytes]]
 
@@ -23,8 +23,8 @@ def written(path: Path, buckets: Buckets, page_size: int = SMALL) -> Path:
 
 def read(path: Path, *, strictly: bool = True) -> Buckets:
     """Reads all buckets. With `check_pages`, also checks that every page is used once or free."""
-    with Database(path) as database:
-        accounting = Accounting(database) if strictly else None
+    with BboltDatabase(path) as database:
+        accounting = PageUsageChecker(database) if strictly else None
         visit = None if accounting is None else accounting.visit
         found = {name: dict(database.items(name, visit)) for name in database.buckets}
         if accounting is not None:

@@ -5,15 +5,15 @@ from pathlib import Path
 
 import pytest
 
-from rusd.backup.bbolt import BboltError, Database
-from rusd.backup.bbolt.check import Accounting
+from rusd.backup.bbolt import BboltDatabase, BboltError
+from rusd.backup.bbolt.check import PageUsageChecker
 from rusd.backup.bbolt.layout import (
-    BRANCH,
+    BRANCH_ELEMENT,
     CHECKSUM,
-    HEAD,
     KIND_BRANCH,
     KIND_LEAF,
-    META,
+    META_FIELDS,
+    PAGE_HEADER,
     fnv1a,
 )
 from tests.unit.backup.bbolt.files import SMALL, Buckets, read, written
@@ -75,7 +75,7 @@ def test_a_flipped_bit_is_found_or_changes_one_item_at_most(
 def page_of(whole: bytearray, kind: int) -> int:
     """Returns the ID of the first page of a kind."""
     for start in range(2 * SMALL, len(whole), SMALL):
-        number, found, _, _ = HEAD.unpack_from(whole, start)
+        number, found, _, _ = PAGE_HEADER.unpack_from(whole, start)
         if found == kind and number == start // SMALL:
             return int(number)
     raise AssertionError(kind)
@@ -92,14 +92,14 @@ def expect(whole: bytearray, tmp_path: Path, match: str) -> None:
 def test_a_tree_with_a_loop_is_not_followed(whole: bytearray, tmp_path: Path) -> None:
     """A branch refers to itself, or to another page twice."""
     branch = page_of(whole, KIND_BRANCH)
-    first = branch * SMALL + HEAD.size
+    first = branch * SMALL + PAGE_HEADER.size
     for child, what in ((branch, "twice"), (page_of(whole, KIND_LEAF), "out of range|order|twice")):
         looped = bytearray(whole)
-        position, size, _ = BRANCH.unpack_from(looped, first + BRANCH.size)
-        BRANCH.pack_into(looped, first + BRANCH.size, position, size, child)
+        position, size, _ = BRANCH_ELEMENT.unpack_from(looped, first + BRANCH_ELEMENT.size)
+        BRANCH_ELEMENT.pack_into(looped, first + BRANCH_ELEMENT.size, position, size, child)
         path = tmp_path / "looped"
         path.write_bytes(looped)
-        with Database(path) as database, pytest.raises(BboltError, match=what):
+        with BboltDatabase(path) as database, pytest.raises(BboltError, match=what):
             for _ in database.items(b"big"):
                 pass
 
@@ -119,11 +119,11 @@ def with_meta(whole: bytearray, **changes: int) -> bytearray:
     )
     copy = bytearray(whole)
     for number in (0, 1):
-        start = number * SMALL + HEAD.size
-        values = dict(zip(names, META.unpack_from(copy, start), strict=True)) | changes
-        META.pack_into(copy, start, *values.values())
-        checksum = fnv1a(bytes(copy[start : start + META.size]))
-        CHECKSUM.pack_into(copy, start + META.size, checksum)
+        start = number * SMALL + PAGE_HEADER.size
+        values = dict(zip(names, META_FIELDS.unpack_from(copy, start), strict=True)) | changes
+        META_FIELDS.pack_into(copy, start, *values.values())
+        checksum = fnv1a(bytes(copy[start : start + META_FIELDS.size]))
+        CHECKSUM.pack_into(copy, start + META_FIELDS.size, checksum)
     return copy
 
 
@@ -150,10 +150,10 @@ def test_one_meta_page_is_enough_but_not_whole(whole: bytearray, tmp_path: Path)
         path.write_bytes(damaged)
         assert read(path, strictly=False) == BUCKETS
         with (
-            Database(path) as database,
+            BboltDatabase(path) as database,
             pytest.raises(BboltError, match=f"page {number}: .*checksum"),
         ):
-            Accounting(database)
+            PageUsageChecker(database)
     damaged = bytearray(whole)
     damaged[40] ^= 1
     damaged[SMALL + 40] ^= 1
@@ -165,12 +165,16 @@ def test_pages_in_the_freelist_are_not_used_and_no_page_is_lost(
 ) -> None:
     """Every page belongs either to the freelist or to a tree."""
     free = bytearray(whole)
-    HEAD.pack_into(free, 2 * SMALL, 2, 0x10, 1, 0)
-    free[2 * SMALL + HEAD.size : 2 * SMALL + HEAD.size + 8] = (4).to_bytes(8, "little")
+    PAGE_HEADER.pack_into(free, 2 * SMALL, 2, 0x10, 1, 0)
+    free[2 * SMALL + PAGE_HEADER.size : 2 * SMALL + PAGE_HEADER.size + 8] = (4).to_bytes(
+        8, "little"
+    )
     expect(free, tmp_path, "page 4: both in use and in the freelist")
     lost = with_meta(whole, pages=len(whole) // SMALL + 1) + bytes(SMALL)
     expect(lost, tmp_path, f"page {len(whole) // SMALL}: neither in use nor in the freelist")
     many = bytearray(whole)
-    HEAD.pack_into(many, 2 * SMALL, 2, 0x10, 0xFFFF, 0)
-    many[2 * SMALL + HEAD.size : 2 * SMALL + HEAD.size + 8] = (2**40).to_bytes(8, "little")
+    PAGE_HEADER.pack_into(many, 2 * SMALL, 2, 0x10, 0xFFFF, 0)
+    many[2 * SMALL + PAGE_HEADER.size : 2 * SMALL + PAGE_HEADER.size + 8] = (2**40).to_bytes(
+        8, "little"
+    )
     expect(many, tmp_path, "page 2: a freelist of 1099511627776 pages does not fit")

@@ -9,8 +9,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.backup.bbolt import BboltError, Database, measure, write
-from rusd.backup.bbolt.layout import MAX_KEY, PAGE_SIZES, fnv1a
+from rusd.backup.bbolt import BboltDatabase, BboltError, measure, write
+from rusd.backup.bbolt.layout import MAX_KEY_BYTES, PAGE_SIZES, fnv1a
 from tests.unit.backup.bbolt.files import SMALL, Buckets, read, written
 
 _VALUES = st.one_of(
@@ -31,7 +31,7 @@ def test_a_deep_tree_is_in_order(tmp_path: Path) -> None:
     """Long keys in small pages create several levels of branches."""
     items = {b"%06d" % number + b"k" * 200: b"%d" % number for number in range(3000)}
     path = written(tmp_path / "db", {b"deep": items, b"beside": {b"a": b"b"}})
-    with Database(path) as database:
+    with BboltDatabase(path) as database:
         assert list(database.items(b"deep")) == sorted(items.items())
         assert list(database.items(b"missing")) == []
     assert read(path) == {b"deep": items, b"beside": {b"a": b"b"}}
@@ -46,7 +46,7 @@ def test_a_value_larger_than_a_page_runs_on_over_the_next_ones(tmp_path: Path) -
 
 @pytest.mark.parametrize(
     "keys",
-    [[b"b", b"a"], [b"a", b"a"], [b""], [b"k" * (MAX_KEY + 1)]],
+    [[b"b", b"a"], [b"a", b"a"], [b""], [b"k" * (MAX_KEY_BYTES + 1)]],
     ids=lambda keys: str(len(keys[0])),
 )
 def test_keys_that_bbolt_cannot_have_are_refused(keys: list[bytes]) -> None:
