@@ -11,11 +11,11 @@ from pathlib import Path
 
 import click
 
-from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.connectivity import Unreachable, page
-from rusd.cli.ctl.errors import Failure
-from rusd.cli.ctl.global_flags import Settings
-from rusd.cli.table import human
+from rusd.cli.ctl.adapter import CtlClient
+from rusd.cli.ctl.connectivity import EndpointUnreachableError, http_get
+from rusd.cli.ctl.errors import CtlRequestError
+from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.cli.table import format_size
 from rusd.client.methods import MEMBER_LIST, STATUS, Method, Request, Response
 from rusd.pb import rpc_pb2 as rpc
 
@@ -51,7 +51,7 @@ class Row:
         status = self.status
         return (
             *(*first, f"{status.raftTerm}", f"{status.raftIndex}", f"{status.header.revision}"),
-            *(human(status.dbSize), f"{status.header.member_id:x}"),
+            *(format_size(status.dbSize), f"{status.header.member_id:x}"),
         )
 
 
@@ -66,7 +66,7 @@ class Observer:
 
     def __init__(self, certificates: Path | None = None) -> None:
         """`certificates` is a directory written by `cluster.tls`, for members with TLS."""
-        self._settings = Settings.with_defaults(
+        self._settings = GlobalFlags.with_defaults(
             dial_timeout=_TIMEOUT_S, command_timeout=_TIMEOUT_S, **tls_flags(certificates)
         )
 
@@ -107,18 +107,18 @@ class Observer:
         self, url: str, method: Method[Request, Response], request: Request
     ) -> Response | None:
         """Makes one call on a new connection, which has no back-off. Returns None if it fails."""
-        client = Client(self._settings._replace(endpoints=(url,)), retry=False)
-        with closing(client), suppress(Failure):
+        client = CtlClient(self._settings._replace(endpoints=(url,)), retry=False)
+        with closing(client), suppress(CtlRequestError):
             return client.call(method, request)
         return None
 
     def _health(self, url: str) -> str:
         """Returns the result of /health, which needs a linearizable read, in one word."""
         try:
-            status, _ = page(
+            status, _ = http_get(
                 *self._settings.client_options().address(url), self._settings, "/health"
             )
-        except Unreachable:
+        except EndpointUnreachableError:
             return "unhealthy"
         return "healthy" if status == 200 else "unhealthy"
 

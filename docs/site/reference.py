@@ -15,7 +15,7 @@ from urllib.request import urlopen
 import rusd.client
 import rusd.testing
 from rusd.api.http.routes import ROUTES
-from rusd.cli.help_text import SECTIONS
+from rusd.cli.help_text import HELP_SECTIONS
 from rusd.config.flags import FLAGS, IGNORED, Flag
 
 PROTOS: Final = Path(__file__).parents[2] / "protos"
@@ -40,7 +40,7 @@ def code(text: str) -> str:
 def flags() -> Iterator[str]:
     """Yields the blocks of the server flags page, in the order of `rusd --help`."""
     yield "# Server flags"
-    yield table("given as | meaning", ([code(form), text] for form, text in SECTIONS[_FORMS]))
+    yield table("given as | meaning", ([code(form), text] for form, text in HELP_SECTIONS[_FORMS]))
     served = [flag for flag in FLAGS.values() if flag.support is not IGNORED]
     for group, members in groupby(served, key=lambda flag: flag.group):
         yield f"## {group}"

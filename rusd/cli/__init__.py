@@ -5,7 +5,7 @@ import os
 import sys
 from typing import Final, NoReturn
 
-COMMANDS: Final = {
+SUBCOMMANDS: Final = {
     "demo": "rusd.cli.demo:demo",
     "healthcheck": "rusd.cli.ctl.healthcheck:healthcheck",
     "snapshot": "rusd.cli.ctl.snapshot:snapshot",
@@ -17,7 +17,7 @@ COMMANDS: Final = {
     "conflict": "rusd.cli.conflict:conflict",
 }
 """Maps each subcommand to the `module:attribute` that defines it, in the order of `--help`."""
-COMPLETION: Final = "_RUSD_COMPLETE"
+COMPLETION_VARIABLE: Final = "_RUSD_COMPLETE"
 """The environment variable through which a shell requests completions from click."""
 
 
@@ -25,7 +25,7 @@ def main() -> NoReturn:
     """Runs the `rusd` command with `sys.argv`, and exits with its exit code."""
     from rusd.cli.server import serve  # imports this module
 
-    if len(sys.argv) > 1 and sys.argv[1] in COMMANDS:
+    if len(sys.argv) > 1 and sys.argv[1] in SUBCOMMANDS:
         gc.set_threshold(50_000)  # imports leave no garbage, so collections only cost time
         os.environ.setdefault("GRPC_VERBOSITY", "NONE")  # or grpcio logs each failed handshake
     try:

@@ -13,14 +13,14 @@ from typing import TYPE_CHECKING, Any, Final
 
 import click
 
-from rusd.cli.ctl.archive_status import cluster_status, finite
+from rusd.cli.ctl.archive_status import fetch_archive_status, finite_or_none
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.errors import Exit, bad_arguments, unsupported
-from rusd.cli.ctl.flags import MOMENT, TEXT, flag
-from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.snapshot import OF_NEW_MEMBER, founding, progress
-from rusd.cli.ctl.time_spec import moment
-from rusd.cli.table import human
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error, unsupported_format_error
+from rusd.cli.ctl.flags import TEXT, TIME_SPEC_HELP, flag
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.snapshot import NEW_MEMBER_FLAGS, new_member_identity, progress_bar
+from rusd.cli.ctl.time_spec import parse_time_spec
+from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import describe_recovery_point
 from rusd.storage.objectstore.connect import INSTALL_HINT, open_store
 
@@ -38,15 +38,15 @@ _REVISION_STEP: Final = 10_000_000
 even if another cluster writes to the archive meanwhile."""
 _STATUS_RETRY_S: Final = 10.0
 _RESTORE_RETRY_S: Final = 120.0
-_KEY_VARIABLE: Final = "ETCD_ARCHIVE_KEY_FILE"
+_KEY_FILE_VARIABLE: Final = "ETCD_ARCHIVE_KEY_FILE"
 _KEY_HELP: Final = "Key file of an encrypted archive."
 _TIMELINE_HELP: Final = "One of the timelines that `status URL` lists."
 
-_URL: Final = click.argument("url", envvar="ETCD_ARCHIVE_URL")
-_KEY: Final = click.option(
-    "--archive-key-file", "key_file", default="", envvar=_KEY_VARIABLE, help=_KEY_HELP
+_URL_ARGUMENT: Final = click.argument("url", envvar="ETCD_ARCHIVE_URL")
+_KEY_FILE_OPTION: Final = click.option(
+    "--archive-key-file", "key_file", default="", envvar=_KEY_FILE_VARIABLE, help=_KEY_HELP
 )
-_TIMELINE: Final = click.option("--timeline", default="", help=_TIMELINE_HELP)
+_TIMELINE_OPTION: Final = click.option("--timeline", default="", help=_TIMELINE_HELP)
 
 
 @click.group()
@@ -60,26 +60,28 @@ def archive() -> None:
     flag("archive-key-file", TEXT, "", f"{_KEY_HELP} Without it, objects are not authenticated."),
     flag("timeline", TEXT, "", _TIMELINE_HELP),
 )
-def status(session: Session, args: tuple[str, ...], archive_key_file: str, timeline: str) -> None:
+def status(
+    session: CommandSession, args: tuple[str, ...], archive_key_file: str, timeline: str
+) -> None:
     """Show the age of the archive's newest restorable point. Exit with 1 if archiving is failing.
 
     With a URL, read the object store. Without one, show the status that the members report.
     """
-    form = session.printer.name
-    if form not in ("simple", "json"):
-        raise unsupported(form)
+    output_format = session.printer.name
+    if output_format not in ("simple", "json"):
+        raise unsupported_format_error(output_format)
     if len(args) > 1 or (not args and (archive_key_file or timeline)):
-        raise bad_arguments("--archive-key-file and --timeline need exactly one URL")
+        raise bad_arguments_error("--archive-key-file and --timeline need exactly one URL")
     if args:
-        key_file = archive_key_file or os.environ.get(_KEY_VARIABLE, "")
+        key_file = archive_key_file or os.environ.get(_KEY_FILE_VARIABLE, "")
         lines, document = _store_status(args[0], key_file, timeline)
-    elif (cluster := cluster_status(session)) is not None:
-        lines, document = list(cluster.lines()), cluster.document()
+    elif (cluster := fetch_archive_status(session)) is not None:
+        lines, document = list(cluster.lines()), cluster.to_json()
     else:
-        raise Exit("the cluster has no archive. Start its members with --archive-url")
-    click.echo(json.dumps(document) if form == "json" else "\n".join(lines))
+        raise CommandError("the cluster has no archive. Start its members with --archive-url")
+    click.echo(json.dumps(document) if output_format == "json" else "\n".join(lines))
     if not document["healthy"]:
-        raise Exit
+        raise CommandError
 
 
 archive.add_command(status)
@@ -87,7 +89,7 @@ archive.add_command(status)
 
 def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[str, object]]:
     """Returns the text and the JSON form of an archive's status."""
-    with _catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
+    with _open_catalog(url, key_file, _STATUS_RETRY_S, needs_key=False) as catalog:
         from rusd.backup.archive.inspection import inspect_timeline
 
         timelines = [catalog.choose(name)] if name else list(catalog.timelines.values())
@@ -105,7 +107,7 @@ def _store_status(url: str, key_file: str, name: str) -> tuple[list[str], dict[s
         "url": url,
         "healthy": not failure,
         "failure": failure or None,
-        "recovery_point_age_seconds": finite(age_s),
+        "recovery_point_age_seconds": finite_or_none(age_s),
         "timelines": [_timeline_document(each, bool(key_file)) for each in reports],
     }
     return [f"{url}: {summary}", *details], document
@@ -125,7 +127,7 @@ def _timeline_lines(catalog: "Catalog", report: "TimelineReport") -> Iterator[st
     if header is not None and header.key_id:
         has_key = catalog.keyring.find(header.key_id) is not None
         security = "encrypted" if has_key else "encrypted, not authenticated without the key"
-    yield f"  base backups: {report.bases}; {human(timeline.listing.size)}; {security}"
+    yield f"  base backups: {report.bases}; {format_size(timeline.listing.size)}; {security}"
     if report.failure and report.is_candidate:
         yield f"  problem: {report.failure}"
     yield from (f"  gap: {gap}" for gap in report.gaps)
@@ -144,7 +146,7 @@ def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, obj
         "parent": (header.parent.name if header is not None else "") or None,
         "candidate": report.is_candidate,
         "failure": report.failure or None,
-        "recovery_point_age_seconds": finite(report.age_s),
+        "recovery_point_age_seconds": finite_or_none(report.age_s),
         "newest": point(report.newest),
         "oldest": point(report.oldest),
         "base_backups": report.bases,
@@ -155,12 +157,12 @@ def _timeline_document(report: "TimelineReport", has_key: bool) -> dict[str, obj
     }
 
 
-@archive.command(params=[*OF_NEW_MEMBER])
-@_URL
-@_KEY
-@click.option("--at", help=f"The point to restore: {MOMENT}.  [default: the newest]")
+@archive.command(params=[*NEW_MEMBER_FLAGS])
+@_URL_ARGUMENT
+@_KEY_FILE_OPTION
+@click.option("--at", help=f"The point to restore: {TIME_SPEC_HELP}.  [default: the newest]")
 @click.option("--at-index", type=click.IntRange(1, 2**62), help="Restore this log index instead.")
-@_TIMELINE
+@_TIMELINE_OPTION
 @click.option(
     "--accept-data-loss",
     is_flag=True,
@@ -186,7 +188,7 @@ def restore(
     output: Path | None,
     wal_dir: str,
     bump_revision: int | None,
-    **of_member: Any,
+    **member_flags: Any,
 ) -> None:
     """Create the data directory of a member of a new cluster, with the state at a point in time.
 
@@ -197,22 +199,24 @@ def restore(
     from rusd.backup.restore import restore as create_data_directory
     from rusd.statemachine.ids import cluster_id
 
-    data, identity = founding(**of_member)
+    data, identity = new_member_identity(**member_flags)
     try:
         if output is None:
             require_empty_directory(data, "data-dir")
         elif output.exists():
             raise RestoreError(f"{output} already exists")
-        with _catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
+        with _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog:
             from rusd.backup.archive.restore import prepare_recovery
 
-            chosen, target = catalog.choose(timeline), _target(at, at_index)
-            with _scratch((output or data).parent) as scratch:
+            chosen, target = catalog.choose(timeline), _recovery_target(at, at_index)
+            with _scratch_directory((output or data).parent) as scratch:
                 recovery = prepare_recovery(
-                    catalog, chosen, target, scratch, progress, accept_data_loss
+                    catalog, chosen, target, scratch, progress_bar, accept_data_loss
                 )
                 chain, point = recovery.chain, recovery.point
-                bump = _bump(catalog, point.revision, bump_revision, is_default=output is None)
+                bump = _revision_bump(
+                    catalog, point.revision, bump_revision, is_default=output is None
+                )
                 # Members restored to different points get different cluster IDs, and reject each
                 # other.
                 state = f"{chain.timeline.name} {point.index} {point.revision} {bump.min_revision}"
@@ -221,36 +225,36 @@ def restore(
                 created, wal = (scratch / "restored", "") if output else (data, wal_dir)
                 with (
                     chain.open(point, keeps_history=not bump.mark_compacted) as backup,
-                    progress("Restoring", backup.size) as advance,
+                    progress_bar("Restoring", backup.size) as advance,
                 ):
-                    marks = create_data_directory(backup, identity, created, wal, bump, advance)
+                    metadata = create_data_directory(backup, identity, created, wal, bump, advance)
                 if output:
-                    _export(created, output)
+                    _export_snapshot(created, output)
     except RestoreError as error:
-        raise Exit(str(error)) from None
+        raise CommandError(str(error)) from None
     for warning in recovery.warnings:
         click.echo(f"Warning: {warning}", err=True)
     click.echo(
         f"Restored timeline {chain.timeline.name} at {point} to {output or data}"
-        + (f"; it continues at revision {marks.revision}" if bump.mark_compacted else "")
+        + (f"; it continues at revision {metadata.revision}" if bump.mark_compacted else "")
     )
 
 
-def _target(at: str | None, at_index: int | None) -> "RecoveryTarget":
+def _recovery_target(at: str | None, at_index: int | None) -> "RecoveryTarget":
     """Returns the recovery target that --at or --at-index selects; the newest point by default."""
     from rusd.backup.archive.restore import RecoveryTarget
 
     if at is None:
         return RecoveryTarget(index=at_index)
     if at_index is not None:
-        raise bad_arguments("--at and --at-index exclude each other")
-    wanted = moment(at)
-    if wanted.WhichOneof("moment") == "time":
-        return RecoveryTarget(time_ms=1000 * wanted.time)
-    return RecoveryTarget(revision=wanted.revision)
+        raise bad_arguments_error("--at and --at-index exclude each other")
+    point = parse_time_spec(at)
+    if point.WhichOneof("moment") == "time":
+        return RecoveryTarget(time_ms=1000 * point.time)
+    return RecoveryTarget(revision=point.revision)
 
 
-def _bump(
+def _revision_bump(
     catalog: "Catalog", revision: int, amount: int | None, is_default: bool
 ) -> "RevisionBump":
     """Returns how to raise the restored `revision`, given --bump-revision."""
@@ -266,32 +270,32 @@ def _bump(
 
 
 @archive.command()
-@_URL
-@_KEY
-@_TIMELINE
+@_URL_ARGUMENT
+@_KEY_FILE_OPTION
+@_TIMELINE_OPTION
 def verify(url: str, key_file: str, timeline: str) -> None:
     """Restore the newest point into a temporary directory, and compare it with the cluster's state.
 
     It covers the newest base backup and all later changes: keys, leases, users and roles.
     """
     with (
-        _catalog(url, key_file, _RESTORE_RETRY_S) as catalog,
+        _open_catalog(url, key_file, _RESTORE_RETRY_S) as catalog,
         tempfile.TemporaryDirectory(prefix="rusd-archive-") as scratch,
     ):
         from rusd.backup.archive.verify import verify as verify_timeline
 
-        click.echo(str(verify_timeline(catalog, timeline, Path(scratch), progress)))
+        click.echo(str(verify_timeline(catalog, timeline, Path(scratch), progress_bar)))
 
 
 @archive.command()
-@_URL
-@_KEY
+@_URL_ARGUMENT
+@_KEY_FILE_OPTION
 @click.option("--timeline", required=True, help=_TIMELINE_HELP)
 @click.option("--force", is_flag=True, help="Delete even a live or the last usable timeline.")
 @click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> None:
     """Delete a timeline that is no longer needed. Retention never does that."""
-    with _catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
+    with _open_catalog(url, key_file, _RESTORE_RETRY_S, needs_key=False) as catalog:
         from rusd.backup.archive.errors import ArchiveError
         from rusd.backup.archive.inspection import check_deletable, delete_timeline
 
@@ -300,8 +304,8 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
             if not force:
                 check_deletable(catalog, chosen, time.time())
         except ArchiveError as error:
-            raise Exit(f"{error}. To delete it anyway, pass --force") from None
-        size = human(chosen.listing.size)
+            raise CommandError(f"{error}. To delete it anyway, pass --force") from None
+        size = format_size(chosen.listing.size)
         if not yes:
             click.echo(f"Timeline {timeline} ({size}) {catalog.explain(chosen)}.", err=True)
             click.confirm("Delete it permanently?", abort=True, err=True)
@@ -310,7 +314,7 @@ def delete(url: str, key_file: str, timeline: str, force: bool, yes: bool) -> No
 
 
 @contextmanager
-def _catalog(
+def _open_catalog(
     url: str, key_file: str, retry_s: float, needs_key: bool = True
 ) -> Iterator["Catalog"]:
     """Opens an archive and yields its catalog. Any read error, also inside the block, fails the
@@ -321,27 +325,27 @@ def _catalog(
         from rusd.backup.archive.codec import Keyring
         from rusd.backup.archive.restore import READ_ERRORS
     except ImportError:
-        raise Exit(f"the archive needs optional packages: {INSTALL_HINT}") from None
+        raise CommandError(f"the archive needs optional packages: {INSTALL_HINT}") from None
     try:
         keyring = replace(Keyring.load(key_file), skips_authentication=not (needs_key or key_file))
         with closing(open_store(url, retry_s)) as store:
             catalog = Catalog(store, keyring)
             if not catalog.timelines:
-                raise Exit(f"there is no archive at {url}")
+                raise CommandError(f"there is no archive at {url}")
             yield catalog
     except READ_ERRORS as error:
-        raise Exit(str(error)) from None
+        raise CommandError(str(error)) from None
 
 
 @contextmanager
-def _scratch(parent: Path) -> Iterator[Path]:
+def _scratch_directory(parent: Path) -> Iterator[Path]:
     """Yields a temporary directory in `parent`, which is on the same disk as the result."""
     parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(prefix=".archive-", dir=parent) as path:
         yield Path(path)
 
 
-def _export(data: Path, output: Path) -> None:
+def _export_snapshot(data: Path, output: Path) -> None:
     """Writes a data directory as a backup file with a checksum."""
     from rusd.backup.writer import export
     from rusd.runtime.syscalls import private_files

@@ -7,14 +7,22 @@ from typing import Final
 
 import click
 
-from rusd.cli.table import Table
+from rusd.cli.table import TextTable
 from rusd.membership import control
 
 _RESPONSE_TIMEOUT_S: Final = 8.0
-_POLL_S: Final = 0.05
-_HEADER: Final = ("MEMBER", "HISTORY", "RELATION", "REVISION", "KEYS", "LAST WRITE", "STATUS")
+_POLL_INTERVAL_S: Final = 0.05
+_COLUMN_TITLES: Final = (
+    "MEMBER",
+    "HISTORY",
+    "RELATION",
+    "REVISION",
+    "KEYS",
+    "LAST WRITE",
+    "STATUS",
+)
 
-_DATA_DIR: Final = click.option(
+_DATA_DIR_OPTION: Final = click.option(
     "--data-dir",
     required=True,
     envvar="ETCD_DATA_DIR",
@@ -29,27 +37,27 @@ def conflict() -> None:
 
 
 @conflict.command()
-@_DATA_DIR
+@_DATA_DIR_OPTION
 def show(data_dir: Path) -> None:
     """Show each member's history, as the member with this data directory sees it."""
-    _show(_exchange(data_dir, None))
+    _print_histories(_send_request(data_dir, None))
     click.echo("To keep a history, run `rusd conflict resolve` on a member that has it.")
 
 
 @conflict.command()
-@_DATA_DIR
+@_DATA_DIR_OPTION
 @click.option("--yes", is_flag=True, help="Do not prompt for confirmation.")
 def resolve(data_dir: Path, yes: bool) -> None:
     """Keep the history in this data directory.
 
     The members with other histories move their data to quarantine and rejoin. Nothing is deleted.
     """
-    plan = _exchange(data_dir, None)
+    plan = _send_request(data_dir, None)
     if plan.is_verifying:
         click.echo("Verifying the checksums of this member's data...", err=True)
     while plan.is_verifying:
-        plan = _exchange(data_dir, None)
-    _show(plan)
+        plan = _send_request(data_dir, None)
+    _print_histories(plan)
     if plan.obstacle:
         raise click.ClickException(plan.obstacle)
     click.echo(f"\nKeeping the history of {plan.histories[0].member}:")
@@ -57,32 +65,35 @@ def resolve(data_dir: Path, yes: bool) -> None:
         click.echo(f"  {number}. {step}")
     if not yes:
         click.confirm("Proceed?", abort=True)
-    if not _exchange(data_dir, plan.steps).is_applied:
+    if not _send_request(data_dir, plan.steps).is_applied:
         raise click.ClickException("the situation has changed and nothing was done; run this again")
     click.echo("Started. Follow the progress with `rusd doctor`.")
 
 
-def _show(response: control.Response) -> None:
+def _print_histories(response: control.Response) -> None:
     """Prints the table of the members' histories."""
-    click.echo(Table(_HEADER, [astuple(row) for row in response.histories]).drawn(), nl=False)
+    click.echo(
+        TextTable(_COLUMN_TITLES, [astuple(row) for row in response.histories]).render_boxed(),
+        nl=False,
+    )
 
 
-def _exchange(data: Path, confirmed_steps: tuple[str, ...] | None) -> control.Response:
+def _send_request(data_dir: Path, confirmed_steps: tuple[str, ...] | None) -> control.Response:
     """Sends a request to the member and waits for its response. Raises ClickException."""
     request = control.Request(time.time(), confirmed_steps)
     deadline = time.monotonic() + _RESPONSE_TIMEOUT_S
     try:
         try:
-            control.send_request(data, request)
+            control.send_request(data_dir, request)
             while time.monotonic() < deadline:
-                if (response := control.take_response(data, request)) is not None:
+                if (response := control.take_response(data_dir, request)) is not None:
                     return response
-                time.sleep(_POLL_S)
+                time.sleep(_POLL_INTERVAL_S)
         finally:
-            control.withdraw_request(data)
+            control.withdraw_request(data_dir)
     except OSError as error:
-        raise click.ClickException(f"cannot use {data}: {error}") from None
+        raise click.ClickException(f"cannot use {data_dir}: {error}") from None
     raise click.ClickException(
-        f"no member reports a conflict in {data}. Either there is none, or the member is not "
+        f"no member reports a conflict in {data_dir}. Either there is none, or the member is not "
         "running, or it is still waiting to start: then run this on a member that has usable data"
     )

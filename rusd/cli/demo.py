@@ -21,14 +21,16 @@ from typing import Final
 
 import click
 
-from rusd.cli.prog_name import called
+from rusd.cli.prog_name import program_name
 from rusd.testing import CallFailedError, Cluster, Gateway, Member, cluster
 
-_INSTANCES: Final = [f"{name}/{number}" for name in ("cart", "search", "users") for number in "123"]
+_SERVICE_INSTANCES: Final = [
+    f"{name}/{number}" for name in ("cart", "search", "users") for number in "123"
+]
 _NAMESPACES: Final = ("monitoring", "shop")
 _WORKERS: Final = ("ann", "ben", "eve")
 
-Life = Callable[[Gateway], Iterator[float]]
+DemoWorkload = Callable[[Gateway], Iterator[float]]
 """A generator function that sends requests, and yields the seconds to sleep between them."""
 
 
@@ -40,41 +42,45 @@ def demo() -> None:
     """
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # shut down as for Ctrl-C
     click.echo("starting three members")
-    ended = threading.Event()
-    lives = [_services, _registry, *(partial(_report, name) for name in _WORKERS)]
+    stopped = threading.Event()
+    workloads = [
+        _service_discovery_workload,
+        _kubernetes_workload,
+        *(partial(_lock_workload, name) for name in _WORKERS),
+    ]
     # Production settings, so that the console does not open with warnings.
     with cluster(3, "--auto-compaction-retention=1h", fsync=True) as members:
-        for place, life in enumerate(lives):
-            alive = (members, place, life, ended)
-            threading.Thread(target=_live, args=alive, daemon=True).start()
-        shown = _show_console(members)
+        for index, workload in enumerate(workloads):
+            arguments = (members, index, workload, stopped)
+            threading.Thread(target=_run_workload, args=arguments, daemon=True).start()
+        console_member = _open_console(members)
         endpoints = ",".join(members.endpoints)
-        click.echo(f"client:       {called()} ctl --endpoints {endpoints} endpoint status")
+        click.echo(f"client:       {program_name()} ctl --endpoints {endpoints} endpoint status")
         try:
-            _obey(members, shown)
+            _handle_keys(members, console_member)
         except KeyboardInterrupt:
             click.echo()
-        ended.set()
+        stopped.set()
     click.echo("Stopped all members and removed their data.")
 
 
-def _show_console(members: Cluster) -> Member:
+def _open_console(members: Cluster) -> Member:
     """Opens a follower's console, which survives when the leader is killed. Returns that member."""
     leader = members.leader()
     running = [member for member in members.members if member.is_running]
-    shown = next((member for member in running if member is not leader), leader)
-    url = f"{shown.client_url}/console"
+    console_member = next((member for member in running if member is not leader), leader)
+    url = f"{console_member.client_url}/console"
     click.echo(f"web console:  {click.style(url, bold=True)}")
     if os.environ.get("DISPLAY") or os.environ.get("WAYLAND_DISPLAY"):
         webbrowser.open(url)
-    return shown
+    return console_member
 
 
-def _obey(members: Cluster, shown: Member) -> None:
+def _handle_keys(members: Cluster, console_member: Member) -> None:
     """Handles key presses until the user quits."""
     if not sys.stdin.isatty():
         signal.pause()
-    before = termios.tcgetattr(sys.stdin)
+    terminal_settings = termios.tcgetattr(sys.stdin)
     tty.setcbreak(sys.stdin)
     try:
         click.echo("\nk: kill the leader    s: restart it    q: quit")
@@ -83,48 +89,50 @@ def _obey(members: Cluster, shown: Member) -> None:
             if key == "k" and down:
                 click.echo(f"{down[0].name} is down: another kill would lose quorum. Press s")
             elif key == "k":
-                _kill(members.leader(), members)
-                if not shown.is_running:
-                    shown = _show_console(members)
+                _kill_leader(members.leader(), members)
+                if not console_member.is_running:
+                    console_member = _open_console(members)
             elif key == "s" and down:
                 members.start()
                 click.echo(f"{down[0].name} has restarted and caught up")
     finally:
-        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, before)
+        termios.tcsetattr(sys.stdin, termios.TCSADRAIN, terminal_settings)
 
 
-def _kill(leader: Member, members: Cluster) -> None:
+def _kill_leader(leader: Member, members: Cluster) -> None:
     """Kills the leader, and prints how long the failover took."""
-    began = time.monotonic()
+    started_at = time.monotonic()
     leader.kill()
     successor = members.leader()
-    took = time.monotonic() - began
-    click.echo(f"killed {leader.name}; failover to {successor.name} took {1000 * took:.0f} ms")
+    elapsed_s = time.monotonic() - started_at
+    click.echo(f"killed {leader.name}; failover to {successor.name} took {1000 * elapsed_s:.0f} ms")
 
 
 # Sample workloads.
 
 
-def _live(members: Cluster, place: int, life: Life, ended: threading.Event) -> None:
+def _run_workload(
+    members: Cluster, index: int, workload: DemoWorkload, stopped: threading.Event
+) -> None:
     """Runs a workload against the running member at `index`, and restarts it after any failure."""
-    while not ended.wait(0.2):
+    while not stopped.wait(0.2):
         running = [member for member in members.members if member.is_running]
         if not running:
             continue
         with (
             suppress(OSError, CallFailedError),
-            running[place % len(running)].gateway(seconds=30) as gateway,
+            running[index % len(running)].gateway(seconds=30) as gateway,
         ):
-            for pause in life(gateway):
-                if ended.wait(pause):
+            for delay_s in workload(gateway):
+                if stopped.wait(delay_s):
                     return
 
 
-def _services(gateway: Gateway) -> Iterator[float]:
+def _service_discovery_workload(gateway: Gateway) -> Iterator[float]:
     """Simulates service discovery: instances register under leases, and some stop renewing them."""
     leases: dict[str, str] = {}
     while True:
-        for number, name in enumerate(_INSTANCES, 1):
+        for number, name in enumerate(_SERVICE_INSTANCES, 1):
             if name in leases:
                 gateway.call("lease/keepalive", ID=leases[name])
             elif random.random() < 0.2:
@@ -132,15 +140,15 @@ def _services(gateway: Gateway) -> Iterator[float]:
                 address = {"host": f"10.0.0.{number}", "port": 8080, "weight": random.randint(1, 9)}
                 _put(gateway, f"services/{name}", json.dumps(address), lease=lease)
         if random.random() < 0.1:
-            leases.pop(random.choice(_INSTANCES), None)
+            leases.pop(random.choice(_SERVICE_INSTANCES), None)
         yield 1
 
 
-def _report(worker: str, gateway: Gateway) -> Iterator[float]:
+def _lock_workload(worker: str, gateway: Gateway) -> Iterator[float]:
     """Simulates a worker that takes a distributed lock to write a shared report."""
     for number in count(1):
         lease = gateway.call("lease/grant", TTL=30)["ID"]
-        key = gateway.call("lock/lock", name=_coded("locks/report"), lease=lease)["key"]
+        key = gateway.call("lock/lock", name=_to_base64("locks/report"), lease=lease)["key"]
         for part in range(1, random.randint(2, 6)):
             _put(gateway, "reports/today", f"report {number} by {worker}, part {part}\n")
             yield 0.5
@@ -149,13 +157,13 @@ def _report(worker: str, gateway: Gateway) -> Iterator[float]:
         yield 0.5
 
 
-def _registry(gateway: Gateway) -> Iterator[float]:
+def _kubernetes_workload(gateway: Gateway) -> Iterator[float]:
     """Simulates Kubernetes creating, updating and deleting pods."""
     while True:
         namespace, slot = random.choice(_NAMESPACES), random.randrange(20)
         key = f"/registry/pods/{namespace}/web-{slot:02}"
         if random.random() < 0.1:
-            gateway.call("kv/deleterange", key=_coded(key))
+            gateway.call("kv/deleterange", key=_to_base64(key))
         else:
             pod = {
                 "apiVersion": "v1",
@@ -169,8 +177,8 @@ def _registry(gateway: Gateway) -> Iterator[float]:
 
 
 def _put(gateway: Gateway, key: str, value: str, lease: str = "0") -> None:
-    gateway.call("kv/put", key=_coded(key), value=_coded(value), lease=lease)
+    gateway.call("kv/put", key=_to_base64(key), value=_to_base64(value), lease=lease)
 
 
-def _coded(text: str) -> str:
+def _to_base64(text: str) -> str:
     return base64.b64encode(text.encode()).decode()

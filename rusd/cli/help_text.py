@@ -2,7 +2,7 @@
 
 from typing import Final
 
-Rows = list[tuple[str, str]]
+HelpRows = list[tuple[str, str]]
 
 INTRODUCTION: Final = """\
 rusd is etcd in Python. Without a command, it runs one member, which serves the etcd v3 API until it
@@ -10,7 +10,7 @@ receives SIGTERM or SIGINT. Without flags, it listens on localhost:2379 and stor
 ./default.etcd.
 """
 
-SECTIONS: Final[dict[str, Rows]] = {
+HELP_SECTIONS: Final[dict[str, HelpRows]] = {
     "How flags are given": [
         ("--name m1, --name=m1, -name m1", "equivalent; the last of repeated flags wins"),
         ("ETCD_NAME=m1", "every flag has an environment variable; setting both is an error"),

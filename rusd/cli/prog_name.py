@@ -5,7 +5,7 @@ import shutil
 import sys
 
 
-def called() -> str:
+def program_name() -> str:
     """Returns `rusd` if that name finds this program on PATH, and otherwise the program's path."""
     program = sys.argv[0]
     return "rusd" if shutil.which("rusd") == os.path.abspath(program) else program

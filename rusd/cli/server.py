@@ -5,10 +5,10 @@ from typing import Any
 import click
 
 import rusd
-from rusd.cli import COMMANDS
-from rusd.cli.help_text import INTRODUCTION, SECTIONS
+from rusd.cli import SUBCOMMANDS
+from rusd.cli.help_text import HELP_SECTIONS, INTRODUCTION
 from rusd.cli.lazy_group import LazyGroup
-from rusd.cli.start import refuse, start
+from rusd.cli.start import exit_with_config_error, start_member
 from rusd.config import ConfigError
 from rusd.config.flag_types import BOOL
 from rusd.config.flags import FLAGS, IGNORED, Flag
@@ -25,16 +25,18 @@ class ServerCommand(LazyGroup):
         if ctx.resilient_parsing or (args and args[0] in self.lazy_subcommands):
             return super().parse_args(ctx, args)
         if args and not args[0].startswith("-"):
-            refuse(ConfigError(f"'{args[0]}' is not a valid flag{self._meant(args[0])}"))
+            exit_with_config_error(
+                ConfigError(f"'{args[0]}' is not a valid flag{self._suggest_command(args[0])}")
+            )
         try:
-            given = read_arguments(args)
+            flags = read_arguments(args)
         except ConfigError as error:
-            refuse(error)
-        if "help" in given or "h" in given:
+            exit_with_config_error(error)
+        if "help" in flags or "h" in flags:
             click.echo(self.get_help(ctx))
             ctx.exit()
-        if given.get("version") == "true":
-            click.echo(_version())
+        if flags.get("version") == "true":
+            click.echo(_version_text())
             ctx.exit()
         ctx.args = args
         return []
@@ -47,9 +49,9 @@ class ServerCommand(LazyGroup):
             click.Option(["--config-file"], type=click.Path()),
             *(click.Option([name], is_flag=True) for name in ("--version", "--help")),
         )
-        return [*general, *map(_option, FLAGS.values())]
+        return [*general, *map(_completion_option, FLAGS.values())]
 
-    def _meant(self, word: str) -> str:
+    def _suggest_command(self, word: str) -> str:
         """Returns a suffix for an error: the command most similar to `word`, or a pointer to
         --help.
         """
@@ -57,10 +59,14 @@ class ServerCommand(LazyGroup):
 
         from rusd.cli.ctl import ctl
 
-        lines = {name: f"rusd {name}" for name in self.lazy_subcommands}
-        lines = {name: f"rusd ctl {name}" for name in ctl.lazy_subcommands} | lines
-        near = get_close_matches(word, lines, 1)
-        return f"; did you mean `{lines[near[0]]}`?" if near else "; `rusd --help` lists commands"
+        commands = {name: f"rusd {name}" for name in self.lazy_subcommands}
+        commands = {name: f"rusd ctl {name}" for name in ctl.lazy_subcommands} | commands
+        matches = get_close_matches(word, commands, 1)
+        return (
+            f"; did you mean `{commands[matches[0]]}`?"
+            if matches
+            else "; `rusd --help` lists commands"
+        )
 
     def format_usage(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         formatter.write_usage(ctx.command_path, "[flags] | COMMAND [options]")
@@ -88,25 +94,27 @@ class ServerCommand(LazyGroup):
             group = flag.support.value or flag.group
             groups.setdefault(group, []).append((f"--{flag.name} {flag.syntax.shown}", text))
         last = {IGNORED.value: groups.pop(IGNORED.value)}
-        for group, rows in (groups | last | SECTIONS).items():
+        for group, rows in (groups | last | HELP_SECTIONS).items():
             with formatter.section(group):
                 formatter.write_dl(rows, col_max=44)
 
 
-def _option(flag: Flag) -> click.Option:
+def _completion_option(flag: Flag) -> click.Option:
     """Returns a click option that lets the shell complete a server flag."""
-    kind: click.ParamType[Any] | None = None
+    param_type: click.ParamType[Any] | None = None
     if "|" in flag.syntax.shown:
-        kind = click.Choice(flag.syntax.shown.split("|"))
+        param_type = click.Choice(flag.syntax.shown.split("|"))
     elif flag.name.endswith(("-dir", "-file")):
-        kind = click.Path()
-    return click.Option([f"--{flag.name}"], type=kind, is_flag=flag.syntax is BOOL, help=flag.help)
+        param_type = click.Path()
+    return click.Option(
+        [f"--{flag.name}"], type=param_type, is_flag=flag.syntax is BOOL, help=flag.help
+    )
 
 
 @click.group(
     "rusd",
     cls=ServerCommand,
-    lazy_subcommands=COMMANDS,
+    lazy_subcommands=SUBCOMMANDS,
     help=INTRODUCTION,
     context_settings={"max_content_width": 100},
     add_help_option=False,
@@ -116,10 +124,10 @@ def _option(flag: Flag) -> click.Option:
 def serve(ctx: click.Context) -> None:
     """Runs a member, unless a subcommand was given. The help text is `INTRODUCTION`."""
     if ctx.invoked_subcommand is None:
-        start(ctx.args)
+        start_member(ctx.args)
 
 
-def _version() -> str:
+def _version_text() -> str:
     import importlib.metadata  # takes 30 ms, and the server does not need it
     import platform
 

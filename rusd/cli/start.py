@@ -10,22 +10,22 @@ from rusd.config import Config, ConfigError, load
 from rusd.config.validate import check_bootstrap
 
 
-def start(args: Sequence[str]) -> NoReturn:
+def start_member(args: Sequence[str]) -> NoReturn:
     """Runs a member with the given flags, and exits the process when it stops."""
     try:
-        _run(args)
+        _validate_and_run(args)
     except ConfigError as error:
-        refuse(error)
+        exit_with_config_error(error)
 
 
-def refuse(error: ConfigError) -> NoReturn:
+def exit_with_config_error(error: ConfigError) -> NoReturn:
     """Prints a configuration error on one line, and exits with its exit code."""
     text = str(error).replace("\n", "\\n")
     print(f"rusd: {text}", file=sys.stderr)
     raise SystemExit(error.exit_code)
 
 
-def _run(args: Sequence[str]) -> NoReturn:
+def _validate_and_run(args: Sequence[str]) -> NoReturn:
     """Validates the flags, runs the member, and exits. Raises ConfigError."""
     config = load(args, os.environ)
     if not config.uses_discovery and not _has_data(config):
@@ -45,23 +45,23 @@ def _run(args: Sequence[str]) -> NoReturn:
 
     gc.freeze()
     gc.enable()
-    end(run(config, lambda: _greet(config)))
+    end(run(config, lambda: _print_first_steps(config)))
 
 
-def _greet(config: Config) -> None:
+def _print_first_steps(config: Config) -> None:
     """Prints an example command and the console's URL, if stderr is an interactive terminal."""
     url = config.listen_client_urls[0]
     if config.log_format == "json" or url.is_secure or not sys.stderr.isatty():
         return
     # Only needed on a terminal.
-    from rusd.cli.prog_name import called
+    from rusd.cli.prog_name import program_name
     from rusd.wire.address import host_port
 
-    named = url.text if url.is_unix else host_port(url.host, url.port)
-    place = "" if url.port == 2379 else f"--endpoints {named} "
-    lines = [f"\nIn another terminal: {called()} ctl {place}put greeting hello"]
+    address = url.text if url.is_unix else host_port(url.host, url.port)
+    endpoints_flag = "" if url.port == 2379 else f"--endpoints {address} "
+    lines = [f"\nIn another terminal: {program_name()} ctl {endpoints_flag}put greeting hello"]
     if config.enable_console and config.enable_grpc_gateway and not url.is_unix:
-        lines.append(f"In a browser: http://{named}/console")
+        lines.append(f"In a browser: http://{address}/console")
     print(*lines, "", sep="\n", file=sys.stderr, flush=True)
 
 

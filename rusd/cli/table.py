@@ -3,20 +3,20 @@
 from collections.abc import Sequence
 
 
-class Table:
+class TextTable:
     """Column titles and rows of text. Each row has one cell per title."""
 
     def __init__(self, titles: Sequence[str], rows: Sequence[Sequence[str]] = ()) -> None:
         self.titles = titles
         self.rows = list(rows)
-        self.fields: list[str] = []
-        """The same data as lines of the `fields` output format."""
+        self.field_lines: list[str] = []
+        """The same data as lines of the `field_lines` output format."""
 
-    def lines(self) -> str:
+    def render_simple(self) -> str:
         """Returns the rows as comma-separated lines, without titles: the `simple` output format."""
         return "".join(f"{', '.join(each)}\n" for each in self.rows)
 
-    def drawn(self) -> str:
+    def render_boxed(self) -> str:
         """Returns the table with borders, centered titles and right-aligned cells: the `table`
         output format.
         """
@@ -40,7 +40,7 @@ class Table:
         )
 
 
-def human(size: int) -> str:
+def format_size(size: int) -> str:
     """Formats a size in bytes as etcdctl does: 53 kB, 1.2 GB."""
     if size < 10:
         return f"{size} B"

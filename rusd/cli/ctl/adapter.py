@@ -9,25 +9,25 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.connectivity import unreachable
-from rusd.cli.ctl.errors import Failure
-from rusd.cli.ctl.global_flags import Settings
+from rusd.cli.ctl.connectivity import probe_endpoint
+from rusd.cli.ctl.errors import CtlRequestError
+from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.client.errors import NO_LEADER, ClientError
 from rusd.client.methods import Method, Request, Response
 from rusd.client.options import Options
 from rusd.client.runtime import ThreadRuntime, iterate, run
 from rusd.client.transport import Transport
 
-TIMED_OUT: Final = "context deadline exceeded"
-_SERVER_PREFIXES: Final = ("etcdserver: ", "auth: ", "election: ", "session: ", "rusd: ")
+DEADLINE_EXCEEDED_TEXT: Final = "context deadline exceeded"
+_SERVER_ERROR_PREFIXES: Final = ("etcdserver: ", "auth: ", "election: ", "session: ", "rusd: ")
 
 
-class Client:
+class CtlClient:
     """Sends requests to a cluster with the retry rules of `rusd.client`, and etcdctl's error
     messages.
     """
 
-    def __init__(self, settings: Settings, *, retry: bool = True) -> None:
+    def __init__(self, settings: GlobalFlags, *, retry: bool = True) -> None:
         """Connects on the first request. Raises OSError or ValueError for unusable TLS files.
 
         Without `retry`, a unary request to an unavailable member fails immediately, with the
@@ -36,34 +36,36 @@ class Client:
         self.settings, self._retry = settings, retry
         options = settings.client_options()
         options.check_files()
-        self.transport = self._transport(options)
+        self.transport = self._new_transport(options)
         self._has_warned = False
 
-    def _transport(self, options: Options) -> Transport:
+    def _new_transport(self, options: Options) -> Transport:
         return Transport(options, ThreadRuntime(), self._warn_if_all_unreachable)
 
     def close(self) -> None:
         """Closes all connections."""
         run(self.transport.close())
 
-    def only(self, endpoint: str, *, retry: bool = True) -> "Client":
+    def for_endpoint(self, endpoint: str, *, retry: bool = True) -> "CtlClient":
         """Returns a client for a single endpoint, with the same credentials. The caller
         closes it.
         """
-        client = Client(self.settings._replace(endpoints=(endpoint,)), retry=retry)
+        client = CtlClient(self.settings._replace(endpoints=(endpoint,)), retry=retry)
         client.transport = self.transport.only(endpoint, client._warn_if_all_unreachable)
         return client
 
-    def log_in(self, user: str, password: str) -> None:
+    def authenticate(self, user: str, password: str) -> None:
         """Obtains an auth token, unless authentication is disabled.
 
         Raises `CtlRequestError`, after which requests are unauthenticated.
         """
         anonymous = self.transport
-        self.transport = self._transport(anonymous.options._replace(user=user, password=password))
+        self.transport = self._new_transport(
+            anonymous.options._replace(user=user, password=password)
+        )
         try:
             self.token()
-        except Failure:
+        except CtlRequestError:
             self.close()
             self.transport = anonymous
             raise
@@ -73,59 +75,59 @@ class Client:
         """Returns the auth token that requests carry, which may be empty. Raises
         `CtlRequestError`.
         """
-        with self.translating():
+        with self.translate_errors():
             return run(self.transport.token(self.transport.deadline(None), self._retry))
 
     def call(
-        self, method: Method[Request, Response], request: Request, seconds: float | None = None
+        self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
     ) -> Response:
         """Sends a unary request. `timeout_s` defaults to --command-timeout. Raises
         `CtlRequestError`.
         """
-        with self.translating():
-            return run(self.transport.call(method, request, seconds, retry=self._retry))
+        with self.translate_errors():
+            return run(self.transport.call(method, request, timeout_s, retry=self._retry))
 
-    def listen(
-        self, method: Method[Request, Response], request: Request, seconds: float | None = None
+    def stream(
+        self, method: Method[Request, Response], request: Request, timeout_s: float | None = None
     ) -> Iterator[Response]:
         """Yields the responses of a server-streaming read, all within `timeout_s` if it is given.
         Raises `CtlRequestError`.
         """
-        with self.translating():
-            yield from iterate(self.transport.responses(method, request, seconds))
+        with self.translate_errors():
+            yield from iterate(self.transport.responses(method, request, timeout_s))
 
     @contextmanager
-    def translating(self) -> Iterator[None]:
+    def translate_errors(self) -> Iterator[None]:
         """Converts a ClientError into a `CtlRequestError` with etcdctl's message."""
         try:
             yield
         except ClientError as error:
-            raise Failure(self._text(error)) from None
+            raise CtlRequestError(self._error_message(error)) from None
 
-    def _text(self, error: ClientError) -> str:
+    def _error_message(self, error: ClientError) -> str:
         if error.code == "DEADLINE_EXCEEDED":
-            reasons = self._describe_all()
-            return f"{TIMED_OUT} ({reasons})" if reasons else TIMED_OUT
-        if not error.code or error.details.startswith(_SERVER_PREFIXES):
+            reasons = self._diagnose_all_endpoints()
+            return f"{DEADLINE_EXCEEDED_TEXT} ({reasons})" if reasons else DEADLINE_EXCEEDED_TEXT
+        if not error.code or error.details.startswith(_SERVER_ERROR_PREFIXES):
             return error.details
-        if not self._retry and (reason := self._reason(self.settings.endpoints[0])):
+        if not self._retry and (reason := self._diagnose_endpoint(self.settings.endpoints[0])):
             return reason
         name = error.code.title().replace("_", "")
         return f"rpc error: code = {name} desc = {error.details}"
 
-    def _reason(self, endpoint: str) -> str:
+    def _diagnose_endpoint(self, endpoint: str) -> str:
         """Dials an endpoint to find out why it is unreachable, which gRPC does not report
         clearly.
         """
-        return unreachable(*self.transport.options.address(endpoint), self.settings)
+        return probe_endpoint(*self.transport.options.address(endpoint), self.settings)
 
-    def _describe_all(self) -> str:
+    def _diagnose_all_endpoints(self) -> str:
         """Returns the problem of each endpoint that has no leader or is unreachable."""
         lines = []
         for endpoint in sorted(self.settings.endpoints):
             if self.transport.failures.get(endpoint) == NO_LEADER:
                 lines.append(f"{endpoint}: no leader")
-            elif reason := self._reason(endpoint):
+            elif reason := self._diagnose_endpoint(endpoint):
                 lines.append(f"{endpoint}: {reason}")
         return "; ".join(lines)
 
@@ -133,7 +135,7 @@ class Client:
         endpoints = self.settings.endpoints
         if self._has_warned or not self._retry or self.transport.failures.keys() < {*endpoints}:
             return
-        reasons = {endpoint: self._reason(endpoint) for endpoint in sorted(endpoints)}
+        reasons = {endpoint: self._diagnose_endpoint(endpoint) for endpoint in sorted(endpoints)}
         if all(reasons.values()):
             self._has_warned = True
             text = "; ".join(f"{endpoint}: {reason}" for endpoint, reason in reasons.items())

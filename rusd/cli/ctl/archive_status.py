@@ -4,10 +4,10 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from math import inf
 
-from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.time_spec import shown
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.time_spec import format_local_time
 from rusd.cli.ctl.upgrade import MEMBERS
-from rusd.cli.table import human
+from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import (
     cluster_archive,
     describe_recovery_point,
@@ -19,22 +19,24 @@ from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
 
 
 @dataclass(frozen=True, slots=True)
-class ClusterStatus:
+class ClusterArchiveStatus:
     """The status of a cluster's archive."""
 
     archive: Archive
-    view: MembersResponse
+    members_response: MembersResponse
 
     @property
     def findings(self) -> list[Finding]:
         """The problems with the archive that individual members report."""
-        reported = (each for member in self.view.members for each in member.report.findings)
+        reported = (
+            each for member in self.members_response.members for each in member.report.findings
+        )
         return [Finding.from_proto(each) for each in reported if each.check == Check.BACKUP]
 
     @property
     def is_healthy(self) -> bool:
         """Whether the archive is current, and every member that responds could write it."""
-        unable = any(each.report.archive.member_failure for each in self.view.members)
+        unable = any(each.report.archive.member_failure for each in self.members_response.members)
         return not self.archive.failure and not unable
 
     def summary(self) -> str:
@@ -50,23 +52,23 @@ class ClusterStatus:
         yield self.summary()
         if archive.timeline:
             encrypted = "encrypted" if archive.encrypted else "not encrypted"
-            yield f"  timeline {archive.timeline}, {human(archive.size)}, {encrypted}"
+            yield f"  timeline {archive.timeline}, {format_size(archive.size)}, {encrypted}"
             yield f"  newest point: log index {archive.index}, revision {archive.revision}"
         if archive.since:
-            yield f"  oldest point: {shown(archive.since)}"
+            yield f"  oldest point: {format_local_time(archive.since)}"
         if archive.HasField("check_age_ms"):
             yield f"  last checked in the store {format_span(archive.check_age_ms / 1000)} ago"
         for each in self.findings:
             yield f"  {each.member}: {each.message}. {each.remedy}."
 
-    def document(self) -> dict[str, object]:
+    def to_json(self) -> dict[str, object]:
         """Returns the JSON form. Times are Unix times, and unknown values are null."""
         archive, is_checked = self.archive, self.archive.HasField("check_age_ms")
         return {
             "url": archive.url,
             "healthy": self.is_healthy,
             "failure": archive.failure or None,
-            "recovery_point_age_seconds": finite(recovery_point_age(archive)),
+            "recovery_point_age_seconds": finite_or_none(recovery_point_age(archive)),
             "timeline": archive.timeline or None,
             "index": archive.index or None,
             "revision": archive.revision or None,
@@ -78,25 +80,27 @@ class ClusterStatus:
             "members": [
                 {
                     "name": display_name(each.member),
-                    "recovery_point_age_seconds": finite(recovery_point_age(each.report.archive)),
+                    "recovery_point_age_seconds": finite_or_none(
+                        recovery_point_age(each.report.archive)
+                    ),
                     "failure": each.report.archive.member_failure or None,
                 }
-                for each in self.view.members
+                for each in self.members_response.members
                 if each.report.HasField("archive")
             ],
             "findings": [f"{each.member}: {each.message}" for each in self.findings],
         }
 
 
-def finite(seconds: float) -> float | None:
+def finite_or_none(seconds: float) -> float | None:
     """Rounds a duration for JSON. Returns None for infinity, which JSON lacks."""
     return None if seconds == inf else round(seconds, 3)
 
 
-def cluster_status(session: Session) -> ClusterStatus | None:
+def fetch_archive_status(session: CommandSession) -> ClusterArchiveStatus | None:
     """Requests the members' reports. Returns None if they have no archive. Raises
     `CtlRequestError`.
     """
     view = session.client.call(MEMBERS, MembersRequest())
     archive = cluster_archive(view)
-    return None if archive is None else ClusterStatus(archive, view)
+    return None if archive is None else ClusterArchiveStatus(archive, view)

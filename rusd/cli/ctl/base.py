@@ -12,33 +12,35 @@ from typing import Any
 import click
 from click.core import ParameterSource
 
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.flags import HELP, Flag, read
-from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GLOBAL_NAMES, Settings
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.flags import HELP_FLAG, CtlFlag, split_flags
+from rusd.cli.ctl.global_flags import GLOBAL_FLAG_NAMES, GLOBAL_FLAGS, GlobalFlags
+from rusd.cli.ctl.session import CommandSession
 from rusd.cli.lazy_group import LazyGroup
 
 
 class _EtcdctlSyntax(click.Command):
     """Adds the global flags to a command or group, and rewrites Go's flag syntax into click's."""
 
-    def __init__(self, name: str, flags: Sequence[Flag] = (), **kwargs: Any) -> None:
+    def __init__(self, name: str, flags: Sequence[CtlFlag] = (), **kwargs: Any) -> None:
         taken = {option for flag in flags for option in flag.opts}
         self.own_flags = tuple(flags)
         self._flags = [*flags, *(flag for flag in GLOBAL_FLAGS if taken.isdisjoint(flag.opts))]
-        settings = {"help_option_names": HELP.opts, "max_content_width": 100}
+        settings = {"help_option_names": HELP_FLAG.opts, "max_content_width": 100}
         super().__init__(name, params=[*self._flags], context_settings=settings, **kwargs)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
-            given, positional = read(
-                args, [HELP, *self._flags], interspersed=ctx.allow_interspersed_args
+            given, positional = split_flags(
+                args, [HELP_FLAG, *self._flags], interspersed=ctx.allow_interspersed_args
             )
-        except Exit:
+        except CommandError:
             if not ctx.resilient_parsing:
                 raise
             given, positional = [], args  # shell completion passes incomplete command lines
-        options = ["--help" if flag is HELP else f"{flag.opts[-1]}={text}" for flag, text in given]
+        options = [
+            "--help" if flag is HELP_FLAG else f"{flag.opts[-1]}={text}" for flag, text in given
+        ]
         return super().parse_args(ctx, [*options, "--", *self._drop_separator(positional)])
 
     def _drop_separator(self, positional: list[str]) -> list[str]:
@@ -65,7 +67,7 @@ class CtlCommand(_EtcdctlSyntax):
         name: str,
         usage: str,
         callback: Callable[..., None],
-        flags: Sequence[Flag],
+        flags: Sequence[CtlFlag],
         keep_separator: bool,
     ) -> None:
         usage = f"{usage} [flags]".strip()
@@ -89,27 +91,27 @@ class CtlCommand(_EtcdctlSyntax):
 
         Raises `CommandError` for an invalid flag, and for `--help`.
         """
-        read(args, self._flags, interspersed=True)  # rejects --help
+        split_flags(args, self._flags, interspersed=True)  # rejects --help
         return self._callback_arguments(self.make_context(self.name, list(args)))
 
     def _callback_arguments(self, ctx: click.Context) -> dict[str, Any]:
         values = ctx.params | _flags_on_command_line(ctx)
-        own = {flag.name for flag in self.own_flags} - GLOBAL_NAMES
+        own = {flag.name for flag in self.own_flags} - GLOBAL_FLAG_NAMES
         return {name: values[name] for name in ("args", *own)}
 
     def invoke(self, ctx: click.Context) -> None:
-        settings = Settings.of(_flags_on_command_line(ctx))
+        settings = GlobalFlags.from_command_line(_flags_on_command_line(ctx))
         for name in settings.unknown_variables():
             click.echo(f"unrecognized environment variable {name}={os.environ[name]}", err=True)
         assert self.callback is not None
-        with Session(settings) as session:
+        with CommandSession(settings) as session:
             ctx.invoke(self.callback, session, **self._callback_arguments(ctx))
 
 
 class CtlGroup(_EtcdctlSyntax, LazyGroup):
     """A group that accepts unique prefixes of its commands. Without a command, it prints help."""
 
-    def __init__(self, name: str, flags: Sequence[Flag] = (), **kwargs: Any) -> None:
+    def __init__(self, name: str, flags: Sequence[CtlFlag] = (), **kwargs: Any) -> None:
         super().__init__(name, flags, callback=_help_if_bare, invoke_without_command=True, **kwargs)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
@@ -125,7 +127,7 @@ class CtlGroup(_EtcdctlSyntax, LazyGroup):
             similar = get_close_matches(args[0], self.list_commands(ctx))
             hint = "".join(["\n\nDid you mean this?", *(f"\n\t{name}" for name in similar), "\n"])
             error = f'unknown command "{args[0]}" for "{ctx.command_path}"'
-            raise Exit(error + hint if similar else error)
+            raise CommandError(error + hint if similar else error)
         return found.name if found else None, found, args[1:]
 
 
@@ -147,7 +149,7 @@ def _flags_on_command_line(ctx: click.Context | None) -> dict[str, Any]:
 
 
 def command(
-    name: str, usage: str, *flags: Flag, keep_separator: bool = False
+    name: str, usage: str, *flags: CtlFlag, keep_separator: bool = False
 ) -> Callable[[Callable[..., None]], CtlCommand]:
     """Returns a decorator that makes a command of a function. Its docstring is the help text.
 
@@ -156,7 +158,9 @@ def command(
     return lambda callback: CtlCommand(name, usage, callback, flags, keep_separator)
 
 
-def group(name: str, text: str, *commands: click.Command, flags: Sequence[Flag] = ()) -> CtlGroup:
+def group(
+    name: str, text: str, *commands: click.Command, flags: Sequence[CtlFlag] = ()
+) -> CtlGroup:
     """Returns a group with the help `text`. Its `flags` may precede the name of a command."""
     return CtlGroup(name, flags, help=text, commands=commands)
 

@@ -18,49 +18,49 @@ import grpc
 import grpc.aio
 
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.connectivity import Unreachable, page
-from rusd.cli.ctl.endpoint import ask_each
-from rusd.cli.ctl.errors import Code, Exit, Failure
+from rusd.cli.ctl.connectivity import EndpointUnreachableError, http_get
+from rusd.cli.ctl.endpoint import call_each_endpoint
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode
 from rusd.cli.ctl.flags import INT, TEXT, flag, switch
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.session import CommandSession
 from rusd.client.dialing import channel_arguments
 from rusd.client.methods import COMPACT, DEFRAGMENT, DELETE_RANGE, PUT, RANGE
 from rusd.client.runtime import open_channel
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-_LONG_SECONDS: Final = 600.0
-_MOST_CHANNELS: Final = 16
-_REDRAW_SECONDS: Final = 0.2
+_CLEANUP_TIMEOUT_S: Final = 600.0
+_MAX_CHANNELS: Final = 16
+_PROGRESS_INTERVAL_S: Final = 0.2
 _KEY_BYTES: Final = 256
 _VALUE_BYTES: Final = 1024
-_SLOWEST_SECONDS: Final = 0.5
-_DEVIATION_SECONDS: Final = 0.1
-_SHARE_OF_RATE: Final = 0.9
-_RESIDENT: Final = re.compile(rb"^process_resident_memory_bytes (\S+)", re.MULTILINE)
+_MAX_LATENCY_S: Final = 0.5
+_MAX_LATENCY_STDDEV_S: Final = 0.1
+_MIN_THROUGHPUT_RATIO: Final = 0.9
+_RESIDENT_MEMORY_PATTERN: Final = re.compile(rb"^process_resident_memory_bytes (\S+)", re.MULTILINE)
 
 
-class _Load(NamedTuple):
+class _LoadProfile(NamedTuple):
     """The size of a test: its number of concurrent clients and of writes."""
 
     clients: int
-    amount: int
+    writes: int
     """Writes per second for `perf`, and total writes for `datascale`."""
 
 
-_PERF: Final = {
-    "s": _Load(50, 150),
-    "m": _Load(200, 1000),
-    "l": _Load(500, 8000),
-    "xl": _Load(1000, 15000),
+_PERF_PROFILES: Final = {
+    "s": _LoadProfile(50, 150),
+    "m": _LoadProfile(200, 1000),
+    "l": _LoadProfile(500, 8000),
+    "xl": _LoadProfile(1000, 15000),
 }
-_DATASCALE: Final = {
-    "s": _Load(50, 10_000),
-    "m": _Load(200, 100_000),
-    "l": _Load(500, 1_000_000),
-    "xl": _Load(1000, 3_000_000),
+_DATASCALE_PROFILES: Final = {
+    "s": _LoadProfile(50, 10_000),
+    "m": _LoadProfile(200, 100_000),
+    "l": _LoadProfile(500, 1_000_000),
+    "xl": _LoadProfile(1000, 3_000_000),
 }
-_NAMES: Final = {
+_PROFILE_ALIASES: Final = {
     **dict.fromkeys(("s", "small"), "s"),
     **dict.fromkeys(("m", "medium"), "m"),
     **dict.fromkeys(("l", "large"), "l"),
@@ -69,24 +69,24 @@ _NAMES: Final = {
 
 
 @dataclass(slots=True)
-class _Seen:
+class _RunResults:
     """The results of a run: the latency of each write, the count of each error, and the total
     duration.
     """
 
-    took: list[float] = field(default_factory=list)
+    latencies_s: list[float] = field(default_factory=list)
     errors: dict[str, int] = field(default_factory=dict)
-    seconds: float = 0.0
+    duration_s: float = 0.0
 
 
-async def _write(
-    session: Session,
+async def _run_writes(
+    session: CommandSession,
     clients: int,
     requests: Iterator[rpc.PutRequest],
     rate: float,
-    until: float,
+    deadline: float,
     advance: Callable[[int], None],
-) -> _Seen:
+) -> _RunResults:
     """Sends `requests` from `clients` concurrent clients, at most `rate` per second, until the
     monotonic `deadline`.
     """
@@ -95,20 +95,20 @@ async def _write(
     endpoints = itertools.cycle(session.settings.endpoints)
     channels = [
         open_channel(grpc.aio, *channel_arguments(next(endpoints), options))
-        for _ in range(min(clients, _MOST_CHANNELS))
+        for _ in range(min(clients, _MAX_CHANNELS))
     ]
-    seen = _Seen()
-    began = time.monotonic()
-    turns = itertools.count()
+    results = _RunResults()
+    started_at = time.monotonic()
+    slots = itertools.count()
 
-    async def one(put: "grpc.aio.UnaryUnaryMultiCallable") -> None:
+    async def run_client(put: "grpc.aio.UnaryUnaryMultiCallable") -> None:
         for request in requests:
-            start = began + next(turns) / rate
+            start = started_at + next(slots) / rate
             delay = start - time.monotonic()
             if delay > 0:
                 await asyncio.sleep(delay)
             sent = time.monotonic()
-            if sent >= until:
+            if sent >= deadline:
                 return
             try:
                 await put(
@@ -116,18 +116,18 @@ async def _write(
                     metadata=metadata,
                     timeout=session.settings.command_timeout,
                 )
-                seen.took.append(time.monotonic() - sent)
+                results.latencies_s.append(time.monotonic() - sent)
             except grpc.RpcError as error:
                 text = error.details() or error.code().name
-                seen.errors[text] = seen.errors.get(text, 0) + 1
+                results.errors[text] = results.errors.get(text, 0) + 1
 
-    async def show() -> None:
-        drawn = 0
+    async def report_progress() -> None:
+        reported = 0
         while True:
-            await asyncio.sleep(_REDRAW_SECONDS)
-            done = len(seen.took)
-            advance(done - drawn)
-            drawn = done
+            await asyncio.sleep(_PROGRESS_INTERVAL_S)
+            done = len(results.latencies_s)
+            advance(done - reported)
+            reported = done
 
     puts = [
         channel.unary_unary(
@@ -137,85 +137,89 @@ async def _write(
         )
         for channel in channels
     ]
-    showing = asyncio.create_task(show())
+    progress_task = asyncio.create_task(report_progress())
     try:
-        await asyncio.gather(*(one(puts[each % len(puts)]) for each in range(clients)))
+        await asyncio.gather(*(run_client(puts[each % len(puts)]) for each in range(clients)))
     finally:
-        seen.seconds = time.monotonic() - began
-        showing.cancel()
+        results.duration_s = time.monotonic() - started_at
+        progress_task.cancel()
         for channel in channels:
             await channel.close()
-    return seen
+    return results
 
 
-def _chosen(loads: dict[str, _Load], name: str) -> _Load:
-    if name not in _NAMES:
-        raise Exit(f"unknown load option {name}", Code.BAD_FEATURE)
-    return loads[_NAMES[name]]
+def _select_profile(loads: dict[str, _LoadProfile], name: str) -> _LoadProfile:
+    if name not in _PROFILE_ALIASES:
+        raise CommandError(f"unknown load option {name}", ExitCode.BAD_FEATURE)
+    return loads[_PROFILE_ALIASES[name]]
 
 
-def _refuse_keys(session: Session, prefix: bytes) -> None:
+def _require_empty_prefix(session: CommandSession, prefix: bytes) -> None:
     """Raises `CommandError` if keys with this prefix exist, because the cleanup would
     delete them.
     """
     request = rpc.RangeRequest(key=prefix, range_end=prefix_end(prefix), limit=1)
     if session.call(RANGE, request).kvs:
-        shown = os.fsdecode(prefix)
-        raise Exit(
-            f'prefix "{shown}" has keys. Delete with "rusd ctl del --prefix {shown}" first.',
-            Code.INVALID_INPUT,
+        prefix_text = os.fsdecode(prefix)
+        raise CommandError(
+            f'prefix "{prefix_text}" has keys. Delete with "rusd ctl del --prefix {prefix_text}" first.',
+            ExitCode.INVALID_INPUT,
         )
 
 
-def _clean(session: Session, prefix: bytes, compact: bool, defrag: bool) -> None:
+def _clean_up(session: CommandSession, prefix: bytes, compact: bool, defrag: bool) -> None:
     """Deletes the test's keys, then optionally compacts and defragments."""
     request = rpc.DeleteRangeRequest(key=prefix, range_end=prefix_end(prefix))
-    revision = session.client.call(DELETE_RANGE, request, _LONG_SECONDS).header.revision
+    revision = session.client.call(DELETE_RANGE, request, _CLEANUP_TIMEOUT_S).header.revision
     if compact:
         click.echo(f"Compacting with revision {revision}")
         session.client.call(
-            COMPACT, rpc.CompactionRequest(revision=revision, physical=True), _LONG_SECONDS
+            COMPACT, rpc.CompactionRequest(revision=revision, physical=True), _CLEANUP_TIMEOUT_S
         )
         click.echo(f"Compacted with revision {revision}")
     if defrag:
         for endpoint in session.settings.endpoints:
             click.echo(f'Defragmenting "{endpoint}"')
-            (answer,) = ask_each(
+            (response,) = call_each_endpoint(
                 session,
                 [endpoint],
-                lambda client: client.call(DEFRAGMENT, rpc.DefragmentRequest(), _LONG_SECONDS),
+                lambda client: client.call(DEFRAGMENT, rpc.DefragmentRequest(), _CLEANUP_TIMEOUT_S),
             )
-            if isinstance(answer, Failure):
-                raise answer
+            if isinstance(response, CtlRequestError):
+                raise response
             click.echo(f'Defragmented "{endpoint}"')
 
 
-def _verdict(passes: bool, good: str, bad: str) -> bool:
+def _print_verdict(passes: bool, pass_text: str, fail_text: str) -> bool:
     """Prints a PASS or FAIL line, and returns `passes`."""
     word = click.style("PASS", fg="green") if passes else click.style("FAIL", fg="red")
-    click.echo(f"{word}: {good if passes else bad}")
+    click.echo(f"{word}: {pass_text if passes else fail_text}")
     return passes
 
 
-_AFTER: Final = (
+_CLEANUP_FLAGS: Final = (
     switch("auto-compact", "Compact after the test."),
     switch("auto-defrag", "Defragment after the test."),
 )
-_LOAD: Final = flag(
-    "load", TEXT, "s", "Workload size: s(mall), m(edium), l(arge) or xl.", values=list(_PERF)
+_LOAD_FLAG: Final = flag(
+    "load",
+    TEXT,
+    "s",
+    "Workload size: s(mall), m(edium), l(arge) or xl.",
+    completions=list(_PERF_PROFILES),
 )
 
 
 @command(
     "perf",
     "[options]",
-    _LOAD,
+    _LOAD_FLAG,
     flag("prefix", TEXT, "/etcdctl-check-perf/", "Prefix of the keys that the test writes."),
     flag("seconds", INT, 60, "Duration of the test."),
-    *_AFTER,
+    *_CLEANUP_FLAGS,
 )
 def perf(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],  # noqa: ARG001
     load: str,
     prefix: str,
@@ -228,59 +232,60 @@ def perf(
     The four loads are 150, 1000, 8000 and 15000 writes per second, from 50, 200, 500 and 1000
     clients. All clients run in this one process, which may be the bottleneck for a fast cluster.
     """
-    clients, rate = _chosen(_PERF, load)
-    below = os.fsencode(prefix)
-    _refuse_keys(session, below)
+    clients, rate = _select_profile(_PERF_PROFILES, load)
+    key_prefix = os.fsencode(prefix)
+    _require_empty_prefix(session, key_prefix)
     requests = (
         rpc.PutRequest(
-            key=below + (b"%d" % number).rjust(_KEY_BYTES, b"0"), value=os.urandom(_VALUE_BYTES)
+            key=key_prefix + (b"%d" % number).rjust(_KEY_BYTES, b"0"),
+            value=os.urandom(_VALUE_BYTES),
         )
         for number in range(rate * seconds)
     )
     with click.progressbar(length=rate * seconds, label="Writing", show_pos=True) as bar:
-        until = time.monotonic() + seconds
-        seen = asyncio.run(_write(session, clients, requests, rate, until, bar.update))
+        deadline = time.monotonic() + seconds
+        results = asyncio.run(_run_writes(session, clients, requests, rate, deadline, bar.update))
         bar.update(bar.length - bar.pos if bar.length else 0)
-    _clean(session, below, auto_compact, auto_defrag)
-    for text, count in seen.errors.items():
-        _verdict(False, "", f"{count} writes failed: {text}")
-    if not seen.took:
-        raise Exit("nothing was written")
-    reached = len(seen.took) / max(seen.seconds, 1e-9)
-    slowest, deviation = max(seen.took), statistics.pstdev(seen.took)
+    _clean_up(session, key_prefix, auto_compact, auto_defrag)
+    for text, count in results.errors.items():
+        _print_verdict(False, "", f"{count} writes failed: {text}")
+    if not results.latencies_s:
+        raise CommandError("nothing was written")
+    throughput = len(results.latencies_s) / max(results.duration_s, 1e-9)
+    slowest, deviation = max(results.latencies_s), statistics.pstdev(results.latencies_s)
     verdicts = (
-        not seen.errors,
-        _verdict(
-            reached >= _SHARE_OF_RATE * rate,
-            f"Throughput is {reached:.0f} writes/s",
-            f"Throughput too low: {reached:.0f} writes/s",
+        not results.errors,
+        _print_verdict(
+            throughput >= _MIN_THROUGHPUT_RATIO * rate,
+            f"Throughput is {throughput:.0f} writes/s",
+            f"Throughput too low: {throughput:.0f} writes/s",
         ),
-        _verdict(
-            slowest <= _SLOWEST_SECONDS,
+        _print_verdict(
+            slowest <= _MAX_LATENCY_S,
             f"Slowest request took {slowest:.6f}s",
             f"Slowest request took too long: {slowest:.6f}s",
         ),
-        _verdict(
-            deviation <= _DEVIATION_SECONDS,
+        _print_verdict(
+            deviation <= _MAX_LATENCY_STDDEV_S,
             f"Stddev is {deviation:.6f}s",
             f"Stddev too high: {deviation:.6f}s",
         ),
     )
     if not all(verdicts):
         click.secho("FAIL", fg="red")
-        raise Exit
+        raise CommandError
     click.secho("PASS", fg="green")
 
 
 @command(
     "datascale",
     "[options]",
-    _LOAD,
+    _LOAD_FLAG,
     flag("prefix", TEXT, "/etcdctl-check-datascale/", "Prefix of the keys that the test writes."),
-    *_AFTER,
+    *_CLEANUP_FLAGS,
 )
 def datascale(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],  # noqa: ARG001
     load: str,
     prefix: str,
@@ -288,41 +293,43 @@ def datascale(
     auto_defrag: bool,
 ) -> None:
     """Write many keys, and report how much the first endpoint's memory usage grew."""
-    clients, total = _chosen(_DATASCALE, load)
-    below = os.fsencode(prefix)
-    _refuse_keys(session, below)
+    clients, total = _select_profile(_DATASCALE_PROFILES, load)
+    key_prefix = os.fsencode(prefix)
+    _require_empty_prefix(session, key_prefix)
     click.echo(
         f"Start data scale check for work load [{total} key-value pairs,"
         f" {_VALUE_BYTES} bytes per key-value, {clients} concurrent clients]."
     )
-    before = _resident(session)
+    before = _resident_memory_bytes(session)
     requests = (
-        rpc.PutRequest(key=below + b"%032d" % number, value=os.urandom(_VALUE_BYTES))
+        rpc.PutRequest(key=key_prefix + b"%032d" % number, value=os.urandom(_VALUE_BYTES))
         for number in range(total)
     )
     with click.progressbar(length=total, label="Writing", show_pos=True) as bar:
-        seen = asyncio.run(_write(session, clients, requests, math.inf, math.inf, bar.update))
+        results = asyncio.run(
+            _run_writes(session, clients, requests, math.inf, math.inf, bar.update)
+        )
         bar.update(total - bar.pos)
-    taken = _resident(session) - before
-    _clean(session, below, auto_compact, auto_defrag)
-    if seen.errors:
-        for text, count in seen.errors.items():
-            _verdict(False, "", f"ERROR({text}) -> {count}")
-        raise Exit
-    _verdict(True, f"Approximate system memory used : {taken / 1e6:.2f} MB.", "")
+    growth_bytes = _resident_memory_bytes(session) - before
+    _clean_up(session, key_prefix, auto_compact, auto_defrag)
+    if results.errors:
+        for text, count in results.errors.items():
+            _print_verdict(False, "", f"ERROR({text}) -> {count}")
+        raise CommandError
+    _print_verdict(True, f"Approximate system memory used : {growth_bytes / 1e6:.2f} MB.", "")
 
 
-def _resident(session: Session) -> float:
+def _resident_memory_bytes(session: CommandSession) -> float:
     """Returns the first endpoint's resident memory in bytes, from /metrics. Raises
     `CommandError`.
     """
     settings = session.settings
     endpoint = settings.endpoints[0]
     try:
-        _, metrics = page(*settings.client_options().address(endpoint), settings, "/metrics")
-    except Unreachable as error:
-        raise Exit(f"{endpoint}: {error}") from None
-    found = _RESIDENT.search(metrics)
-    if found is None:
-        raise Exit(f"{endpoint}/metrics does not report process_resident_memory_bytes")
-    return float(found[1])
+        _, metrics = http_get(*settings.client_options().address(endpoint), settings, "/metrics")
+    except EndpointUnreachableError as error:
+        raise CommandError(f"{endpoint}: {error}") from None
+    match = _RESIDENT_MEMORY_PATTERN.search(metrics)
+    if match is None:
+        raise CommandError(f"{endpoint}/metrics does not report process_resident_memory_bytes")
+    return float(match[1])

@@ -5,12 +5,12 @@ from typing import Final
 import click
 from click.shell_completion import ShellComplete, get_completion_class
 
-from rusd.cli import COMPLETION
+from rusd.cli import COMPLETION_VARIABLE
 from rusd.cli.ctl.base import CtlCommand, command, group
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.session import CommandSession
 
 _PROGRAM: Final = "rusd"
-_SHELLS: Final = {
+_SETUP_BY_SHELL: Final = {
     "bash": "put `source <(rusd ctl completion bash)` into ~/.bashrc",
     "fish": "put `rusd ctl completion fish | source` into ~/.config/fish/config.fish",
     "powershell": "put `rusd ctl completion powershell | Out-String | iex` into $PROFILE",
@@ -19,14 +19,16 @@ _SHELLS: Final = {
 """How to load each shell's script. click supports PowerShell since 8.5."""
 
 
-def _script(shell: str, loading: str, made: type[ShellComplete]) -> CtlCommand:
+def _completion_command(
+    shell: str, setup: str, completion_class: type[ShellComplete]
+) -> CtlCommand:
     """Returns the command that prints the completion script of one shell."""
 
     @command(shell, "")
-    def write(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
-        click.echo(made(click.Group(), {}, _PROGRAM, COMPLETION).source())
+    def write(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
+        click.echo(completion_class(click.Group(), {}, _PROGRAM, COMPLETION_VARIABLE).source())
 
-    write.help = f"Print the completion script for {shell}.\n\nTo enable it, {loading}."
+    write.help = f"Print the completion script for {shell}.\n\nTo enable it, {setup}."
     return write
 
 
@@ -34,8 +36,8 @@ completion = group(
     "completion",
     "Print a shell completion script.",
     *(
-        _script(shell, loading, made)
-        for shell, loading in _SHELLS.items()
+        _completion_command(shell, loading, made)
+        for shell, loading in _SETUP_BY_SHELL.items()
         if (made := get_completion_class(shell))
     ),
 )

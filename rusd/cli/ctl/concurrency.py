@@ -12,18 +12,18 @@ from typing import Final
 import click
 
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.errors import Exit, bad_arguments
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import INT, flag, switch
 from rusd.cli.ctl.printers import Printer
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.session import CommandSession
 from rusd.client import Client, Leadership, Lock, SessionLostError
 from rusd.client.methods import RANGE
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.kv_pb2 import KeyValue
 
-_DEFAULT_TTL: Final = 60
+_DEFAULT_TTL_S: Final = 60
 """etcdctl's session TTL for elections, and for locks whose --ttl is not positive."""
-_FOREVER_SECONDS: Final = 365 * 24 * 3600.0
+_FOREVER_S: Final = 365 * 24 * 3600.0
 _SESSION_EXPIRED: Final = "session expired"
 
 
@@ -32,7 +32,7 @@ class Interrupted(BaseException):
 
 
 @contextmanager
-def _connected(session: Session) -> Iterator[Client]:
+def _open_client(session: CommandSession) -> Iterator[Client]:
     """Yields a `rusd.client.Client` with the session's flags, and gives its errors etcdctl's
     messages.
     """
@@ -41,16 +41,16 @@ def _connected(session: Session) -> Iterator[Client]:
     try:
         db = Client(options.pop("endpoints"), **options)
     except ValueError as error:
-        raise bad_arguments(str(error)) from None
-    with adapter.translating(), db:
+        raise bad_arguments_error(str(error)) from None
+    with adapter.translate_errors(), db:
         try:
             yield db
         except SessionLostError:
-            raise Exit(_SESSION_EXPIRED) from None
+            raise CommandError(_SESSION_EXPIRED) from None
 
 
 @contextmanager
-def _holding(
+def _hold(
     db: Client, claim: Lock | Leadership
 ) -> Iterator[tuple[rpc.RangeResponse, Callable[[], None]]]:
     """Acquires `claim` and releases it at the end. SIGINT and SIGTERM raise Interrupted.
@@ -68,17 +68,17 @@ def _holding(
         while not claim.wait_lost(1.0):
             if interrupted.is_set():
                 raise Interrupted
-        raise Exit(_SESSION_EXPIRED)
+        raise CommandError(_SESSION_EXPIRED)
 
     previous = {each: signal.signal(each, interrupt) for each in (signal.SIGINT, signal.SIGTERM)}
     try:
         claim.acquire()
-        own = db.call(RANGE, rpc.RangeRequest(key=claim.key), timeout=claim.remaining)
+        holder_key = db.call(RANGE, rpc.RangeRequest(key=claim.key), timeout=claim.remaining)
         if interrupted.is_set():
             raise Interrupted
-        if not own.kvs or not claim.is_valid:
-            raise Exit(_SESSION_EXPIRED)
-        yield own, wait
+        if not holder_key.kvs or not claim.is_valid:
+            raise CommandError(_SESSION_EXPIRED)
+        yield holder_key, wait
     finally:
         for each, handler in previous.items():
             signal.signal(each, handler)
@@ -95,26 +95,28 @@ def _holding(
         "Session TTL in seconds: the lock is released this long after its holder is lost.",
     ),
 )
-def lock(session: Session, args: tuple[str, ...], ttl: int) -> None:
+def lock(session: CommandSession, args: tuple[str, ...], ttl: int) -> None:
     """Acquire a lock, print its key, and hold it until interrupted.
 
     If a program is given, hold the lock while it runs instead. It gets ETCD_LOCK_KEY and
     ETCD_LOCK_REV in its environment.
     """
     if not args:
-        raise bad_arguments("lock takes a lock name argument and an optional command to execute")
-    name, *execute = args
-    with suppress(Interrupted), _connected(session) as db:
-        claim = db.lock(os.fsencode(name), ttl if ttl > 0 else _DEFAULT_TTL)
-        with _holding(db, claim) as (held, wait):
-            if execute:
-                _execute(execute, held)
+        raise bad_arguments_error(
+            "lock takes a lock name argument and an optional command to execute"
+        )
+    name, *program = args
+    with suppress(Interrupted), _open_client(session) as db:
+        claim = db.lock(os.fsencode(name), ttl if ttl > 0 else _DEFAULT_TTL_S)
+        with _hold(db, claim) as (held, wait):
+            if program:
+                _run_program(program, held)
             else:
                 click.echo(claim.key)
                 wait()
 
 
-def _execute(args: list[str], held: rpc.RangeResponse) -> None:
+def _run_program(args: list[str], held: rpc.RangeResponse) -> None:
     """Runs a program under the lock. Raises `CommandError` with its exit status if it fails."""
     variables = {
         "ETCD_LOCK_KEY": os.fsdecode(held.kvs[0].key),
@@ -124,9 +126,9 @@ def _execute(args: list[str], held: rpc.RangeResponse) -> None:
     try:
         code = subprocess.run(args, env={**os.environ, **variables}, check=False).returncode
     except OSError as error:
-        raise Exit(f'exec: "{args[0]}": {(error.strerror or "").lower()}') from None
+        raise CommandError(f'exec: "{args[0]}": {(error.strerror or "").lower()}') from None
     if code:
-        raise Exit(f"exit status {code}", code if code > 0 else 1)
+        raise CommandError(f"exit status {code}", code if code > 0 else 1)
 
 
 @command(
@@ -134,28 +136,30 @@ def _execute(args: list[str], held: rpc.RangeResponse) -> None:
     "<election-name> [proposal]",
     switch("listen", "Observe the leader without campaigning.", short="l"),
 )
-def elect(session: Session, args: tuple[str, ...], listen: bool) -> None:
+def elect(session: CommandSession, args: tuple[str, ...], listen: bool) -> None:
     """Campaign in an election with a proposal, or observe its leader."""
     if not 1 <= len(args) <= 2:
-        raise bad_arguments(
+        raise bad_arguments_error(
             "elect takes one election name argument and an optional proposal argument"
         )
     if listen and len(args) > 1:
-        raise bad_arguments("proposal given but -l is set")
+        raise bad_arguments_error("proposal given but -l is set")
     if not listen and len(args) == 1:
-        raise bad_arguments("no proposal argument but -l not set")
-    with suppress(Interrupted), _connected(session) as db:
-        election = db.election(os.fsencode(args[0]), _DEFAULT_TTL)
+        raise bad_arguments_error("no proposal argument but -l not set")
+    with suppress(Interrupted), _open_client(session) as db:
+        election = db.election(os.fsencode(args[0]), _DEFAULT_TTL_S)
         if listen:
             for leader in filter(None, election.observe()):
                 request = rpc.RangeRequest(key=leader.key, serializable=True, count_only=True)
-                header = db.call(RANGE, request, timeout=_FOREVER_SECONDS).header
-                _show_leader(session.printer, header, KeyValue(**leader._asdict()))
+                header = db.call(RANGE, request, timeout=_FOREVER_S).header
+                _print_leader(session.printer, header, KeyValue(**leader._asdict()))
             return
-        with _holding(db, election.campaign(os.fsencode(args[1]))) as (won, wait):
-            _show_leader(session.printer, won.header, won.kvs[0])
+        with _hold(db, election.campaign(os.fsencode(args[1]))) as (won, wait):
+            _print_leader(session.printer, won.header, won.kvs[0])
             wait()
 
 
-def _show_leader(printer: Printer, header: rpc.ResponseHeader, leader: KeyValue) -> None:
-    printer.show(rpc.RangeResponse(header=header, kvs=[leader]), lambda: printer.pair(leader))
+def _print_leader(printer: Printer, header: rpc.ResponseHeader, leader: KeyValue) -> None:
+    printer.print_response(
+        rpc.RangeResponse(header=header, kvs=[leader]), lambda: printer.format_key_value(leader)
+    )

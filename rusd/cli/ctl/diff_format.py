@@ -11,11 +11,11 @@ from rusd.config.go_literals import quote
 from rusd.console.kubernetes import as_yaml, decoded
 from rusd.pb import kv_pb2 as kv
 
-_QUOTED: Final = 200
+_MAX_QUOTED_BYTES: Final = 200
 """How much of a binary value is shown."""
 
 
-def name(key: bytes) -> str:
+def format_key(key: bytes) -> str:
     """Returns a key as text, quoted if it is not printable."""
     try:
         text = key.decode()
@@ -24,32 +24,34 @@ def name(key: bytes) -> str:
     return text if text.isprintable() else quote(key)
 
 
-def lines(value: bytes) -> list[str]:
+def value_lines(value: bytes) -> list[str]:
     """Returns a value as lines: JSON and Kubernetes objects as YAML, text as it is, and binary data
     quoted.
     """
     data = decoded(value)
     try:
-        found = (as_yaml(data) if data is not None else value.decode()).splitlines()
+        text_lines = (as_yaml(data) if data is not None else value.decode()).splitlines()
     except UnicodeDecodeError:
-        return [_summary(value)]
+        return [_format_binary(value)]
     return (
-        found if all(each.replace("\t", "").isprintable() for each in found) else [_summary(value)]
+        text_lines
+        if all(each.replace("\t", "").isprintable() for each in text_lines)
+        else [_format_binary(value)]
     )
 
 
-def _summary(value: bytes) -> str:
+def _format_binary(value: bytes) -> str:
     """Quotes a binary value. A long one is truncated, and followed by its size and checksum."""
-    if len(value) <= _QUOTED:
+    if len(value) <= _MAX_QUOTED_BYTES:
         return quote(value)
-    return f"{quote(value[:_QUOTED])}... ({len(value)} bytes, CRC-32 {crc32(value):08x})"
+    return f"{quote(value[:_MAX_QUOTED_BYTES])}... ({len(value)} bytes, CRC-32 {crc32(value):08x})"
 
 
-def difference(before: kv.KeyValue | None, after: kv.KeyValue | None) -> Iterator[str]:
+def diff_lines(before: kv.KeyValue | None, after: kv.KeyValue | None) -> Iterator[str]:
     """Yields a colored diff of two key-values, with two lines of context. None means an
     absent key.
     """
-    old, new = (lines(each.value) if each is not None else [] for each in (before, after))
+    old, new = (value_lines(each.value) if each is not None else [] for each in (before, after))
     if before is not None and after is not None and before.lease != after.lease:
         yield click.style(f"  lease {before.lease:x} is now {after.lease:x}", fg="yellow")
     # Skip the two file name lines and the first hunk header.
@@ -57,11 +59,11 @@ def difference(before: kv.KeyValue | None, after: kv.KeyValue | None) -> Iterato
         if line.startswith("@@"):
             yield click.style("  ...", dim=True)
         else:
-            colour = {"+": "green", "-": "red"}.get(line[0])
-            yield click.style(f"  {line[0]} {line[1:]}", fg=colour)
+            color = {"+": "green", "-": "red"}.get(line[0])
+            yield click.style(f"  {line[0]} {line[1:]}", fg=color)
 
 
-def change(before: kv.KeyValue | None, after: kv.KeyValue | None) -> str:
+def change_type(before: kv.KeyValue | None, after: kv.KeyValue | None) -> str:
     """Returns "added", "deleted" or "changed" for a key. None means an absent key."""
     if before is None:
         return "added"

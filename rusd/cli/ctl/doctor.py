@@ -10,11 +10,11 @@ from typing import Final, TypeVar
 import click
 
 from rusd import COMPILE_REMEDY
-from rusd.cli.ctl.adapter import TIMED_OUT, Client
+from rusd.cli.ctl.adapter import DEADLINE_EXCEEDED_TEXT, CtlClient
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.errors import Exit, Failure, unsupported
-from rusd.cli.ctl.printers import encoded
-from rusd.cli.ctl.session import Session, connected, credentials
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, unsupported_format_error
+from rusd.cli.ctl.printers import encode_go_json
+from rusd.cli.ctl.session import CommandSession, connect_client, resolve_credentials
 from rusd.cli.ctl.upgrade import MEMBERS
 from rusd.client.methods import HASH_KV, STATUS
 from rusd.maintenance.archive_status import (
@@ -35,65 +35,65 @@ _CATCH_UP_POLL_S: Final = 0.05
 
 
 @command("doctor", "")
-def doctor(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def doctor(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Diagnose a running cluster and list problems by severity.
 
     Queries all --endpoints, and shows which checks passed, failed or could not run. The exit status
     is 1 if there is any finding.
     """
     if session.printer.name not in ("simple", "json"):
-        raise unsupported(session.printer.name)
+        raise unsupported_format_error(session.printer.name)
     settings = session.settings
-    user, password = credentials(settings)
+    user, password = resolve_credentials(settings)
     with ExitStack() as stack:
         # Each endpoint gets its own login: they may not belong to the same cluster.
-        template = stack.enter_context(closing(connected(settings._replace(user=""))))
+        template = stack.enter_context(closing(connect_client(settings._replace(user=""))))
 
-        def client_of(endpoint: str) -> Client:
-            return stack.enter_context(closing(template.only(endpoint, retry=False)))
+        def client_of(endpoint: str) -> CtlClient:
+            return stack.enter_context(closing(template.for_endpoint(endpoint, retry=False)))
 
         clients = {endpoint: client_of(endpoint) for endpoint in settings.endpoints}
-        responses = _call_each(clients, lambda client: _members(client, user, password))
+        responses = _call_each(clients, lambda client: _fetch_members(client, user, password))
         views = {name: each for name, each in responses.items() if not isinstance(each, str)}
-        hashes = _hashes(views, clients) if views else {}
+        hashes = _fetch_hashes(views, clients) if views else {}
     diagnosis = diagnose(responses, hashes)
     notes = list(_notes(best_view(list(views.values())))) if views else []
     if session.printer.name == "json":
-        click.echo(_json(diagnosis, notes), nl=False)
+        click.echo(_format_json(diagnosis, notes), nl=False)
     else:
-        click.echo("".join(f"{line}\n" for line in _lines(diagnosis, notes)), nl=False)
+        click.echo("".join(f"{line}\n" for line in _format_report(diagnosis, notes)), nl=False)
     if diagnosis.findings:
-        raise Exit
+        raise CommandError
 
 
-def _call_each(clients: Mapping[K, Client], call: Callable[[Client], T]) -> dict[K, T | str]:
+def _call_each(clients: Mapping[K, CtlClient], call: Callable[[CtlClient], T]) -> dict[K, T | str]:
     """Calls all clients concurrently. Returns each result, or the text of its error."""
 
-    def attempt(client: Client) -> T | str:
+    def attempt(client: CtlClient) -> T | str:
         try:
             return call(client)
-        except Failure as failure:
+        except CtlRequestError as failure:
             return failure.text
 
     with ThreadPoolExecutor(max(1, len(clients))) as threads:
         return dict(zip(clients, threads.map(attempt, clients.values()), strict=True))
 
 
-def _members(client: Client, user: str, password: str) -> MembersResponse:
+def _fetch_members(client: CtlClient, user: str, password: str) -> MembersResponse:
     """Returns one endpoint's view of the cluster. Raises `CtlRequestError`."""
     if user and password:
         try:
-            client.log_in(user, password)
-        except Failure:
+            client.authenticate(user, password)
+        except CtlRequestError:
             # Learners and diverged members reject logins even if authentication is disabled.
-            with suppress(Failure):
+            with suppress(CtlRequestError):
                 return client.call(MEMBERS, MembersRequest())
             raise
     return client.call(MEMBERS, MembersRequest())
 
 
-def _hashes(
-    views: Mapping[str, MembersResponse], clients: Mapping[str, Client]
+def _fetch_hashes(
+    views: Mapping[str, MembersResponse], clients: Mapping[str, CtlClient]
 ) -> dict[int, HashKVResponse | str]:
     """Returns each voter's hash at the same revision, or why it is missing, by member ID.
 
@@ -103,17 +103,19 @@ def _hashes(
     voters = [each for each in best.members if not each.member.isLearner]
     if len(voters) == 1:
         return {}
-    given = {
+    client_by_member = {
         view.header.member_id: clients[endpoint]
         for endpoint, view in views.items()
         if view.header.cluster_id == best.header.cluster_id
     }
-    logged_in = given[best.header.member_id]
+    logged_in = client_by_member[best.header.member_id]
     hashes: dict[int, HashKVResponse | str] = {each.member.ID: "no response" for each in voters}
     with ExitStack() as stack:
         targets = {
-            each.member.ID: given.get(each.member.ID)
-            or stack.enter_context(closing(logged_in.only(each.member.clientURLs[0], retry=False)))
+            each.member.ID: client_by_member.get(each.member.ID)
+            or stack.enter_context(
+                closing(logged_in.for_endpoint(each.member.clientURLs[0], retry=False))
+            )
             for each in voters
             if each.HasField("status") and each.member.clientURLs
         }
@@ -128,23 +130,23 @@ def _hashes(
                 revision = max(revision, status.header.revision)
                 continue
             del targets[member]
-        return hashes | _call_each(targets, lambda client: _hash(client, revision))
+        return hashes | _call_each(targets, lambda client: _fetch_hash(client, revision))
 
 
-def _hash(client: Client, revision: int) -> HashKVResponse:
+def _fetch_hash(client: CtlClient, revision: int) -> HashKVResponse:
     """Waits briefly for a member to apply `revision`, and returns its hash. Raises
     `CtlRequestError`.
     """
     deadline = time.monotonic() + _CATCH_UP_TIMEOUT_S
     while client.call(STATUS, StatusRequest()).header.revision < revision:
         if time.monotonic() > deadline:
-            raise Failure(f"has not applied revision {revision}")
+            raise CtlRequestError(f"has not applied revision {revision}")
         time.sleep(_CATCH_UP_POLL_S)
     try:
         return client.call(HASH_KV, HashKVRequest(revision=revision))
-    except Failure as failure:
-        if failure.text == TIMED_OUT:
-            raise Failure("hashing needs a longer --command-timeout") from None
+    except CtlRequestError as failure:
+        if failure.text == DEADLINE_EXCEEDED_TEXT:
+            raise CtlRequestError("hashing needs a longer --command-timeout") from None
         raise
 
 
@@ -159,7 +161,7 @@ def _notes(view: MembersResponse) -> Iterator[str]:
         )
 
 
-def _json(diagnosis: Diagnosis, notes: list[str]) -> str:
+def _format_json(diagnosis: Diagnosis, notes: list[str]) -> str:
     checks = [
         {
             "id": each,
@@ -169,10 +171,10 @@ def _json(diagnosis: Diagnosis, notes: list[str]) -> str:
         for each in Check
     ]
     findings = [asdict(each) for each in diagnosis.findings]
-    return encoded({"checks": checks, "findings": findings, "notes": notes})
+    return encode_go_json({"checks": checks, "findings": findings, "notes": notes})
 
 
-def _lines(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
+def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
     """Yields the checks, the findings, the notes and a summary."""
     width = max(map(len, Check))
     for check in Check:

@@ -8,132 +8,139 @@ from typing import Any, TypeVar
 import click
 
 from rusd.cli.ctl import fields
-from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import Exit, Failure
-from rusd.cli.ctl.flags import INT, Flag, flag, switch
-from rusd.cli.ctl.printers import plain
-from rusd.cli.ctl.session import Session
-from rusd.cli.table import Table, human
+from rusd.cli.ctl.errors import CommandError, CtlRequestError
+from rusd.cli.ctl.flags import INT, CtlFlag, flag, switch
+from rusd.cli.ctl.printers import message_to_dict
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.table import TextTable, format_size
 from rusd.client.methods import ALARM, HASH_KV, MEMBER_LIST, RANGE, STATUS
 from rusd.config.go_literals import format_bool, format_duration, quote
 from rusd.pb import rpc_pb2 as rpc
 
-_DENIED = "etcdserver: permission denied"
-_MOST_AT_ONCE = 16
+_PERMISSION_DENIED_ERROR = "etcdserver: permission denied"
+_MAX_CONCURRENT_ENDPOINTS = 16
 
 T = TypeVar("T")
 
 
-def cluster_flag() -> Flag:
+def cluster_flag() -> CtlFlag:
     """Returns the `--cluster` flag."""
     return switch("cluster", "Use the endpoints of all members in the member list.")
 
 
-def named_endpoints(session: Session, cluster: bool) -> list[str]:
+def target_endpoints(session: CommandSession, cluster: bool) -> list[str]:
     """Returns --endpoints or, with `cluster`, the client URLs of all members. Raises `CommandError`
     if the member list is unavailable.
     """
     if not cluster:
         return list(session.settings.endpoints)
     try:
-        answer = session.call(MEMBER_LIST, rpc.MemberListRequest(linearizable=True))
-    except Failure as error:
-        raise Exit(
+        response = session.call(MEMBER_LIST, rpc.MemberListRequest(linearizable=True))
+    except CtlRequestError as error:
+        raise CommandError(
             f"failed to fetch endpoints from etcd cluster member list: {error.text}"
         ) from None
-    return [url for each in answer.members for url in each.clientURLs]
+    return [url for each in response.members for url in each.clientURLs]
 
 
-def ask_each(
-    session: Session, endpoints: list[str], ask: Callable[[Client], T]
-) -> list[T | Failure]:
+def call_each_endpoint(
+    session: CommandSession, endpoints: list[str], send: Callable[[CtlClient], T]
+) -> list[T | CtlRequestError]:
     """Calls `send` concurrently with a client for each endpoint. Returns the results or errors, in
     order.
     """
 
-    def asked(endpoint: str) -> T | Failure:
-        client = session.client.only(endpoint)
+    def call_endpoint(endpoint: str) -> T | CtlRequestError:
+        client = session.client.for_endpoint(endpoint)
         try:
-            return ask(client)
-        except Failure as error:
+            return send(client)
+        except CtlRequestError as error:
             return error
         finally:
             client.close()
 
     _ = session.client
     if len(endpoints) == 1:
-        return [asked(endpoints[0])]
+        return [call_endpoint(endpoints[0])]
     from concurrent.futures import ThreadPoolExecutor
 
-    with ThreadPoolExecutor(_MOST_AT_ONCE) as threads:
-        return list(threads.map(asked, endpoints))
+    with ThreadPoolExecutor(_MAX_CONCURRENT_ENDPOINTS) as threads:
+        return list(threads.map(call_endpoint, endpoints))
 
 
 @command("health", "", cluster_flag())
-def health(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
+def health(session: CommandSession, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
     """Check that each endpoint can serve a linearizable read and has no alarms."""
-    endpoints = named_endpoints(session, cluster)
-    table = Table(("Endpoint", "Health", "Took", "Error"))
+    endpoints = target_endpoints(session, cluster)
+    table = TextTable(("Endpoint", "Health", "Took", "Error"))
     rows: list[dict[str, Any]] = []
-    for endpoint, found in zip(endpoints, ask_each(session, endpoints, _examined), strict=True):
-        assert not isinstance(found, Failure)
-        took, error = found
-        shown = format_duration(took)
-        row = {"endpoint": endpoint, "health": not error, "took": shown}
+    for endpoint, result in zip(
+        endpoints, call_each_endpoint(session, endpoints, _check_health), strict=True
+    ):
+        assert not isinstance(result, CtlRequestError)
+        took, error = result
+        took_text = format_duration(took)
+        row = {"endpoint": endpoint, "health": not error, "took": took_text}
         rows.append({**row, "error": error} if error else row)
-        table.rows.append((endpoint, format_bool(not error), shown, error))
-        table.fields += [
+        table.rows.append((endpoint, format_bool(not error), took_text, error))
+        table.field_lines += [
             f'"Endpoint" : {quote(endpoint)}',
             f'"Health" : {format_bool(not error)}',
-            f'"Took" : {shown}',
+            f'"Took" : {took_text}',
             f'"Error" : {error}',
             "",
         ]
     if session.printer.name == "simple":
-        for endpoint, _, shown, error in table.rows:
+        for endpoint, _, took_text, error in table.rows:
             if error:
                 text = f"{endpoint} is unhealthy: failed to commit proposal: {error}"
                 click.secho(text, err=True, fg="red")
             else:
-                text = f"{endpoint} is healthy: successfully committed proposal: took = {shown}"
+                text = f"{endpoint} is healthy: successfully committed proposal: took = {took_text}"
                 click.secho(text, fg="green")
     else:
-        session.printer.endpoints(table, rows)
+        session.printer.print_endpoints(table, rows)
     if session.printer.name == "table":
-        from rusd.cli.ctl.archive_status import cluster_status
+        from rusd.cli.ctl.archive_status import fetch_archive_status
 
-        with suppress(Failure):  # etcd has no archive
-            if (archive := cluster_status(session)) is not None:
+        with suppress(CtlRequestError):  # etcd has no archive
+            if (archive := fetch_archive_status(session)) is not None:
                 click.echo(f"archive {archive.summary()}\n", nl=False)
     if any("error" in row for row in rows):
-        raise Exit("unhealthy cluster")
+        raise CommandError("unhealthy cluster")
 
 
-def _examined(client: Client) -> tuple[float, str]:
+def _check_health(client: CtlClient) -> tuple[float, str]:
     """Returns the latency of a linearizable read in seconds, and the error or active alarms, if
     any.
     """
-    began = time.monotonic()
+    started_at = time.monotonic()
     try:
         client.call(RANGE, rpc.RangeRequest(key=b"health"))
-    except Failure as error:
-        if error.text != _DENIED:  # permission denied also proves that there is a quorum
-            return time.monotonic() - began, error.text
-    took = time.monotonic() - began
+    except CtlRequestError as error:
+        if (
+            error.text != _PERMISSION_DENIED_ERROR
+        ):  # permission denied also proves that there is a quorum
+            return time.monotonic() - started_at, error.text
+    took = time.monotonic() - started_at
     try:
-        answer = client.call(ALARM, rpc.AlarmRequest())
-    except Failure as error:
-        return took, "" if error.text == _DENIED else "Unable to fetch the alarm list"
-    names = sorted({rpc.AlarmType.Name(each.alarm) for each in answer.alarms})
+        response = client.call(ALARM, rpc.AlarmRequest())
+    except CtlRequestError as error:
+        return (
+            took,
+            "" if error.text == _PERMISSION_DENIED_ERROR else "Unable to fetch the alarm list",
+        )
+    names = sorted({rpc.AlarmType.Name(each.alarm) for each in response.alarms})
     return took, "".join(("Active Alarm(s): ", *(f"{each} " for each in names))) if names else ""
 
 
 @command("status", "", cluster_flag())
-def status(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
+def status(session: CommandSession, args: tuple[str, ...], cluster: bool) -> None:  # noqa: ARG001
     """Show the version, database size, role and Raft indexes of each endpoint."""
-    endpoints = named_endpoints(session, cluster)
-    table = Table(
+    endpoints = target_endpoints(session, cluster)
+    table = TextTable(
         (
             "Endpoint", "ID", "Version", "DB Size", "Is Leader", "Is Learner", "Raft Term",
             "Raft Index", "Raft Applied Index", "Errors",
@@ -141,44 +148,46 @@ def status(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # n
     )  # fmt: skip
     rows = []
     failed = False
-    answers = ask_each(session, endpoints, lambda client: client.call(STATUS, rpc.StatusRequest()))
-    for endpoint, answer in zip(endpoints, answers, strict=True):
-        if isinstance(answer, Failure):
+    responses = call_each_endpoint(
+        session, endpoints, lambda client: client.call(STATUS, rpc.StatusRequest())
+    )
+    for endpoint, response in zip(endpoints, responses, strict=True):
+        if isinstance(response, CtlRequestError):
             failed = True
-            text = f"Failed to get the status of endpoint {endpoint} ({answer.text})"
+            text = f"Failed to get the status of endpoint {endpoint} ({response.text})"
             click.echo(text, err=True)
             continue
-        rows.append({"Endpoint": endpoint, "Status": plain(answer)})
+        rows.append({"Endpoint": endpoint, "Status": message_to_dict(response)})
         table.rows.append(
             (
                 endpoint,
-                f"{answer.header.member_id:x}",
-                answer.version,
-                human(answer.dbSize),
-                format_bool(answer.leader == answer.header.member_id),
-                format_bool(answer.isLearner),
-                str(answer.raftTerm),
-                str(answer.raftIndex),
-                str(answer.raftAppliedIndex),
-                ", ".join(answer.errors),
+                f"{response.header.member_id:x}",
+                response.version,
+                format_size(response.dbSize),
+                format_bool(response.leader == response.header.member_id),
+                format_bool(response.isLearner),
+                str(response.raftTerm),
+                str(response.raftIndex),
+                str(response.raftAppliedIndex),
+                ", ".join(response.errors),
             )
         )
-        table.fields += [
-            *fields.header(answer),
-            f'"Version" : {quote(answer.version)}',
-            f'"DBSize" : {answer.dbSize}',
-            f'"Leader" : {answer.leader}',
-            f'"IsLearner" : {format_bool(answer.isLearner)}',
-            f'"RaftIndex" : {answer.raftIndex}',
-            f'"RaftTerm" : {answer.raftTerm}',
-            f'"RaftAppliedIndex" : {answer.raftAppliedIndex}',
-            f'"Errors" : [{" ".join(answer.errors)}]',
+        table.field_lines += [
+            *fields.header_lines(response),
+            f'"Version" : {quote(response.version)}',
+            f'"DBSize" : {response.dbSize}',
+            f'"Leader" : {response.leader}',
+            f'"IsLearner" : {format_bool(response.isLearner)}',
+            f'"RaftIndex" : {response.raftIndex}',
+            f'"RaftTerm" : {response.raftTerm}',
+            f'"RaftAppliedIndex" : {response.raftAppliedIndex}',
+            f'"Errors" : [{" ".join(response.errors)}]',
             f'"Endpoint" : {quote(endpoint)}',
             "",
         ]
-    session.printer.endpoints(table, rows)
+    session.printer.print_endpoints(table, rows)
     if failed:
-        raise Exit
+        raise CommandError
 
 
 @command(
@@ -187,30 +196,30 @@ def status(session: Session, args: tuple[str, ...], cluster: bool) -> None:  # n
     flag("rev", INT, 0, "Last revision to hash; the latest by default."),
     cluster_flag(),
 )
-def hashkv(session: Session, args: tuple[str, ...], rev: int, cluster: bool) -> None:  # noqa: ARG001
+def hashkv(session: CommandSession, args: tuple[str, ...], rev: int, cluster: bool) -> None:  # noqa: ARG001
     """Print the hash of the key history of each endpoint."""
-    endpoints = named_endpoints(session, cluster)
-    table = Table(("Endpoint", "Hash"))
+    endpoints = target_endpoints(session, cluster)
+    table = TextTable(("Endpoint", "Hash"))
     rows = []
-    last: Failure | None = None
+    last_error: CtlRequestError | None = None
     request = rpc.HashKVRequest(revision=rev)
-    answers = ask_each(session, endpoints, lambda client: client.call(HASH_KV, request))
-    for endpoint, answer in zip(endpoints, answers, strict=True):
-        if isinstance(answer, Failure):
-            last = answer
-            click.echo(f"Failed to get the hash of endpoint {endpoint} ({answer.text})", err=True)
+    responses = call_each_endpoint(session, endpoints, lambda client: client.call(HASH_KV, request))
+    for endpoint, response in zip(endpoints, responses, strict=True):
+        if isinstance(response, CtlRequestError):
+            last_error = response
+            click.echo(f"Failed to get the hash of endpoint {endpoint} ({response.text})", err=True)
             continue
-        rows.append({"Endpoint": endpoint, "HashKV": plain(answer)})
-        table.rows.append((endpoint, str(answer.hash)))
-        table.fields += [
-            *fields.header(answer),
+        rows.append({"Endpoint": endpoint, "HashKV": message_to_dict(response)})
+        table.rows.append((endpoint, str(response.hash)))
+        table.field_lines += [
+            *fields.header_lines(response),
             f'"Endpoint" : {quote(endpoint)}',
-            f'"Hash" : {answer.hash}',
+            f'"Hash" : {response.hash}',
             "",
         ]
-    session.printer.endpoints(table, rows)
-    if last is not None:
-        raise last
+    session.printer.print_endpoints(table, rows)
+    if last_error is not None:
+        raise last_error
 
 
 endpoint = group(

@@ -6,7 +6,7 @@ from typing import IO, Any
 import click
 
 
-class Code(IntEnum):
+class ExitCode(IntEnum):
     """etcdctl's exit codes."""
 
     ERROR = 1
@@ -18,12 +18,12 @@ class Code(IntEnum):
     BAD_ARGUMENTS = 128
 
 
-class Exit(click.ClickException):
+class CommandError(click.ClickException):
     """Makes a command exit with `exit_code`, after printing `Error: message` if there is a
     message.
     """
 
-    def __init__(self, message: str = "", code: int = Code.ERROR) -> None:
+    def __init__(self, message: str = "", code: int = ExitCode.ERROR) -> None:
         super().__init__(message)
         self.exit_code = int(code)  # type: ignore[misc]  # click reads it from the instance
 
@@ -32,7 +32,7 @@ class Exit(click.ClickException):
             click.echo(f"{click.style('Error:', 'red')} {self.message}", file, err=True)
 
 
-class Failure(Exception):  # noqa: N818
+class CtlRequestError(Exception):  # noqa: N818
     """A request failed or timed out. `text` is etcdctl's error message."""
 
     def __init__(self, text: str) -> None:
@@ -40,11 +40,11 @@ class Failure(Exception):  # noqa: N818
         self.text = text
 
 
-def bad_arguments(text: str) -> Exit:
+def bad_arguments_error(text: str) -> CommandError:
     """Returns the error for invalid command-line arguments (exit code 128)."""
-    return Exit(text, Code.BAD_ARGUMENTS)
+    return CommandError(text, ExitCode.BAD_ARGUMENTS)
 
 
-def unsupported(form: str) -> Exit:
+def unsupported_format_error(output_format: str) -> CommandError:
     """Returns the error for an output format that the command does not support."""
-    return Exit(f"{form} not supported as output format", Code.BAD_FEATURE)
+    return CommandError(f"{output_format} not supported as output format", ExitCode.BAD_FEATURE)

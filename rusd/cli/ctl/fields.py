@@ -5,99 +5,99 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from rusd.cli.ctl.errors import unsupported
+from rusd.cli.ctl.errors import unsupported_format_error
 from rusd.config.go_literals import format_bool, quote
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 
 
-def lines(answer: Message) -> str:
+def format_response(response: Message) -> str:
     """Formats a response. Raises `CommandError` if etcdctl does not support this format for its
     type.
     """
-    if type(answer) in _BODIES:
-        body = _BODIES[type(answer)](answer)
-    elif type(answer) in _HEADERS_ONLY:
+    if type(response) in _BODY_FORMATTERS:
+        body = _BODY_FORMATTERS[type(response)](response)
+    elif type(response) in _HEADER_ONLY_RESPONSES:
         body = iter(())
     else:
-        raise unsupported("fields")
-    return "".join(f"{each}\n" for each in (*header(answer), *body))
+        raise unsupported_format_error("fields")
+    return "".join(f"{each}\n" for each in (*header_lines(response), *body))
 
 
-def header(answer: Any) -> Iterator[str]:
+def header_lines(response: Any) -> Iterator[str]:
     """Yields the lines for a response's header."""
-    yield f'"ClusterID" : {answer.header.cluster_id}'
-    yield f'"MemberID" : {answer.header.member_id}'
-    yield f'"Revision" : {answer.header.revision}'
-    yield f'"RaftTerm" : {answer.header.raft_term}'
+    yield f'"ClusterID" : {response.header.cluster_id}'
+    yield f'"MemberID" : {response.header.member_id}'
+    yield f'"Revision" : {response.header.revision}'
+    yield f'"RaftTerm" : {response.header.raft_term}'
 
 
-def _pair(prefix: str, each: kv.KeyValue) -> Iterator[str]:
-    yield f'"{prefix}Key" : {quote(each.key)}'
-    yield f'"{prefix}CreateRevision" : {each.create_revision}'
-    yield f'"{prefix}ModRevision" : {each.mod_revision}'
-    yield f'"{prefix}Version" : {each.version}'
-    yield f'"{prefix}Value" : {quote(each.value)}'
-    yield f'"{prefix}Lease" : {each.lease}'
+def _key_value_lines(prefix: str, key_value: kv.KeyValue) -> Iterator[str]:
+    yield f'"{prefix}Key" : {quote(key_value.key)}'
+    yield f'"{prefix}CreateRevision" : {key_value.create_revision}'
+    yield f'"{prefix}ModRevision" : {key_value.mod_revision}'
+    yield f'"{prefix}Version" : {key_value.version}'
+    yield f'"{prefix}Value" : {quote(key_value.value)}'
+    yield f'"{prefix}Lease" : {key_value.lease}'
 
 
-def _pairs(prefix: str, pairs: Iterable[kv.KeyValue]) -> Iterator[str]:
+def _key_values_lines(prefix: str, pairs: Iterable[kv.KeyValue]) -> Iterator[str]:
     for each in pairs:
-        yield from _pair(prefix, each)
+        yield from _key_value_lines(prefix, each)
 
 
-def _range(answer: rpc.RangeResponse) -> Iterator[str]:
-    yield from _pairs("", answer.kvs)
-    yield f'"More" : {format_bool(answer.more)}'
-    yield f'"Count" : {answer.count}'
+def _range_lines(response: rpc.RangeResponse) -> Iterator[str]:
+    yield from _key_values_lines("", response.kvs)
+    yield f'"More" : {format_bool(response.more)}'
+    yield f'"Count" : {response.count}'
 
 
-def _put(answer: rpc.PutResponse) -> Iterator[str]:
-    if answer.HasField("prev_kv"):
-        yield from _pair("Prev", answer.prev_kv)
+def _put_lines(response: rpc.PutResponse) -> Iterator[str]:
+    if response.HasField("prev_kv"):
+        yield from _key_value_lines("Prev", response.prev_kv)
 
 
-def _delete(answer: rpc.DeleteRangeResponse) -> Iterator[str]:
-    yield f'"Deleted" : {answer.deleted}'
-    yield from _pairs("Prev", answer.prev_kvs)
+def _delete_lines(response: rpc.DeleteRangeResponse) -> Iterator[str]:
+    yield f'"Deleted" : {response.deleted}'
+    yield from _key_values_lines("Prev", response.prev_kvs)
 
 
-def _txn(answer: rpc.TxnResponse) -> Iterator[str]:
-    yield f'"Succeeded" : {format_bool(answer.succeeded)}'
-    for each in answer.responses:
+def _txn_lines(response: rpc.TxnResponse) -> Iterator[str]:
+    yield f'"Succeeded" : {format_bool(response.succeeded)}'
+    for each in response.responses:
         inner = getattr(each, each.WhichOneof("response") or "")
-        yield from header(inner)
-        yield from _BODIES[type(inner)](inner)
+        yield from header_lines(inner)
+        yield from _BODY_FORMATTERS[type(inner)](inner)
 
 
-def _watch(answer: rpc.WatchResponse) -> Iterator[str]:
-    for event in answer.events:
+def _watch_lines(response: rpc.WatchResponse) -> Iterator[str]:
+    for event in response.events:
         yield f'"Type" : {kv.Event.EventType.Name(event.type)}'
         if event.HasField("prev_kv"):
-            yield from _pair("Prev", event.prev_kv)
-        yield from _pair("", event.kv)
+            yield from _key_value_lines("Prev", event.prev_kv)
+        yield from _key_value_lines("", event.kv)
 
 
-def _grant(answer: rpc.LeaseGrantResponse | rpc.LeaseKeepAliveResponse) -> Iterator[str]:
-    yield f'"ID" : {answer.ID}'
-    yield f'"TTL" : {answer.TTL}'
+def _lease_lines(response: rpc.LeaseGrantResponse | rpc.LeaseKeepAliveResponse) -> Iterator[str]:
+    yield f'"ID" : {response.ID}'
+    yield f'"TTL" : {response.TTL}'
 
 
-def _time_to_live(answer: rpc.LeaseTimeToLiveResponse) -> Iterator[str]:
-    yield f'"ID" : {answer.ID}'
-    yield f'"TTL" : {answer.TTL}'
-    yield f'"GrantedTTL" : {answer.grantedTTL}'
-    for key in answer.keys:
+def _time_to_live_lines(response: rpc.LeaseTimeToLiveResponse) -> Iterator[str]:
+    yield f'"ID" : {response.ID}'
+    yield f'"TTL" : {response.TTL}'
+    yield f'"GrantedTTL" : {response.grantedTTL}'
+    for key in response.keys:
         yield f'"Key" : {quote(key)}'
 
 
-def _leases(answer: rpc.LeaseLeasesResponse) -> Iterator[str]:
-    return (f'"ID" : {each.ID}' for each in answer.leases)
+def _lease_list_lines(response: rpc.LeaseLeasesResponse) -> Iterator[str]:
+    return (f'"ID" : {each.ID}' for each in response.leases)
 
 
-def _members(answer: rpc.MemberListResponse) -> Iterator[str]:
-    for each in answer.members:
+def _member_list_lines(response: rpc.MemberListResponse) -> Iterator[str]:
+    for each in response.members:
         yield f'"ID" : {each.ID}'
         yield f'"Name" : {quote(each.name)}'
         yield from (f'"PeerURL" : {quote(url)}' for url in each.peerURLs)
@@ -106,40 +106,40 @@ def _members(answer: rpc.MemberListResponse) -> Iterator[str]:
         yield ""
 
 
-def _alarms(answer: rpc.AlarmResponse) -> Iterator[str]:
-    for each in answer.alarms:
+def _alarm_lines(response: rpc.AlarmResponse) -> Iterator[str]:
+    for each in response.alarms:
         yield f'"MemberID" : {each.memberID}'
         yield f'"AlarmType" : {rpc.AlarmType.Name(each.alarm)}'
         yield ""
 
 
-def _role(answer: rpc.AuthRoleGetResponse) -> Iterator[str]:
-    for each in answer.perm:
+def _role_lines(response: rpc.AuthRoleGetResponse) -> Iterator[str]:
+    for each in response.perm:
         yield f'"PermType" :  {auth.Permission.Type.Name(each.permType)}'
         yield f'"Key" : {quote(each.key)}'
         yield f'"RangeEnd" : {quote(each.range_end)}'
 
 
-def _roles(answer: rpc.AuthRoleListResponse) -> Iterator[str]:
-    yield '"Roles" :' + "".join(f" {quote(each)}" for each in answer.roles)
+def _role_list_lines(response: rpc.AuthRoleListResponse) -> Iterator[str]:
+    yield '"Roles" :' + "".join(f" {quote(each)}" for each in response.roles)
 
 
-_BODIES: Final[dict[type[Message], Callable[[Any], Iterator[str]]]] = {
-    rpc.RangeResponse: _range,
-    rpc.PutResponse: _put,
-    rpc.DeleteRangeResponse: _delete,
-    rpc.TxnResponse: _txn,
-    rpc.WatchResponse: _watch,
-    rpc.LeaseGrantResponse: _grant,
-    rpc.LeaseKeepAliveResponse: _grant,
-    rpc.LeaseTimeToLiveResponse: _time_to_live,
-    rpc.LeaseLeasesResponse: _leases,
-    rpc.MemberListResponse: _members,
-    rpc.AlarmResponse: _alarms,
-    rpc.AuthRoleGetResponse: _role,
-    rpc.AuthRoleListResponse: _roles,
+_BODY_FORMATTERS: Final[dict[type[Message], Callable[[Any], Iterator[str]]]] = {
+    rpc.RangeResponse: _range_lines,
+    rpc.PutResponse: _put_lines,
+    rpc.DeleteRangeResponse: _delete_lines,
+    rpc.TxnResponse: _txn_lines,
+    rpc.WatchResponse: _watch_lines,
+    rpc.LeaseGrantResponse: _lease_lines,
+    rpc.LeaseKeepAliveResponse: _lease_lines,
+    rpc.LeaseTimeToLiveResponse: _time_to_live_lines,
+    rpc.LeaseLeasesResponse: _lease_list_lines,
+    rpc.MemberListResponse: _member_list_lines,
+    rpc.AlarmResponse: _alarm_lines,
+    rpc.AuthRoleGetResponse: _role_lines,
+    rpc.AuthRoleListResponse: _role_list_lines,
 }
-_HEADERS_ONLY: Final = frozenset(
+_HEADER_ONLY_RESPONSES: Final = frozenset(
     (
         rpc.LeaseRevokeResponse,
         rpc.AuthRoleAddResponse,

@@ -4,18 +4,18 @@ import os
 from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.flags import INT, SECONDS, TEXT, Kind, flag, switch
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.flags import INT, SECONDS, TEXT, CtlFlagType, flag, switch
 from rusd.client.options import Options
 
-FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
-_PREFIX: Final = "ETCDCTL_"
+OUTPUT_FORMATS: Final = ("simple", "fields", "json", "protobuf", "table", "yaml")
+_VARIABLE_PREFIX: Final = "ETCDCTL_"
 _NEVER_S: Final = 365 * 24 * 3600.0
 
 GLOBAL_FLAGS: Final = (
     flag(
         "endpoints",
-        Kind("list", lambda text: tuple(filter(None, text.split(",")))),
+        CtlFlagType("list", lambda text: tuple(filter(None, text.split(",")))),
         ("127.0.0.1:2379",),
         "Members to connect to: comma-separated host:port pairs or URLs.",
     ),
@@ -48,21 +48,21 @@ GLOBAL_FLAGS: Final = (
         "write-out",
         TEXT,
         "simple",
-        f"Output format: {', '.join(FORMATS)}.",
+        f"Output format: {', '.join(OUTPUT_FORMATS)}.",
         short="w",
-        values=FORMATS,
+        completions=OUTPUT_FORMATS,
     ),
     switch("hex", "Print keys and values in hexadecimal."),
     switch("debug", "Print the values of the global flags."),
 )
-GLOBAL_NAMES: Final = frozenset(each.name for each in GLOBAL_FLAGS)
+GLOBAL_FLAG_NAMES: Final = frozenset(each.name for each in GLOBAL_FLAGS)
 
-WATCH_KEY: Final = "ETCDCTL_WATCH_KEY"
-WATCH_RANGE_END: Final = "ETCDCTL_WATCH_RANGE_END"
-_OTHER_VARIABLES: Final = ("ETCDCTL_API", WATCH_KEY, WATCH_RANGE_END)
+WATCH_KEY_VARIABLE: Final = "ETCDCTL_WATCH_KEY"
+WATCH_RANGE_END_VARIABLE: Final = "ETCDCTL_WATCH_RANGE_END"
+_NON_FLAG_VARIABLES: Final = ("ETCDCTL_API", WATCH_KEY_VARIABLE, WATCH_RANGE_END_VARIABLE)
 
 
-class Settings(NamedTuple):
+class GlobalFlags(NamedTuple):
     """The values of the global flags. Durations are in seconds."""
 
     endpoints: tuple[str, ...]
@@ -89,7 +89,7 @@ class Settings(NamedTuple):
     debug: bool
 
     @classmethod
-    def of(cls, line: Mapping[str, Any]) -> "Settings":
+    def from_command_line(cls, command_line: Mapping[str, Any]) -> "GlobalFlags":
         """Takes each value from the command line, the environment or its default.
 
         Raises `CommandError` if a variable is invalid, or is set together with its flag.
@@ -97,22 +97,24 @@ class Settings(NamedTuple):
         values: dict[str, Any] = {}
         for each in GLOBAL_FLAGS:
             name = each.name
-            variable = variable_of(name)
+            variable = env_variable_name(name)
             text = os.environ.get(variable)
-            if text and name in line:
-                both = f"{variable} and --{name.replace('_', '-')} are both set"
-                raise Exit(f"{both}: unset the variable, or remove the flag")
+            if text and name in command_line:
+                conflict = f"{variable} and --{name.replace('_', '-')} are both set"
+                raise CommandError(f"{conflict}: unset the variable, or remove the flag")
             if text:
-                values[name] = each.value(text)
-            elif name in line:
-                values[name] = line[name]
+                values[name] = each.parse_value(text)
+            elif name in command_line:
+                values[name] = command_line[name]
         return cls.with_defaults(**values)
 
     @classmethod
-    def with_defaults(cls, **given: Any) -> "Settings":
+    def with_defaults(cls, **overrides: Any) -> "GlobalFlags":
         """Returns the default values, overridden by the keyword arguments."""
         defaults = {each.name: each.default for each in GLOBAL_FLAGS}
-        return cls(**{**defaults, "command_timeout_given": "command_timeout" in given, **given})
+        return cls(
+            **{**defaults, "command_timeout_given": "command_timeout" in overrides, **overrides}
+        )
 
     def client_options(self) -> Options:
         """Returns the options of a `rusd.client` transport, without user and password."""
@@ -135,10 +137,12 @@ class Settings(NamedTuple):
 
     def unknown_variables(self) -> list[str]:
         """Returns the names of the unrecognized ETCDCTL_* variables in the environment."""
-        known = {variable_of(name) for name in GLOBAL_NAMES} | set(_OTHER_VARIABLES)
-        return sorted(name for name in os.environ if name.startswith(_PREFIX) and name not in known)
+        known = {env_variable_name(name) for name in GLOBAL_FLAG_NAMES} | set(_NON_FLAG_VARIABLES)
+        return sorted(
+            name for name in os.environ if name.startswith(_VARIABLE_PREFIX) and name not in known
+        )
 
 
-def variable_of(name: str) -> str:
+def env_variable_name(name: str) -> str:
     """Returns the environment variable of a global flag, given its Python name."""
-    return _PREFIX + name.upper()
+    return _VARIABLE_PREFIX + name.upper()

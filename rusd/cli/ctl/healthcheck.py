@@ -5,21 +5,21 @@ import json
 import click
 
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.connectivity import Unreachable, page
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.flags import TEXT, Kind, flag, switch
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.connectivity import EndpointUnreachableError, http_get
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.flags import TEXT, CtlFlagType, flag, switch
+from rusd.cli.ctl.session import CommandSession
 
 
 @command(
     "healthcheck",
     "",
     flag("endpoint", TEXT, "http://127.0.0.1:2379", "Client URL of the member."),
-    flag("timeout", Kind("seconds", float), 5.0, "Seconds to wait for a response."),
+    flag("timeout", CtlFlagType("seconds", float), 5.0, "Seconds to wait for a response."),
     switch("allow-learner", "Count a learner as healthy, although it rejects writes."),
 )
 def healthcheck(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],  # noqa: ARG001
     endpoint: str,
     timeout: float,
@@ -30,9 +30,9 @@ def healthcheck(
 
     def get(path: str) -> tuple[int, bytes]:
         try:
-            return page(*settings.client_options().address(endpoint), settings, path)
-        except Unreachable as error:
-            raise Exit(f"{endpoint} is unhealthy: {error}") from None
+            return http_get(*settings.client_options().address(endpoint), settings, path)
+        except EndpointUnreachableError as error:
+            raise CommandError(f"{endpoint} is unhealthy: {error}") from None
 
     status, body = get("/health")
     try:
@@ -41,10 +41,10 @@ def healthcheck(
         healthy = False
     if not healthy:
         text = body.decode(errors="replace").strip()
-        raise Exit(f"{endpoint} is unhealthy: status {status}, {text}")
+        raise CommandError(f"{endpoint} is unhealthy: status {status}, {text}")
     # As in etcd, /health is true on a learner. Servers without this check respond with 404.
     if not allow_learner and get("/readyz/non_learner")[0] == 503:
-        raise Exit(
+        raise CommandError(
             f"{endpoint} is unhealthy: the member is a learner, and rejects writes and "
             "linearizable reads until it is promoted (--allow-learner accepts that)"
         )

@@ -6,16 +6,16 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import as_bytes, command
-from rusd.cli.ctl.diff_format import change, difference, name
-from rusd.cli.ctl.endpoint import ask_each, cluster_flag, named_endpoints
-from rusd.cli.ctl.errors import Exit, Failure, bad_arguments
-from rusd.cli.ctl.flags import MOMENT, SECONDS, TEXT, UINT, flag, switch
-from rusd.cli.ctl.historical_get import archived_changes, from_archive, is_gone
-from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.time_spec import moment, shown
-from rusd.cli.table import human
+from rusd.cli.ctl.diff_format import change_type, diff_lines, format_key
+from rusd.cli.ctl.endpoint import call_each_endpoint, cluster_flag, target_endpoints
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
+from rusd.cli.ctl.flags import SECONDS, TEXT, TIME_SPEC_HELP, UINT, flag, switch
+from rusd.cli.ctl.historical_get import call_archive, diff_from_archive, is_history_unavailable
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.time_spec import format_local_time, parse_time_spec
+from rusd.cli.table import format_size
 from rusd.client.methods import Method, Request, Response
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import kv_pb2 as kv
@@ -24,40 +24,40 @@ _SERVICE: Final = "/rusd.Insight"
 USAGE: Final = Method(f"{_SERVICE}/Usage", pb.UsageRequest, pb.UsageResponse, True)
 TOP: Final = Method(f"{_SERVICE}/Top", pb.TopRequest, pb.TopResponse, True)
 HISTORY: Final = Method(f"{_SERVICE}/History", pb.HistoryRequest, pb.HistoryResponse, True)
-ARCHIVED: Final = Method(
+ARCHIVED_HISTORY: Final = Method(
     f"{_SERVICE}/ArchivedHistory", pb.ArchivedHistoryRequest, pb.HistoryResponse, True
 )
 DIFF: Final = Method(f"{_SERVICE}/Diff", pb.DiffRequest, pb.DiffResponse, True)
-_MOST_REVISIONS: Final = 1000
+_MAX_REVISIONS: Final = 1000
 
 
-def ask(
-    client: Client,
+def call_insight(
+    client: CtlClient,
     method: Method[Request, Response],
     request: Request,
-    seconds: float | None = None,
+    timeout_s: float | None = None,
 ) -> Response:
     """Calls a method of the Insight service. Raises `CommandError` if the server does not implement
     it.
     """
     try:
-        return client.call(method, request, seconds)
-    except Failure as error:
+        return client.call(method, request, timeout_s)
+    except CtlRequestError as error:
         if "code = Unimplemented" in error.text:
-            raise Exit(
+            raise CommandError(
                 "this command needs rusd.Insight, which etcd and older rusd servers lack"
             ) from None
         raise
 
 
-def only_prefix(args: tuple[str, ...]) -> bytes:
+def prefix_argument(args: tuple[str, ...]) -> bytes:
     """Returns the optional prefix argument. Raises `CommandError` if there is more than one."""
     if len(args) > 1:
-        raise bad_arguments("only one prefix can be given")
+        raise bad_arguments_error("only one prefix can be given")
     return as_bytes(args)[0] if args else b""
 
 
-def columns(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
+def format_columns(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     """Formats rows as aligned text. The last column is left-aligned, and the others
     right-aligned.
     """
@@ -72,7 +72,7 @@ def columns(titles: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     )
 
 
-_GROUPING: Final = (
+_GROUPING_FLAGS: Final = (
     flag("depth", UINT, 1, "Number of key levels below the prefix to group by."),
     flag("delimiter", TEXT, "/", "Separator between the levels of a key."),
 )
@@ -81,45 +81,54 @@ _GROUPING: Final = (
 @command(
     "du",
     "[options] [prefix]",
-    *_GROUPING,
+    *_GROUPING_FLAGS,
     flag("limit", UINT, 30, "Maximum number of prefixes."),
 )
-def usage(session: Session, args: tuple[str, ...], depth: int, delimiter: str, limit: int) -> None:
+def usage(
+    session: CommandSession, args: tuple[str, ...], depth: int, delimiter: str, limit: int
+) -> None:
     """Show storage usage by key prefix.
 
     Old revisions are previous values, which compaction frees. Sizes are estimates if there are many
     keys.
     """
     (separator,) = as_bytes((delimiter,))
-    grouping = pb.Grouping(prefix=only_prefix(args), depth=depth, delimiter=separator, limit=limit)
-    answer = ask(session.client, USAGE, pb.UsageRequest(grouping=grouping))
+    grouping = pb.Grouping(
+        prefix=prefix_argument(args), depth=depth, delimiter=separator, limit=limit
+    )
+    response = call_insight(session.client, USAGE, pb.UsageRequest(grouping=grouping))
 
     def simple() -> str:
-        rows = [(_numbers(each), name(each.prefix)) for each in answer.groups]
-        if answer.count > len(rows):
-            rows.append((("", "", "", ""), f"... and {answer.count - len(rows)} more"))
-        rows.append((_numbers(answer.total), "total"))
+        rows = [(_usage_cells(each), format_key(each.prefix)) for each in response.groups]
+        if response.count > len(rows):
+            rows.append((("", "", "", ""), f"... and {response.count - len(rows)} more"))
+        rows.append((_usage_cells(response.total), "total"))
         titles = ("SIZE", "KEYS", "OLD SIZE", "OLD REVISIONS", "PREFIX")
-        return columns(titles, [(*numbers, prefix) for numbers, prefix in rows])
+        return format_columns(titles, [(*numbers, prefix) for numbers, prefix in rows])
 
-    session.printer.show(answer, simple)
+    session.printer.print_response(response, simple)
 
 
-def _numbers(each: pb.Usage) -> tuple[str, str, str, str]:
-    return human(each.size), f"{each.keys:,}", human(each.old_size), f"{each.old_revisions:,}"
+def _usage_cells(group: pb.Usage) -> tuple[str, str, str, str]:
+    return (
+        format_size(group.size),
+        f"{group.keys:,}",
+        format_size(group.old_size),
+        f"{group.old_revisions:,}",
+    )
 
 
 @command(
     "top",
     "[options] [prefix]",
-    *_GROUPING,
+    *_GROUPING_FLAGS,
     flag("interval", SECONDS, 2.0, "Duration of the sample."),
     flag("limit", UINT, 10, "Maximum number of rows in each list."),
     switch("by-connection", "Show each connection of a client separately."),
     cluster_flag(),
 )
 def top(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],
     depth: int,
     delimiter: str,
@@ -135,42 +144,44 @@ def top(
     """
     (separator,) = as_bytes((delimiter,))
     request = pb.TopRequest(
-        grouping=pb.Grouping(prefix=only_prefix(args), depth=depth, delimiter=separator),
+        grouping=pb.Grouping(prefix=prefix_argument(args), depth=depth, delimiter=separator),
         milliseconds=max(1, round(interval * 1000)),
         by_connection=by_connection,
     )
-    endpoints = named_endpoints(session, cluster)
-    patience = interval + session.settings.command_timeout
-    answers = ask_each(session, endpoints, lambda client: ask(client, TOP, request, patience))
-    found = [each for each in answers if not isinstance(each, Failure)]
-    for endpoint, each in zip(endpoints, answers, strict=True):
-        if isinstance(each, Failure):
-            if not found:
+    endpoints = target_endpoints(session, cluster)
+    timeout_s = interval + session.settings.command_timeout
+    responses = call_each_endpoint(
+        session, endpoints, lambda client: call_insight(client, TOP, request, timeout_s)
+    )
+    succeeded = [each for each in responses if not isinstance(each, CtlRequestError)]
+    for endpoint, each in zip(endpoints, responses, strict=True):
+        if isinstance(each, CtlRequestError):
+            if not succeeded:
                 raise each
             click.echo(f"{endpoint} did not respond: {each.text}", err=True)
-    answer = _together(found)
-    session.printer.show(answer, lambda: _picture(answer, limit))
+    response = _merge_top_responses(succeeded)
+    session.printer.print_response(response, lambda: _format_top(response, limit))
 
 
-def _together(answers: Sequence[pb.TopResponse]) -> pb.TopResponse:
+def _merge_top_responses(responses: Sequence[pb.TopResponse]) -> pb.TopResponse:
     """Merges the responses of several members by adding up their loads."""
-    if len(answers) == 1:
-        return answers[0]
-    joined = pb.TopResponse(milliseconds=max(each.milliseconds for each in answers))
-    joined.header.CopyFrom(answers[0].header)
-    joined.total.CopyFrom(_sum([each.total for each in answers]))
-    for place in ("prefixes", "clients", "users"):
+    if len(responses) == 1:
+        return responses[0]
+    merged = pb.TopResponse(milliseconds=max(each.milliseconds for each in responses))
+    merged.header.CopyFrom(responses[0].header)
+    merged.total.CopyFrom(_sum_loads([each.total for each in responses]))
+    for field_name in ("prefixes", "clients", "users"):
         by_name: dict[bytes, list[pb.Load]] = {}
-        for answer in answers:
-            for load in getattr(answer, place):
+        for response in responses:
+            for load in getattr(response, field_name):
                 by_name.setdefault(load.name, []).append(load)
-        sums = [_sum(each) for each in by_name.values()]
+        sums = [_sum_loads(each) for each in by_name.values()]
         sums.sort(key=lambda each: each.reads + each.writes + each.events, reverse=True)
-        getattr(joined, place).extend(sums)
-    return joined
+        getattr(merged, field_name).extend(sums)
+    return merged
 
 
-def _sum(loads: Sequence[pb.Load]) -> pb.Load:
+def _sum_loads(loads: Sequence[pb.Load]) -> pb.Load:
     numbers = [each for each in pb.Load.DESCRIPTOR.fields_by_name if each != "name"]
     return pb.Load(
         name=loads[0].name,
@@ -178,11 +189,11 @@ def _sum(loads: Sequence[pb.Load]) -> pb.Load:
     )
 
 
-def _picture(answer: pb.TopResponse, limit: int) -> str:
+def _format_top(response: pb.TopResponse, limit: int) -> str:
     """Formats a TopResponse as tables of rates by prefix, client and user."""
-    seconds = answer.milliseconds / 1000
+    seconds = response.milliseconds / 1000
 
-    def row(load: pb.Load, shown: str) -> tuple[str, ...]:
+    def row(load: pb.Load, label: str) -> tuple[str, ...]:
         pairs = (
             (load.reads, load.read_bytes),
             (load.writes, load.written_bytes),
@@ -191,21 +202,21 @@ def _picture(answer: pb.TopResponse, limit: int) -> str:
         rates = [
             part
             for number, size in pairs
-            for part in (f"{number / seconds:,.0f}", human(round(size / seconds)))
+            for part in (f"{number / seconds:,.0f}", format_size(round(size / seconds)))
         ]
-        return *rates, str(load.watchers), shown
+        return *rates, str(load.watchers), label
 
     titles = ("READS/S", "BYTES/S", "WRITES/S", "BYTES/S", "EVENTS/S", "BYTES/S", "WATCHERS")
-    parts = [columns((*titles, "PREFIX"), [
-        row(answer.total, "total"),
-        *(row(each, name(each.name)) for each in answer.prefixes[:limit]),
+    parts = [format_columns((*titles, "PREFIX"), [
+        row(response.total, "total"),
+        *(row(each, format_key(each.name)) for each in response.prefixes[:limit]),
     ])]  # fmt: skip
-    if answer.clients:
-        rows = [row(each, each.name.decode() or "(gateway)") for each in answer.clients[:limit]]
-        parts.append(columns((*titles, "CLIENT"), rows))
-    if any(each.name for each in answer.users):
-        rows = [row(each, each.name.decode() or "(anonymous)") for each in answer.users[:limit]]
-        parts.append(columns((*titles, "USER"), rows))
+    if response.clients:
+        rows = [row(each, each.name.decode() or "(gateway)") for each in response.clients[:limit]]
+        parts.append(format_columns((*titles, "CLIENT"), rows))
+    if any(each.name for each in response.users):
+        rows = [row(each, each.name.decode() or "(anonymous)") for each in response.users[:limit]]
+        parts.append(format_columns((*titles, "USER"), rows))
     return "\n".join(parts)
 
 
@@ -213,64 +224,68 @@ def _picture(answer: pb.TopResponse, limit: int) -> str:
     "history",
     "[options] <key>",
     flag("limit", UINT, 20, "Maximum number of revisions; 0 for all."),
-    flag("since", TEXT, "", f"Also search the archive, back to this point: {MOMENT}."),
+    flag("since", TEXT, "", f"Also search the archive, back to this point: {TIME_SPEC_HELP}."),
 )
-def history(session: Session, args: tuple[str, ...], limit: int, since: str) -> None:
+def history(session: CommandSession, args: tuple[str, ...], limit: int, since: str) -> None:
     """Show the revisions of a key, newest first.
 
     The history ends at the oldest revision that has not been compacted. With --since, it continues
     in the archive.
     """
     if len(args) != 1:
-        raise bad_arguments("history command needs one argument as key")
+        raise bad_arguments_error("history command needs one argument as key")
     (key,) = as_bytes(args)
     if session.printer.name != "simple":
-        request = pb.HistoryRequest(key=key, limit=limit or _MOST_REVISIONS)
-        answer = ask(session.client, HISTORY, request)
+        request = pb.HistoryRequest(key=key, limit=limit or _MAX_REVISIONS)
+        response = call_insight(session.client, HISTORY, request)
         if since:
-            archived = pb.ArchivedHistoryRequest(key=key, since=moment(since), limit=request.limit)
-            answer = from_archive(session.client, ARCHIVED, archived)
-        session.printer.show(answer, str)
+            archived = pb.ArchivedHistoryRequest(
+                key=key, since=parse_time_spec(since), limit=request.limit
+            )
+            response = call_archive(session.client, ARCHIVED_HISTORY, archived)
+        session.printer.print_response(response, str)
         return
-    found = _revisions(session.client, key, moment(since) if since else None)
-    shown_until = 0
-    for number, (each, before) in enumerate(_with_previous(found)):
+    revisions = _fetch_revisions(session.client, key, parse_time_spec(since) if since else None)
+    oldest_printed = 0
+    for number, (each, before) in enumerate(_with_previous(revisions)):
         if number == limit != 0:
             click.echo("... older revisions omitted: raise --limit")
             return
-        click.echo(_revision(each, before), nl=False)
+        click.echo(_format_revision(each, before), nl=False)
         if not number and each.event.type == kv.Event.DELETE:
             revision = each.event.kv.mod_revision - 1
             click.echo(
-                f"  (`rusd ctl restore --at {revision} --deleted {name(key)}` restores it)\n",
+                f"  (`rusd ctl restore --at {revision} --deleted {format_key(key)}` restores it)\n",
                 nl=False,
             )
-        shown_until = each.event.kv.mod_revision
-    if not shown_until:
+        oldest_printed = each.event.kv.mod_revision
+    if not oldest_printed:
         hint = "it never existed, or was deleted and compacted; --since also searches the archive"
-        raise Exit(f"found no revision of the key {name(key)}\n{hint}")
+        raise CommandError(f"found no revision of the key {format_key(key)}\n{hint}")
 
 
-def _revisions(client: Client, key: bytes, since: pb.Moment | None) -> Iterator[pb.Revision]:
+def _fetch_revisions(
+    client: CtlClient, key: bytes, since: pb.Moment | None
+) -> Iterator[pb.Revision]:
     """Yields a key's revisions, newest first: from the cluster, then from the archive if `since` is
     set.
     """
     request = pb.HistoryRequest(key=key)
     while True:
-        answer = ask(client, HISTORY, request)
-        yield from answer.revisions
-        if answer.revisions:
-            request.before = answer.revisions[-1].event.kv.mod_revision
-        if not answer.more:
+        response = call_insight(client, HISTORY, request)
+        yield from response.revisions
+        if response.revisions:
+            request.before = response.revisions[-1].event.kv.mod_revision
+        if not response.more:
             break
     archived = pb.ArchivedHistoryRequest(key=key, since=since, before=request.before)
-    more = since is not None and answer.compact_revision > 0  # else nothing was compacted
+    more = since is not None and response.compact_revision > 0  # else nothing was compacted
     while more:
-        answer = from_archive(client, ARCHIVED, archived)
-        yield from answer.revisions
-        more = answer.more
+        response = call_archive(client, ARCHIVED_HISTORY, archived)
+        yield from response.revisions
+        more = response.more
         if more:
-            archived.before = answer.revisions[-1].event.kv.mod_revision
+            archived.before = response.revisions[-1].event.kv.mod_revision
 
 
 def _with_previous(
@@ -284,24 +299,24 @@ def _with_previous(
         newer = older
 
 
-def _revision(each: pb.Revision, before: pb.Revision | None) -> str:
+def _format_revision(revision: pb.Revision, before: pb.Revision | None) -> str:
     """Formats one revision of a key, with its difference from the revision `before` it."""
-    pair, deleted = each.event.kv, each.event.type == kv.Event.DELETE
-    was_there = before is not None and before.event.type == kv.Event.PUT
-    done = "deleted" if deleted else f"version {pair.version}"
+    pair, deleted = revision.event.kv, revision.event.type == kv.Event.DELETE
+    existed = before is not None and before.event.type == kv.Event.PUT
+    action = "deleted" if deleted else f"version {pair.version}"
     head = click.style(f"revision {pair.mod_revision}", fg="cyan")
-    by = f" by {each.user}" if each.user else ""
-    text = f"{head}  {shown(each.time)}  {done}{by}\n"
+    by = f" by {revision.user}" if revision.user else ""
+    text = f"{head}  {format_local_time(revision.time)}  {action}{by}\n"
     if deleted:
         return text
-    older = before.event.kv if before is not None and was_there else None
+    older = before.event.kv if before is not None and existed else None
     if older is None and pair.version > 1:
         text += "  (older revisions are compacted)\n"
-    return text + "".join(f"{line}\n" for line in difference(older, pair))
+    return text + "".join(f"{line}\n" for line in diff_lines(older, pair))
 
 
-def changes(
-    client: Client, prefix: bytes, before: pb.Moment, after: pb.Moment
+def fetch_diff(
+    client: CtlClient, prefix: bytes, before: pb.Moment, after: pb.Moment
 ) -> Iterator[pb.DiffResponse]:
     """Yields the pages of differences between two points in history, using the archive if one is
     compacted.
@@ -309,54 +324,56 @@ def changes(
     request = pb.DiffRequest(prefix=prefix, before=before, after=after)
     while True:
         try:
-            answer = ask(client, DIFF, request)
-        except Failure as error:
-            if not is_gone(error):
+            response = call_insight(client, DIFF, request)
+        except CtlRequestError as error:
+            if not is_history_unavailable(error):
                 raise
-            yield from archived_changes(client, prefix, before, after)
+            yield from diff_from_archive(client, prefix, before, after)
             return
-        yield answer
-        if not answer.more:
+        yield response
+        if not response.more:
             return
-        request.before.revision = answer.before_revision
-        request.after.revision = answer.after_revision
-        request.after_key = key_of(answer.changes[-1])
+        request.before.revision = response.before_revision
+        request.after.revision = response.after_revision
+        request.after_key = changed_key(response.changes[-1])
 
 
-def key_of(each: pb.Change) -> bytes:
+def changed_key(change: pb.Change) -> bytes:
     """Returns the key that a change applies to."""
-    return each.before.key or each.after.key
+    return change.before.key or change.after.key
 
 
-def sides(each: pb.Change) -> tuple[kv.KeyValue | None, kv.KeyValue | None]:
+def before_and_after(change: pb.Change) -> tuple[kv.KeyValue | None, kv.KeyValue | None]:
     """Returns the key-value before and after a change. None means that the key did not exist."""
     return (
-        each.before if each.HasField("before") else None,
-        each.after if each.HasField("after") else None,
+        change.before if change.HasField("before") else None,
+        change.after if change.HasField("after") else None,
     )
 
 
 @command(
     "diff",
     "[options] [prefix]",
-    flag("from", TEXT, "", f"The first point to compare: {MOMENT}."),
+    flag("from", TEXT, "", f"The first point to compare: {TIME_SPEC_HELP}."),
     flag("to", TEXT, "", "The second point, in the same syntax; now by default."),
     switch("keys-only", "Print only the keys."),
 )
-def diff(session: Session, args: tuple[str, ...], to: str, keys_only: bool, **given: str) -> None:
+def diff(
+    session: CommandSession, args: tuple[str, ...], to: str, keys_only: bool, **flags: str
+) -> None:
     """Show the keys that differ between two points in history."""
-    if not given["from"]:
-        raise bad_arguments(f"diff command needs --from: {MOMENT}")
-    first, second = moment(given["from"]), moment(to) if to else pb.Moment()
+    if not flags["from"]:
+        raise bad_arguments_error(f"diff command needs --from: {TIME_SPEC_HELP}")
+    first, second = parse_time_spec(flags["from"]), parse_time_spec(to) if to else pb.Moment()
 
-    def simple(answer: pb.DiffResponse) -> str:
+    def simple(response: pb.DiffResponse) -> str:
         text = ""
-        for each in answer.changes:
-            before, after = sides(each)
-            text += f"{change(before, after):8} {name(key_of(each))}\n"
+        for each in response.changes:
+            before, after = before_and_after(each)
+            text += f"{change_type(before, after):8} {format_key(changed_key(each))}\n"
             if not keys_only:
-                text += "".join(f"{line}\n" for line in difference(before, after))
+                text += "".join(f"{line}\n" for line in diff_lines(before, after))
         return text
 
-    for answer in changes(session.client, only_prefix(args), first, second):
-        session.printer.show(answer, partial(simple, answer))
+    for response in fetch_diff(session.client, prefix_argument(args), first, second):
+        session.printer.print_response(response, partial(simple, response))

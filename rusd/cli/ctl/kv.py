@@ -6,24 +6,24 @@ from typing import Any, Final
 import click
 
 from rusd.cli.ctl.base import as_bytes, command
-from rusd.cli.ctl.errors import Code, Exit, bad_arguments
-from rusd.cli.ctl.flags import INT, MOMENT, TEXT, flag, switch
+from rusd.cli.ctl.errors import CommandError, ExitCode, bad_arguments_error
+from rusd.cli.ctl.flags import INT, TEXT, TIME_SPEC_HELP, flag, switch
 from rusd.cli.ctl.printers import Printer
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import COMPACT, DELETE_RANGE, PUT, RANGE, RANGE_STREAM
 from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-_FROM_HERE: Final = b"\0"
+_OPEN_RANGE_END: Final = b"\0"
 """As a `range_end`, selects all keys greater than or equal to the first."""
 
-_ORDERS: Final = {
+_SORT_ORDERS: Final = {
     "": rpc.RangeRequest.NONE,
     "ASCEND": rpc.RangeRequest.ASCEND,
     "DESCEND": rpc.RangeRequest.DESCEND,
 }
-_TARGETS: Final = {
+_SORT_TARGETS: Final = {
     "": rpc.RangeRequest.KEY,
     "CREATE": rpc.RangeRequest.CREATE,
     "KEY": rpc.RangeRequest.KEY,
@@ -33,25 +33,25 @@ _TARGETS: Final = {
 }
 
 
-def key_range(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
+def range_from_arguments(args: list[bytes], prefix: bool, from_key: bool) -> tuple[bytes, bytes]:
     """Returns the key and `range_end` that the arguments and flags select. Raises `CommandError` if
     they conflict.
     """
     if prefix and from_key:
-        raise bad_arguments(
+        raise bad_arguments_error(
             "`--prefix` and `--from-key` cannot be set at the same time, choose one"
         )
     if not (prefix or from_key):
         return args[0], args[1] if len(args) > 1 else b""
     if len(args) > 1:
-        raise bad_arguments(
+        raise bad_arguments_error(
             "too many arguments, only accept one argument when `--prefix` or `--from-key` is set"
         )
     key = args[0]
-    return key or b"\0", prefix_end(key) if prefix else _FROM_HERE
+    return key or b"\0", prefix_end(key) if prefix else _OPEN_RANGE_END
 
 
-def get_request(
+def build_range_request(
     args: tuple[str, ...],
     *,
     consistency: str,
@@ -71,31 +71,31 @@ def get_request(
 ) -> rpc.RangeRequest:
     """Builds the request for the arguments and flags of `get`. Raises `CommandError`."""
     if not args:
-        raise bad_arguments(
+        raise bad_arguments_error(
             "get command needs one argument as key and an optional argument as range_end"
         )
     if prefix and from_key:
-        key_range([], prefix, from_key)
+        range_from_arguments([], prefix, from_key)
     if keys_only and count_only:
-        raise bad_arguments(
+        raise bad_arguments_error(
             "`--keys-only` and `--count-only` cannot be set at the same time, choose one"
         )
     if consistency not in ("l", "s"):
-        raise Exit(f'unknown consistency flag "{consistency}"', Code.BAD_FEATURE)
-    key, end = key_range(as_bytes(args), prefix, from_key)
-    if order.upper() not in _ORDERS:
-        raise Exit(f"bad sort order {order}", Code.BAD_FEATURE)
-    if sort_by.upper() not in _TARGETS:
-        raise Exit(f"bad sort target {sort_by}", Code.BAD_FEATURE)
-    sorting, target = _ORDERS[order.upper()], _TARGETS[sort_by.upper()]
-    if target == rpc.RangeRequest.KEY and sorting == rpc.RangeRequest.ASCEND:
-        sorting = rpc.RangeRequest.NONE  # ranges are already sorted by key
+        raise CommandError(f'unknown consistency flag "{consistency}"', ExitCode.BAD_FEATURE)
+    key, end = range_from_arguments(as_bytes(args), prefix, from_key)
+    if order.upper() not in _SORT_ORDERS:
+        raise CommandError(f"bad sort order {order}", ExitCode.BAD_FEATURE)
+    if sort_by.upper() not in _SORT_TARGETS:
+        raise CommandError(f"bad sort target {sort_by}", ExitCode.BAD_FEATURE)
+    sort_order, target = _SORT_ORDERS[order.upper()], _SORT_TARGETS[sort_by.upper()]
+    if target == rpc.RangeRequest.KEY and sort_order == rpc.RangeRequest.ASCEND:
+        sort_order = rpc.RangeRequest.NONE  # ranges are already sorted by key
     return rpc.RangeRequest(
         key=key,
         range_end=end,
         limit=limit,
         revision=max(rev, 0),
-        sort_order=sorting,
+        sort_order=sort_order,
         sort_target=target,
         serializable=consistency == "s",
         keys_only=keys_only,
@@ -107,16 +107,18 @@ def get_request(
     )
 
 
-def got(printer: Printer, answer: rpc.RangeResponse, value_only: bool = False) -> bytes:
+def format_range_response(
+    printer: Printer, response: rpc.RangeResponse, value_only: bool = False
+) -> bytes:
     """Formats a RangeResponse for the `simple` output format."""
-    return b"".join(printer.pair(each, value_only) for each in answer.kvs)
+    return b"".join(printer.format_key_value(each, value_only) for each in response.kvs)
 
 
 @command(
     "get",
     "[options] <key> [range_end]",
-    flag("at", TEXT, "", f"Read the keys at a past point, even a compacted one: {MOMENT}."),
-    flag("consistency", TEXT, "l", "Linearizable (l) or serializable (s).", values=("l", "s")),
+    flag("at", TEXT, "", f"Read the keys at a past point, even a compacted one: {TIME_SPEC_HELP}."),
+    flag("consistency", TEXT, "l", "Linearizable (l) or serializable (s).", completions=("l", "s")),
     switch("count-only", "Print only the number of keys; requires -w fields."),
     switch("from-key", "Select all keys greater than or equal to the given key."),
     switch("keys-only", "Print only the keys."),
@@ -125,7 +127,7 @@ def got(printer: Printer, answer: rpc.RangeResponse, value_only: bool = False) -
     flag("max-mod-rev", INT, 0, "Only keys last modified at or before this revision."),
     flag("min-create-rev", INT, 0, "Only keys created at or after this revision."),
     flag("min-mod-rev", INT, 0, "Only keys last modified at or after this revision."),
-    flag("order", TEXT, "", "Sort order: ASCEND or DESCEND.", values=("ASCEND", "DESCEND")),
+    flag("order", TEXT, "", "Sort order: ASCEND or DESCEND.", completions=("ASCEND", "DESCEND")),
     switch("prefix", "Select all keys with the given prefix."),
     switch("print-value-only", "Print only the values; requires -w simple."),
     flag("rev", INT, 0, "Read the keys at this revision."),
@@ -134,54 +136,58 @@ def got(printer: Printer, answer: rpc.RangeResponse, value_only: bool = False) -
         TEXT,
         "",
         "Sort target: CREATE, KEY, MODIFY, VALUE or VERSION.",
-        values=[each for each in _TARGETS if each],
+        completions=[each for each in _SORT_TARGETS if each],
     ),
     switch("stream", "Receive the response in chunks, with RangeStream."),
 )
 def get(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],
     at: str,
     print_value_only: bool,
     stream: bool,
-    **given: Any,
+    **flags: Any,
 ) -> None:
     """Get a key or a range of keys."""
-    request = get_request(args, **given)
-    form = session.settings.write_out
-    if given["count_only"] and form != "fields":
-        raise bad_arguments("--count-only is only for `--write-out=fields`")
-    if print_value_only and form != "simple":
-        raise bad_arguments("print-value-only is only for `--write-out=simple`")
+    request = build_range_request(args, **flags)
+    output_format = session.settings.write_out
+    if flags["count_only"] and output_format != "fields":
+        raise bad_arguments_error("--count-only is only for `--write-out=fields`")
+    if print_value_only and output_format != "simple":
+        raise bad_arguments_error("print-value-only is only for `--write-out=simple`")
     printer = session.printer
     if at:
         from rusd.cli.ctl.historical_get import keys_at
-        from rusd.cli.ctl.time_spec import moment  # slow to import, and only --at needs them
+        from rusd.cli.ctl.time_spec import (
+            parse_time_spec,  # slow to import, and only --at needs them
+        )
 
-        plain = rpc.RangeRequest(key=request.key, range_end=request.range_end)
-        plain.keys_only = request.keys_only
-        if request != plain:
-            raise bad_arguments(
+        unfiltered = rpc.RangeRequest(key=request.key, range_end=request.range_end)
+        unfiltered.keys_only = request.keys_only
+        if request != unfiltered:
+            raise bad_arguments_error(
                 "`--at` can only be combined with `--prefix`, `--from-key` and `--keys-only`"
             )
-        answer = keys_at(session.client, request.key, request.range_end, moment(at))
-        for kv in answer.kvs if request.keys_only else ():
+        response = keys_at(session.client, request.key, request.range_end, parse_time_spec(at))
+        for kv in response.kvs if request.keys_only else ():
             kv.ClearField("value")
         printer.as_manifests = not request.keys_only
     else:
-        answer = _streamed(session, request) if stream else session.call(RANGE, request)
-    printer.show(answer, lambda: got(printer, answer, print_value_only))
+        response = _range_stream(session, request) if stream else session.call(RANGE, request)
+    printer.print_response(
+        response, lambda: format_range_response(printer, response, print_value_only)
+    )
 
 
-def _streamed(session: Session, request: rpc.RangeRequest) -> rpc.RangeResponse:
+def _range_stream(session: CommandSession, request: rpc.RangeRequest) -> rpc.RangeResponse:
     """Sends a RangeStream request, and merges its chunks into one response."""
-    answer = rpc.RangeResponse()
-    for part in session.client.listen(RANGE_STREAM, request, session.settings.command_timeout):
-        answer.MergeFrom(part.range_response)
-    return answer
+    response = rpc.RangeResponse()
+    for chunk in session.client.stream(RANGE_STREAM, request, session.settings.command_timeout):
+        response.MergeFrom(chunk.range_response)
+    return response
 
 
-def put_request(
+def build_put_request(
     args: tuple[str, ...],
     *,
     ignore_lease: bool,
@@ -194,28 +200,32 @@ def put_request(
     """
     key, *values = as_bytes(args) or [b""]
     if ignore_value and len(args) > 1:
-        raise bad_arguments("put command needs only 1 argument when 'ignore-value' is set")
+        raise bad_arguments_error("put command needs only 1 argument when 'ignore-value' is set")
     if args and not values and not ignore_value:
         values = [sys.stdin.buffer.read()]
     if not args or not (values or ignore_value) or (len(args) == 1 and values == [b""]):
-        raise bad_arguments("put command needs 1 argument and input from stdin or 2 arguments")
+        raise bad_arguments_error(
+            "put command needs 1 argument and input from stdin or 2 arguments"
+        )
     try:
-        number = parse_int(lease, 16)
+        lease_id = parse_int(lease, 16)
     except ValueError as error:
-        raise bad_arguments(f"bad lease ID ({error}), expecting ID in Hex") from None
+        raise bad_arguments_error(f"bad lease ID ({error}), expecting ID in Hex") from None
     return rpc.PutRequest(
         key=key,
         value=values[0] if values else b"",
-        lease=number,
+        lease=lease_id,
         prev_kv=prev_kv,
         ignore_value=ignore_value,
         ignore_lease=ignore_lease,
     )
 
 
-def was_put(printer: Printer, answer: rpc.PutResponse) -> bytes:
+def format_put_response(printer: Printer, response: rpc.PutResponse) -> bytes:
     """Formats a PutResponse for the `simple` output format."""
-    return b"OK\n" + (printer.pair(answer.prev_kv) if answer.HasField("prev_kv") else b"")
+    return b"OK\n" + (
+        printer.format_key_value(response.prev_kv) if response.HasField("prev_kv") else b""
+    )
 
 
 @command(
@@ -226,30 +236,32 @@ def was_put(printer: Printer, answer: rpc.PutResponse) -> bytes:
     flag("lease", TEXT, "0", "ID of the lease to attach the key to, in hexadecimal."),
     switch("prev-kv", "Also print the previous keys and values."),
 )
-def put(session: Session, args: tuple[str, ...], **given: Any) -> None:
+def put(session: CommandSession, args: tuple[str, ...], **flags: Any) -> None:
     """Write a key. If the value is omitted, it is read from standard input.
 
     Put '--' before a value that begins with '-'.
     """
-    answer = session.call(PUT, put_request(args, **given))
-    session.printer.show(answer, lambda: was_put(session.printer, answer))
+    response = session.call(PUT, build_put_request(args, **flags))
+    session.printer.print_response(response, lambda: format_put_response(session.printer, response))
 
 
-def delete_request(
+def build_delete_request(
     args: tuple[str, ...], *, from_key: bool, prefix: bool, prev_kv: bool, **_: Any
 ) -> rpc.DeleteRangeRequest:
     """Builds the request for the arguments and flags of `del`. Raises `CommandError`."""
     if not 1 <= len(args) <= 2:
-        raise bad_arguments(
+        raise bad_arguments_error(
             "del command needs one argument as key and an optional argument as range_end"
         )
-    key, end = key_range(as_bytes(args), prefix, from_key)
+    key, end = range_from_arguments(as_bytes(args), prefix, from_key)
     return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=prev_kv)
 
 
-def deleted(printer: Printer, answer: rpc.DeleteRangeResponse) -> bytes:
+def format_delete_response(printer: Printer, response: rpc.DeleteRangeResponse) -> bytes:
     """Formats a DeleteRangeResponse for the `simple` output format."""
-    return f"{answer.deleted}\n".encode() + b"".join(map(printer.pair, answer.prev_kvs))
+    return f"{response.deleted}\n".encode() + b"".join(
+        map(printer.format_key_value, response.prev_kvs)
+    )
 
 
 @command(
@@ -262,10 +274,12 @@ def deleted(printer: Printer, answer: rpc.DeleteRangeResponse) -> bytes:
         "range", "Confirm that the arguments are a range. Accepted for compatibility with etcdctl."
     ),
 )
-def delete(session: Session, args: tuple[str, ...], **given: Any) -> None:
+def delete(session: CommandSession, args: tuple[str, ...], **flags: Any) -> None:
     """Delete a key or a range of keys."""
-    answer = session.call(DELETE_RANGE, delete_request(args, **given))
-    session.printer.show(answer, lambda: deleted(session.printer, answer))
+    response = session.call(DELETE_RANGE, build_delete_request(args, **flags))
+    session.printer.print_response(
+        response, lambda: format_delete_response(session.printer, response)
+    )
 
 
 @command(
@@ -273,13 +287,13 @@ def delete(session: Session, args: tuple[str, ...], **given: Any) -> None:
     "[options] <revision>",
     switch("physical", "Wait until the old revisions are physically removed."),
 )
-def compaction(session: Session, args: tuple[str, ...], physical: bool) -> None:
+def compaction(session: CommandSession, args: tuple[str, ...], physical: bool) -> None:
     """Compact the key history, discarding what was superseded before a revision."""
     if len(args) != 1:
-        raise bad_arguments("compaction command needs 1 argument")
+        raise bad_arguments_error("compaction command needs 1 argument")
     try:
         revision = parse_int(args[0], 10)
     except ValueError as error:
-        raise Exit(str(error)) from None
+        raise CommandError(str(error)) from None
     session.call(COMPACT, rpc.CompactionRequest(revision=revision, physical=physical))
     click.echo(f"compacted revision {revision}")

@@ -8,93 +8,94 @@ from typing import Final
 import click
 
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import switch
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import GRANT, KEEP_ALIVE, LEASES, REVOKE, TIME_TO_LIVE
 from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 
-_NOT_FOUND: Final = "etcdserver: requested lease not found"
-_LEAST_WAIT_SECONDS: Final = 0.1
+_LEASE_NOT_FOUND_ERROR: Final = "etcdserver: requested lease not found"
+_MIN_RENEWAL_INTERVAL_S: Final = 0.1
 
 
-def lease_id(text: str) -> int:
+def parse_lease_id(text: str) -> int:
     """Parses a hexadecimal lease ID. Raises `CommandError`."""
     try:
         return parse_int(text, 16)
     except ValueError as error:
-        raise bad_arguments(f"bad lease ID arg ({error}), expecting ID in Hex") from None
+        raise bad_arguments_error(f"bad lease ID arg ({error}), expecting ID in Hex") from None
 
 
-def shown(number: int) -> str:
+def format_lease_id(id_: int) -> str:
     """Formats a lease ID as etcd does: 16 hexadecimal digits, unsigned."""
-    return f"{number & (1 << 64) - 1:016x}"
+    return f"{id_ & (1 << 64) - 1:016x}"
 
 
 @command("grant", "<ttl>")
-def grant(session: Session, args: tuple[str, ...]) -> None:
+def grant(session: CommandSession, args: tuple[str, ...]) -> None:
     """Create a lease with a TTL in seconds."""
     if len(args) != 1:
-        raise bad_arguments("lease grant command needs TTL argument")
+        raise bad_arguments_error("lease grant command needs TTL argument")
     try:
         ttl = parse_int(args[0], 10)
     except ValueError as error:
-        raise bad_arguments(f"bad TTL ({error})") from None
+        raise bad_arguments_error(f"bad TTL ({error})") from None
     try:
-        answer = session.call(GRANT, rpc.LeaseGrantRequest(TTL=ttl))
-    except Failure as error:
-        raise Exit(f"failed to grant lease ({error.text})") from None
-    session.printer.show(
-        answer, lambda: f"lease {shown(answer.ID)} granted with TTL({answer.TTL}s)\n"
+        response = session.call(GRANT, rpc.LeaseGrantRequest(TTL=ttl))
+    except CtlRequestError as error:
+        raise CommandError(f"failed to grant lease ({error.text})") from None
+    session.printer.print_response(
+        response,
+        lambda: f"lease {format_lease_id(response.ID)} granted with TTL({response.TTL}s)\n",
     )
 
 
 @command("revoke", "<leaseID>")
-def revoke(session: Session, args: tuple[str, ...]) -> None:
+def revoke(session: CommandSession, args: tuple[str, ...]) -> None:
     """Revoke a lease, which deletes its keys."""
     if len(args) != 1:
-        raise bad_arguments("lease revoke command needs 1 argument")
-    number = lease_id(args[0])
+        raise bad_arguments_error("lease revoke command needs 1 argument")
+    id_ = parse_lease_id(args[0])
     try:
-        answer = session.call(REVOKE, rpc.LeaseRevokeRequest(ID=number))
-    except Failure as error:
-        raise Exit(f"failed to revoke lease ({error.text})") from None
-    session.printer.show(answer, lambda: f"lease {shown(number)} revoked\n")
+        response = session.call(REVOKE, rpc.LeaseRevokeRequest(ID=id_))
+    except CtlRequestError as error:
+        raise CommandError(f"failed to revoke lease ({error.text})") from None
+    session.printer.print_response(response, lambda: f"lease {format_lease_id(id_)} revoked\n")
 
 
 @command(
     "timetolive", "<leaseID> [options]", switch("keys", "Also list the keys attached to the lease.")
 )
-def timetolive(session: Session, args: tuple[str, ...], keys: bool) -> None:
+def timetolive(session: CommandSession, args: tuple[str, ...], keys: bool) -> None:
     """Show the remaining TTL of a lease."""
     if len(args) != 1:
-        raise bad_arguments("lease timetolive command needs lease ID as argument")
-    number = lease_id(args[0])
-    answer = session.call(TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=number, keys=keys))
+        raise bad_arguments_error("lease timetolive command needs lease ID as argument")
+    id_ = parse_lease_id(args[0])
+    response = session.call(TIME_TO_LIVE, rpc.LeaseTimeToLiveRequest(ID=id_, keys=keys))
 
     def simple() -> bytes:
-        if answer.grantedTTL == 0 and answer.TTL == -1:
-            return f"lease {shown(number)} already expired\n".encode()
-        text = f"lease {shown(answer.ID)} granted with TTL({answer.grantedTTL}s), "
-        line = (text + f"remaining({answer.TTL}s)").encode()
+        if response.grantedTTL == 0 and response.TTL == -1:
+            return f"lease {format_lease_id(id_)} already expired\n".encode()
+        text = f"lease {format_lease_id(response.ID)} granted with TTL({response.grantedTTL}s), "
+        line = (text + f"remaining({response.TTL}s)").encode()
         if keys:
-            line += b", attached keys([" + b" ".join(answer.keys) + b"])"
+            line += b", attached keys([" + b" ".join(response.keys) + b"])"
         return line + b"\n"
 
-    session.printer.show(answer, simple)
+    session.printer.print_response(response, simple)
 
 
 @command("list", "")
-def list_leases(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def list_leases(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """List all active leases."""
-    answer = session.call(LEASES, rpc.LeaseLeasesRequest())
-    session.printer.show(
-        answer,
+    response = session.call(LEASES, rpc.LeaseLeasesRequest())
+    session.printer.print_response(
+        response,
         lambda: "".join(
             (
-                f"found {len(answer.leases)} leases\n",
-                *(f"{shown(each.ID)}\n" for each in answer.leases),
+                f"found {len(response.leases)} leases\n",
+                *(f"{format_lease_id(each.ID)}\n" for each in response.leases),
             )
         ),
     )
@@ -105,38 +106,38 @@ def list_leases(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG00
     "[options] <leaseID>",
     switch("once", "Renew the lease once, and exit."),
 )
-def keep_alive(session: Session, args: tuple[str, ...], once: bool) -> None:
+def keep_alive(session: CommandSession, args: tuple[str, ...], once: bool) -> None:
     """Keep a lease alive until it is revoked or this command is interrupted."""
     if len(args) != 1:
-        raise bad_arguments("lease keep-alive command needs lease ID as argument")
-    number = lease_id(args[0])
-    for answer in _renewals(session, number):
-        if answer.TTL <= 0:
+        raise bad_arguments_error("lease keep-alive command needs lease ID as argument")
+    id_ = parse_lease_id(args[0])
+    for response in _renew_forever(session, id_):
+        if response.TTL <= 0:
             if once:
-                raise Exit(_NOT_FOUND, Code.BAD_CONNECTION)
+                raise CommandError(_LEASE_NOT_FOUND_ERROR, ExitCode.BAD_CONNECTION)
             if session.printer.name == "simple":
-                click.echo(f"lease {shown(number)} expired or revoked.")
+                click.echo(f"lease {format_lease_id(id_)} expired or revoked.")
             return
-        session.printer.show(answer, partial(_kept, number, answer))
+        session.printer.print_response(response, partial(_format_renewal, id_, response))
         if once:
             return
 
 
-def _kept(number: int, answer: rpc.LeaseKeepAliveResponse) -> str:
-    return f"lease {shown(number)} keepalived with TTL({answer.TTL})\n"
+def _format_renewal(id_: int, response: rpc.LeaseKeepAliveResponse) -> str:
+    return f"lease {format_lease_id(id_)} keepalived with TTL({response.TTL})\n"
 
 
-def _renewals(session: Session, number: int) -> Iterator[rpc.LeaseKeepAliveResponse]:
+def _renew_forever(session: CommandSession, id_: int) -> Iterator[rpc.LeaseKeepAliveResponse]:
     """Renews a lease every third of its TTL. Raises `CtlRequestError` after a TTL without a
     response.
     """
-    request, ttl = rpc.LeaseKeepAliveRequest(ID=number), 0
+    request, ttl = rpc.LeaseKeepAliveRequest(ID=id_), 0
     while True:
         timeout = max(ttl, session.settings.command_timeout)
         response = session.client.call(KEEP_ALIVE, request, timeout)
         yield response
         ttl = response.TTL
-        time.sleep(max(ttl / 3, _LEAST_WAIT_SECONDS))
+        time.sleep(max(ttl / 3, _MIN_RENEWAL_INTERVAL_S))
 
 
 lease = group(

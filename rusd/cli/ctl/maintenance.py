@@ -5,49 +5,49 @@ from pathlib import Path
 import click
 
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.endpoint import ask_each, cluster_flag, named_endpoints
-from rusd.cli.ctl.errors import Exit, Failure, bad_arguments
+from rusd.cli.ctl.endpoint import call_each_endpoint, cluster_flag, target_endpoints
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, bad_arguments_error
 from rusd.cli.ctl.flags import TEXT, flag
-from rusd.cli.ctl.session import Session
-from rusd.cli.table import human
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.table import format_size
 from rusd.client.methods import ALARM, DEFRAGMENT, MOVE_LEADER, STATUS
 from rusd.config.go_literals import parse_int
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.syscalls import private_files
 
 
-def _alarms(answer: rpc.AlarmResponse) -> str:
+def _format_alarms(response: rpc.AlarmResponse) -> str:
     return "".join(
         f"memberID:{each.memberID} alarm:{rpc.AlarmType.Name(each.alarm)} \n"
-        for each in answer.alarms
+        for each in response.alarms
     )
 
 
 @command("list", "")
-def list_alarms(session: Session, args: tuple[str, ...]) -> None:
+def list_alarms(session: CommandSession, args: tuple[str, ...]) -> None:
     """List the active alarms."""
     if args:
-        raise bad_arguments("alarm list command accepts no arguments")
-    answer = session.call(ALARM, rpc.AlarmRequest())
-    session.printer.show(answer, lambda: _alarms(answer))
+        raise bad_arguments_error("alarm list command accepts no arguments")
+    response = session.call(ALARM, rpc.AlarmRequest())
+    session.printer.print_response(response, lambda: _format_alarms(response))
 
 
 @command("disarm", "")
-def disarm(session: Session, args: tuple[str, ...]) -> None:
+def disarm(session: CommandSession, args: tuple[str, ...]) -> None:
     """Clear all active alarms."""
     if args:
-        raise bad_arguments("alarm disarm command accepts no arguments")
-    found = session.call(ALARM, rpc.AlarmRequest())
-    answer = rpc.AlarmResponse()
-    for each in found.alarms:
-        one = session.call(
+        raise bad_arguments_error("alarm disarm command accepts no arguments")
+    active = session.call(ALARM, rpc.AlarmRequest())
+    response = rpc.AlarmResponse()
+    for each in active.alarms:
+        cleared = session.call(
             ALARM,
             rpc.AlarmRequest(
                 action=rpc.AlarmRequest.DEACTIVATE, memberID=each.memberID, alarm=each.alarm
             ),
         )
-        answer.alarms.extend(one.alarms)
-    session.printer.show(answer, lambda: _alarms(answer))
+        response.alarms.extend(cleared.alarms)
+    session.printer.print_response(response, lambda: _format_alarms(response))
 
 
 alarm = group("alarm", "List or clear alarms.", list_alarms, disarm)
@@ -59,23 +59,23 @@ alarm = group("alarm", "List or clear alarms.", list_alarms, disarm)
     cluster_flag(),
     flag("data-dir", TEXT, "", "Defragment the data directory of a stopped member instead."),
 )
-def defrag(session: Session, args: tuple[str, ...], cluster: bool, data_dir: str) -> None:  # noqa: ARG001
+def defrag(session: CommandSession, args: tuple[str, ...], cluster: bool, data_dir: str) -> None:  # noqa: ARG001
     """Defragment members one at a time, to free unused disk space."""
     if data_dir:
         _defragment_directory(Path(data_dir))
         return
     failed = False
-    for endpoint in named_endpoints(session, cluster):
-        (answer,) = ask_each(
+    for endpoint in target_endpoints(session, cluster):
+        (response,) = call_each_endpoint(
             session, [endpoint], lambda client: client.call(DEFRAGMENT, rpc.DefragmentRequest())
         )
-        if isinstance(answer, Failure):
+        if isinstance(response, CtlRequestError):
             failed = True
-            click.echo(f"Failed to defragment etcd member[{endpoint}] ({answer.text})", err=True)
+            click.echo(f"Failed to defragment etcd member[{endpoint}] ({response.text})", err=True)
         else:
             click.echo(f"Finished defragmenting etcd member[{endpoint}]")
     if failed:
-        raise Exit
+        raise CommandError
 
 
 @private_files()
@@ -88,7 +88,7 @@ def _defragment_directory(data: Path) -> None:
     from rusd.storage.format_version import claim
 
     if not (data / "member").is_dir():
-        raise Exit(f"{data} is not the data directory of a member")
+        raise CommandError(f"{data} is not the data directory of a member")
     try:
         with open(lock_directory(data)):  # closing the file unlocks the directory
             claim(data)
@@ -100,31 +100,39 @@ def _defragment_directory(data: Path) -> None:
             finally:
                 engine.close()
     except OSError as error:
-        raise Exit(str(error)) from None
-    click.echo(f"Finished defragmenting {data}: {human(before)} before, {human(after)} now")
+        raise CommandError(str(error)) from None
+    click.echo(
+        f"Finished defragmenting {data}: {format_size(before)} before, {format_size(after)} now"
+    )
 
 
 @command("move-leader", "<transferee-member-id>")
-def move_leader(session: Session, args: tuple[str, ...]) -> None:
+def move_leader(session: CommandSession, args: tuple[str, ...]) -> None:
     """Transfer leadership to another member. The endpoints must include the current leader."""
     if len(args) != 1:
-        raise bad_arguments("move-leader command needs 1 argument")
+        raise bad_arguments_error("move-leader command needs 1 argument")
     try:
         target = parse_int(args[0], 16, signed=False)
     except ValueError as error:
-        raise bad_arguments(str(error)) from None
+        raise bad_arguments_error(str(error)) from None
     endpoints = list(session.settings.endpoints)
-    answers = ask_each(session, endpoints, lambda client: client.call(STATUS, rpc.StatusRequest()))
-    leader, leading = 0, ""
-    for endpoint, answer in zip(endpoints, answers, strict=True):
-        if isinstance(answer, Failure):
-            raise answer
-        if answer.leader == answer.header.member_id:
-            leader, leading = answer.leader, endpoint
+    responses = call_each_endpoint(
+        session, endpoints, lambda client: client.call(STATUS, rpc.StatusRequest())
+    )
+    leader, leader_endpoint = 0, ""
+    for endpoint, response in zip(endpoints, responses, strict=True):
+        if isinstance(response, CtlRequestError):
+            raise response
+        if response.leader == response.header.member_id:
+            leader, leader_endpoint = response.leader, endpoint
     if not leader:
-        raise bad_arguments(f"no leader endpoint given at [{' '.join(endpoints)}]")
+        raise bad_arguments_error(f"no leader endpoint given at [{' '.join(endpoints)}]")
     request = rpc.MoveLeaderRequest(targetID=target)
-    (moved,) = ask_each(session, [leading], lambda client: client.call(MOVE_LEADER, request))
-    if isinstance(moved, Failure):
+    (moved,) = call_each_endpoint(
+        session, [leader_endpoint], lambda client: client.call(MOVE_LEADER, request)
+    )
+    if isinstance(moved, CtlRequestError):
         raise moved
-    session.printer.show(moved, lambda: f"Leadership transferred from {leader:x} to {target:x}\n")
+    session.printer.print_response(
+        moved, lambda: f"Leadership transferred from {leader:x} to {target:x}\n"
+    )

@@ -6,40 +6,40 @@ from shlex import quote
 import click
 
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import Code, Exit, bad_arguments
+from rusd.cli.ctl.errors import CommandError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import TEXT, flag, switch
-from rusd.cli.ctl.session import Session
-from rusd.cli.table import Table
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.table import TextTable
 from rusd.client import methods
 from rusd.config.go_literals import format_bool, parse_int
 from rusd.pb import rpc_pb2 as rpc
 
-_TITLES = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
+_COLUMN_TITLES = ("ID", "Status", "Name", "Peer Addrs", "Client Addrs", "Is Learner")
 
 
-def member_id(args: tuple[str, ...]) -> int:
+def parse_member_id(args: tuple[str, ...]) -> int:
     """Parses the only argument as a hexadecimal member ID. Raises `CommandError`."""
     if len(args) != 1:
-        raise bad_arguments("member ID is not provided")
+        raise bad_arguments_error("member ID is not provided")
     try:
         return parse_int(args[0], 16, signed=False)
     except ValueError as error:
-        raise bad_arguments(f"bad member ID arg ({error}), expecting ID in Hex") from None
+        raise bad_arguments_error(f"bad member ID arg ({error}), expecting ID in Hex") from None
 
 
 @command(
     "list",
     "",
-    flag("consistency", TEXT, "l", "Linearizable (l) or serializable (s).", values=("l", "s")),
+    flag("consistency", TEXT, "l", "Linearizable (l) or serializable (s).", completions=("l", "s")),
 )
-def list_members(session: Session, args: tuple[str, ...], consistency: str) -> None:  # noqa: ARG001
+def list_members(session: CommandSession, args: tuple[str, ...], consistency: str) -> None:  # noqa: ARG001
     """List the members of the cluster."""
     if consistency not in ("l", "s"):
-        raise Exit(f'unknown consistency flag "{consistency}"', Code.BAD_FEATURE)
+        raise CommandError(f'unknown consistency flag "{consistency}"', ExitCode.BAD_FEATURE)
     request = rpc.MemberListRequest(linearizable=consistency == "l")
-    answer = session.call(methods.MEMBER_LIST, request)
-    table = Table(
-        _TITLES,
+    response = session.call(methods.MEMBER_LIST, request)
+    table = TextTable(
+        _COLUMN_TITLES,
         [
             (
                 f"{each.ID:x}",
@@ -49,13 +49,13 @@ def list_members(session: Session, args: tuple[str, ...], consistency: str) -> N
                 ",".join(each.clientURLs),
                 format_bool(each.isLearner),
             )
-            for each in answer.members
+            for each in response.members
         ],
     )
     if session.printer.name == "table":
-        click.echo(table.drawn(), nl=False)
+        click.echo(table.render_boxed(), nl=False)
     else:
-        session.printer.show(answer, table.lines)
+        session.printer.print_response(response, table.render_simple)
 
 
 @command(
@@ -64,49 +64,53 @@ def list_members(session: Session, args: tuple[str, ...], consistency: str) -> N
     switch("learner", "Add the member as a non-voting learner."),
     flag("peer-urls", TEXT, "", "Comma-separated peer URLs of the member."),
 )
-def add(session: Session, args: tuple[str, ...], learner: bool, peer_urls: str) -> None:
+def add(session: CommandSession, args: tuple[str, ...], learner: bool, peer_urls: str) -> None:
     """Add a member, and print the configuration to start it with."""
     if not args:
-        raise bad_arguments("member name not provided")
+        raise bad_arguments_error("member name not provided")
     if len(args) > 1:
-        raise bad_arguments("too many arguments")
-    name, urls = args[0], _urls(peer_urls)
-    answer = session.call(
+        raise bad_arguments_error("too many arguments")
+    name, urls = args[0], _parse_peer_urls(peer_urls)
+    response = session.call(
         methods.MEMBER_ADD, rpc.MemberAddRequest(peerURLs=urls, isLearner=learner)
     )
 
     def simple() -> str:
-        started = [
-            f"{name if each.ID == answer.member.ID else each.name}={url}"
-            for each in answer.members
+        initial_cluster = [
+            f"{name if each.ID == response.member.ID else each.name}={url}"
+            for each in response.members
             for url in each.peerURLs
         ]
         return (
-            f"Member {answer.member.ID:16x} added to cluster {answer.header.cluster_id:16x}\n\n"
+            f"Member {response.member.ID:16x} added to cluster {response.header.cluster_id:16x}\n\n"
             f'ETCD_NAME="{name}"\n'
-            f'ETCD_INITIAL_CLUSTER="{",".join(started)}"\n'
-            f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{",".join(answer.member.peerURLs)}"\n'
+            f'ETCD_INITIAL_CLUSTER="{",".join(initial_cluster)}"\n'
+            f'ETCD_INITIAL_ADVERTISE_PEER_URLS="{",".join(response.member.peerURLs)}"\n'
             'ETCD_INITIAL_CLUSTER_STATE="existing"\n'
         )
 
-    session.printer.show(answer, simple)
-    clients = [url for each in answer.members if not each.isLearner for url in each.clientURLs]
-    if clients and session.printer.name == "simple" and sys.stdout.isatty():
+    session.printer.print_response(response, simple)
+    client_urls = [
+        url for each in response.members if not each.isLearner for url in each.clientURLs
+    ]
+    if client_urls and session.printer.name == "simple" and sys.stdout.isatty():
         # Only on a terminal: scripts must get exactly etcdctl's output.
-        advertised = ",".join(answer.member.peerURLs)
+        advertised = ",".join(response.member.peerURLs)
         click.echo(
-            f"\nOn the new machine:\n\nrusd --name {quote(name)} --join {clients[0]} "
+            f"\nOn the new machine:\n\nrusd --name {quote(name)} --join {client_urls[0]} "
             f"--initial-advertise-peer-urls {advertised}\n",
             nl=False,
         )
 
 
 @command("remove", "<memberID>")
-def remove(session: Session, args: tuple[str, ...]) -> None:
+def remove(session: CommandSession, args: tuple[str, ...]) -> None:
     """Remove a member."""
-    number = member_id(args)
-    answer = session.call(methods.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=number))
-    session.printer.show(answer, lambda: _done(number, "removed from", answer.header))
+    target_id = parse_member_id(args)
+    response = session.call(methods.MEMBER_REMOVE, rpc.MemberRemoveRequest(ID=target_id))
+    session.printer.print_response(
+        response, lambda: _format_change(target_id, "removed from", response.header)
+    )
 
 
 @command(
@@ -114,33 +118,37 @@ def remove(session: Session, args: tuple[str, ...]) -> None:
     "<memberID> [options]",
     flag("peer-urls", TEXT, "", "Comma-separated peer URLs of the member."),
 )
-def update(session: Session, args: tuple[str, ...], peer_urls: str) -> None:
+def update(session: CommandSession, args: tuple[str, ...], peer_urls: str) -> None:
     """Change the peer URLs of a member."""
-    number = member_id(args)
-    request = rpc.MemberUpdateRequest(ID=number, peerURLs=_urls(peer_urls))
-    answer = session.call(methods.MEMBER_UPDATE, request)
-    session.printer.show(answer, lambda: _done(number, "updated in", answer.header))
+    target_id = parse_member_id(args)
+    request = rpc.MemberUpdateRequest(ID=target_id, peerURLs=_parse_peer_urls(peer_urls))
+    response = session.call(methods.MEMBER_UPDATE, request)
+    session.printer.print_response(
+        response, lambda: _format_change(target_id, "updated in", response.header)
+    )
 
 
 @command("promote", "<memberID>")
-def promote(session: Session, args: tuple[str, ...]) -> None:
+def promote(session: CommandSession, args: tuple[str, ...]) -> None:
     """Promote a learner to a voting member."""
-    number = member_id(args)
-    answer = session.call(methods.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=number))
-    session.printer.show(answer, lambda: _done(number, "promoted in", answer.header))
+    target_id = parse_member_id(args)
+    response = session.call(methods.MEMBER_PROMOTE, rpc.MemberPromoteRequest(ID=target_id))
+    session.printer.print_response(
+        response, lambda: _format_change(target_id, "promoted in", response.header)
+    )
 
 
-def _done(number: int, what: str, header: rpc.ResponseHeader) -> str:
-    return f"Member {number:16x} {what} cluster {header.cluster_id:16x}\n"
+def _format_change(target_id: int, action: str, header: rpc.ResponseHeader) -> str:
+    return f"Member {target_id:16x} {action} cluster {header.cluster_id:16x}\n"
 
 
-def _urls(text: str) -> list[str]:
+def _parse_peer_urls(text: str) -> list[str]:
     if not text:
-        raise bad_arguments("member peer urls not provided")
+        raise bad_arguments_error("member peer urls not provided")
     urls = text.split(",")
     for each in urls:
         if not each.startswith(("http://", "https://", "unix://", "unixs://")):
-            raise Exit(f"URL scheme must be http, https, unix, or unixs: {each}")
+            raise CommandError(f"URL scheme must be http, https, unix, or unixs: {each}")
     return urls
 
 

@@ -10,21 +10,21 @@ from typing import Final
 
 import click
 
-from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.errors import Exit, bad_arguments
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.flags import INT, TEXT, UINT, flag, switch
-from rusd.cli.ctl.session import Session, connected
-from rusd.cli.ctl.watch import Watcher, canceled_by
+from rusd.cli.ctl.session import CommandSession, connect_client
+from rusd.cli.ctl.watch import CtlWatch, cancel_reason
 from rusd.client.methods import RANGE, TXN
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-_PAGE: Final = 1000
-_OPERATIONS: Final = 128
+_PAGE_SIZE: Final = 1000
+_DEFAULT_MAX_TXN_OPS: Final = 128
 """etcd's default for --max-txn-ops."""
-_TELL_SECONDS: Final = 30.0
+_PROGRESS_INTERVAL_S: Final = 30.0
 
 
 @command(
@@ -38,12 +38,12 @@ _TELL_SECONDS: Final = 30.0
     flag("dest-prefix", TEXT, "", "Prefix that replaces --prefix at the destination."),
     switch("dest-insecure-transport", "Connect to the destination without TLS.", True),
     switch("no-dest-prefix", "Strip --prefix from the keys at the destination."),
-    flag("max-txn-ops", UINT, _OPERATIONS, "Maximum number of writes in a transaction."),
+    flag("max-txn-ops", UINT, _DEFAULT_MAX_TXN_OPS, "Maximum number of writes in a transaction."),
     flag("rev", INT, 0, "Skip the initial copy, and mirror changes from this revision on."),
     flag("prefix", TEXT, "", "Mirror only the keys with this prefix."),
 )
 def make_mirror(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],
     dest_cacert: str,
     dest_cert: str,
@@ -59,10 +59,12 @@ def make_mirror(
 ) -> None:
     """Copy keys to another cluster, then mirror every change. Leases are not copied."""
     if len(args) != 1:
-        raise bad_arguments("make-mirror takes one destination argument")
+        raise bad_arguments_error("make-mirror takes one destination argument")
     if dest_prefix and no_dest_prefix:
-        raise bad_arguments("`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time")
-    destination = connected(
+        raise bad_arguments_error(
+            "`--dest-prefix` and `--no-dest-prefix` cannot be set at the same time"
+        )
+    destination = connect_client(
         session.settings._replace(
             endpoints=(args[0],),
             cacert=dest_cacert,
@@ -74,9 +76,11 @@ def make_mirror(
             auth_jwt_token="",
         )
     )
-    below = os.fsencode(prefix)
-    instead = b"" if no_dest_prefix else os.fsencode(dest_prefix) or below
-    mirror = _Mirror(session.client, destination, below, instead, max(max_txn_ops, 1))
+    source_prefix = os.fsencode(prefix)
+    destination_prefix = b"" if no_dest_prefix else os.fsencode(dest_prefix) or source_prefix
+    mirror = _Mirror(
+        session.client, destination, source_prefix, destination_prefix, max(max_txn_ops, 1)
+    )
     try:
         mirror.run(rev)
     finally:
@@ -87,14 +91,19 @@ class _Mirror:
     """Replicates the keys under one prefix of a cluster to a prefix of another cluster."""
 
     def __init__(
-        self, source: Client, destination: Client, below: bytes, instead: bytes, most: int
+        self,
+        source: CtlClient,
+        destination: CtlClient,
+        source_prefix: bytes,
+        destination_prefix: bytes,
+        max_txn_ops: int,
     ) -> None:
         self._source = source
         self._destination = destination
-        self._below = below
-        self._instead = instead
-        self._most = most
-        self._copied = 0
+        self._source_prefix = source_prefix
+        self._destination_prefix = destination_prefix
+        self._max_txn_ops = max_txn_ops
+        self._write_count = 0
 
     def run(self, start: int) -> None:
         """Copies all keys unless `start` is above revision 1, then mirrors changes. Raises
@@ -102,62 +111,64 @@ class _Mirror:
         """
         stop = threading.Event()
 
-        def tell() -> None:
-            while not stop.wait(_TELL_SECONDS):
-                click.echo(self._copied)
+        def print_progress() -> None:
+            while not stop.wait(_PROGRESS_INTERVAL_S):
+                click.echo(self._write_count)
 
-        threading.Thread(target=tell, daemon=True).start()
+        threading.Thread(target=print_progress, daemon=True).start()
         try:
             # Like etcdctl, copy all keys if `start` is revision 1 or lower.
-            self._follow(start if start > 1 else self._copy() + 1)
+            self._mirror_changes(start if start > 1 else self._copy_all() + 1)
         finally:
             stop.set()
 
-    def _copy(self) -> int:
+    def _copy_all(self) -> int:
         """Copies all keys at a single revision, and returns that revision."""
-        key = self._below or b"\0"
-        end = prefix_end(self._below)
+        key = self._source_prefix or b"\0"
+        end = prefix_end(self._source_prefix)
         revision = 0
         while True:
-            answer = self._source.call(
-                RANGE, rpc.RangeRequest(key=key, range_end=end, limit=_PAGE, revision=revision)
+            response = self._source.call(
+                RANGE, rpc.RangeRequest(key=key, range_end=end, limit=_PAGE_SIZE, revision=revision)
             )
-            revision = revision or answer.header.revision
-            self._write(self._put(each) for each in answer.kvs)
-            if not answer.more:
+            revision = revision or response.header.revision
+            self._write(self._put_op(each) for each in response.kvs)
+            if not response.more:
                 return revision
-            key = answer.kvs[-1].key + b"\0"
+            key = response.kvs[-1].key + b"\0"
 
-    def _follow(self, start: int) -> None:
+    def _mirror_changes(self, start: int) -> None:
         create = rpc.WatchCreateRequest(
-            key=self._below or b"\0",
-            range_end=prefix_end(self._below),
+            key=self._source_prefix or b"\0",
+            range_end=prefix_end(self._source_prefix),
             start_revision=start,
         )
-        for answer in Watcher(self._source, create):
-            if answer.canceled:
-                raise Exit(canceled_by(answer))
+        for response in CtlWatch(self._source, create):
+            if response.canceled:
+                raise CommandError(cancel_reason(response))
             # One transaction per revision, so that its changes stay atomic at the destination.
-            for _, events in groupby(answer.events, lambda event: event.kv.mod_revision):
-                self._write(map(self._operation, events))
+            for _, events in groupby(response.events, lambda event: event.kv.mod_revision):
+                self._write(map(self._event_to_op, events))
 
     def _write(self, operations: Iterator[rpc.RequestOp]) -> None:
-        waiting = list(operations)
-        for start in range(0, len(waiting), self._most):
-            some = waiting[start : start + self._most]
-            self._destination.call(TXN, rpc.TxnRequest(success=some))
-            self._copied += len(some)
+        pending = list(operations)
+        for start in range(0, len(pending), self._max_txn_ops):
+            batch = pending[start : start + self._max_txn_ops]
+            self._destination.call(TXN, rpc.TxnRequest(success=batch))
+            self._write_count += len(batch)
 
-    def _operation(self, event: kv.Event) -> rpc.RequestOp:
+    def _event_to_op(self, event: kv.Event) -> rpc.RequestOp:
         if event.type == kv.Event.PUT:
-            return self._put(event.kv)
-        deletion = rpc.DeleteRangeRequest(key=self._renamed(event.kv.key))
+            return self._put_op(event.kv)
+        deletion = rpc.DeleteRangeRequest(key=self._destination_key(event.kv.key))
         return rpc.RequestOp(request_delete_range=deletion)
 
-    def _put(self, each: kv.KeyValue) -> rpc.RequestOp:
+    def _put_op(self, key_value: kv.KeyValue) -> rpc.RequestOp:
         return rpc.RequestOp(
-            request_put=rpc.PutRequest(key=self._renamed(each.key), value=each.value)
+            request_put=rpc.PutRequest(
+                key=self._destination_key(key_value.key), value=key_value.value
+            )
         )
 
-    def _renamed(self, key: bytes) -> bytes:
-        return self._instead + key.removeprefix(self._below)
+    def _destination_key(self, key: bytes) -> bytes:
+        return self._destination_prefix + key.removeprefix(self._source_prefix)

@@ -9,15 +9,15 @@ from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
 
 from rusd.cli.ctl import fields
-from rusd.cli.ctl.errors import Code, Exit, unsupported
-from rusd.cli.ctl.global_flags import FORMATS
-from rusd.cli.table import Table
+from rusd.cli.ctl.errors import CommandError, ExitCode, unsupported_format_error
+from rusd.cli.ctl.global_flags import OUTPUT_FORMATS
+from rusd.cli.table import TextTable
 from rusd.config.go_literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.fields import is_repeated
 
-Simple = Callable[[], str | bytes]
+SimpleFormatter = Callable[[], str | bytes]
 """Returns a command's output in the `simple` format."""
 
 
@@ -33,36 +33,36 @@ class Printer:
         self.as_manifests = False
         """Whether Kubernetes objects are printed as manifests for `kubectl apply` (YAML only)."""
 
-    def show(self, answer: Message, simple: Simple) -> None:
+    def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         """Prints a response. Raises `CommandError` if this format does not support its type."""
-        del answer
+        del response
         click.echo(simple(), nl=False)
 
-    def watched(self, answer: rpc.WatchResponse) -> None:
+    def print_watch_response(self, response: rpc.WatchResponse) -> None:
         """Prints the events or the progress notification in a WatchResponse."""
-        if not answer.events and not answer.canceled:
-            click.echo(f"progress notify: {answer.header.revision}\n", nl=False)
-        for event in answer.events:
+        if not response.events and not response.canceled:
+            click.echo(f"progress notify: {response.header.revision}\n", nl=False)
+        for event in response.events:
             click.echo(f"{kv.Event.EventType.Name(event.type)}\n", nl=False)
             if event.HasField("prev_kv"):
-                click.echo(self.pair(event.prev_kv), nl=False)
-            click.echo(self.pair(event.kv), nl=False)
+                click.echo(self.format_key_value(event.prev_kv), nl=False)
+            click.echo(self.format_key_value(event.kv), nl=False)
 
-    def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
+    def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
         """Prints one row per endpoint. `rows` has the same data as `table`, for JSON and YAML."""
         del rows
-        click.echo(table.lines(), nl=False)
+        click.echo(table.render_simple(), nl=False)
 
-    def text(self, data: bytes) -> bytes:
+    def format_bytes(self, data: bytes) -> bytes:
         """Returns a key or value unchanged, or in hexadecimal with --hex."""
         if not self.hexadecimal:
             return data
         return b"".join(b"\\x%02x" % each for each in data)
 
-    def pair(self, each: kv.KeyValue, value_only: bool = False) -> bytes:
+    def format_key_value(self, key_value: kv.KeyValue, value_only: bool = False) -> bytes:
         """Returns a key and its value, on one line each."""
-        value = self.text(each.value) + b"\n"
-        return value if value_only else self.text(each.key) + b"\n" + value
+        value = self.format_bytes(key_value.value) + b"\n"
+        return value if value_only else self.format_bytes(key_value.key) + b"\n" + value
 
 
 class JsonPrinter(Printer):
@@ -70,23 +70,23 @@ class JsonPrinter(Printer):
 
     name = "json"
 
-    def show(self, answer: Message, simple: Simple) -> None:
+    def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
-        click.echo(encoded(_structure(answer)), nl=False)
+        click.echo(encode_go_json(_response_to_dict(response)), nl=False)
 
-    def watched(self, answer: rpc.WatchResponse) -> None:
+    def print_watch_response(self, response: rpc.WatchResponse) -> None:
         view = {
-            "Header": plain(answer.header),
-            "Events": [plain(each) for each in answer.events],
-            "CompactRevision": answer.compact_revision,
-            "Canceled": answer.canceled,
-            "Created": answer.created,
+            "Header": message_to_dict(response.header),
+            "Events": [message_to_dict(each) for each in response.events],
+            "CompactRevision": response.compact_revision,
+            "Canceled": response.canceled,
+            "Created": response.created,
         }
-        click.echo(encoded(view), nl=False)
+        click.echo(encode_go_json(view), nl=False)
 
-    def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
+    def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
         del table
-        click.echo(encoded(list(rows)), nl=False)
+        click.echo(encode_go_json(list(rows)), nl=False)
 
 
 class FieldsPrinter(Printer):
@@ -94,16 +94,16 @@ class FieldsPrinter(Printer):
 
     name = "fields"
 
-    def show(self, answer: Message, simple: Simple) -> None:
+    def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
-        click.echo(fields.lines(answer), nl=False)
+        click.echo(fields.format_response(response), nl=False)
 
-    def watched(self, answer: rpc.WatchResponse) -> None:
-        click.echo(fields.lines(answer), nl=False)
+    def print_watch_response(self, response: rpc.WatchResponse) -> None:
+        click.echo(fields.format_response(response), nl=False)
 
-    def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
+    def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
         del rows
-        click.echo("".join(f"{each}\n" for each in table.fields), nl=False)
+        click.echo("".join(f"{each}\n" for each in table.field_lines), nl=False)
 
 
 class ProtobufPrinter(Printer):
@@ -111,21 +111,21 @@ class ProtobufPrinter(Printer):
 
     name = "protobuf"
 
-    def show(self, answer: Message, simple: Simple) -> None:
+    def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         """Prints the serialized response. For lease responses it prints only the header, as etcdctl
         does.
         """
         del simple
-        if type(answer) in _LEASES:
-            answer = answer.header  # type: ignore[attr-defined]
-        click.echo(answer.SerializeToString(deterministic=True), nl=False)
+        if type(response) in _LEASE_CONVERTERS:
+            response = response.header  # type: ignore[attr-defined]
+        click.echo(response.SerializeToString(deterministic=True), nl=False)
 
-    def watched(self, answer: rpc.WatchResponse) -> None:
-        click.echo(answer.SerializeToString(deterministic=True), nl=False)
+    def print_watch_response(self, response: rpc.WatchResponse) -> None:
+        click.echo(response.SerializeToString(deterministic=True), nl=False)
 
-    def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
+    def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
         del table, rows
-        raise unsupported(self.name)
+        raise unsupported_format_error(self.name)
 
 
 class TablePrinter(Printer):
@@ -133,17 +133,17 @@ class TablePrinter(Printer):
 
     name = "table"
 
-    def show(self, answer: Message, simple: Simple) -> None:
-        del answer, simple
-        raise unsupported(self.name)
+    def print_response(self, response: Message, simple: SimpleFormatter) -> None:
+        del response, simple
+        raise unsupported_format_error(self.name)
 
-    def watched(self, answer: rpc.WatchResponse) -> None:
-        del answer
-        raise unsupported(self.name)
+    def print_watch_response(self, response: rpc.WatchResponse) -> None:
+        del response
+        raise unsupported_format_error(self.name)
 
-    def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
+    def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
         del rows
-        click.echo(table.drawn(), nl=False)
+        click.echo(table.render_boxed(), nl=False)
 
 
 class YamlPrinter(Printer):
@@ -151,75 +151,75 @@ class YamlPrinter(Printer):
 
     name = "yaml"
 
-    def show(self, answer: Message, simple: Simple) -> None:
+    def print_response(self, response: Message, simple: SimpleFormatter) -> None:
         del simple
-        if isinstance(answer, rpc.RangeResponse):
-            for each in answer.kvs:
+        if isinstance(response, rpc.RangeResponse):
+            for each in response.kvs:
                 if self.as_manifests:
-                    self._manifest(each)
+                    self._print_manifest(each)
                 else:
-                    self._document(each, "")
+                    self._print_document(each, "")
         else:
-            self._print(_structure(answer))
+            self._print_yaml(_response_to_dict(response))
 
-    def watched(self, answer: rpc.WatchResponse) -> None:
+    def print_watch_response(self, response: rpc.WatchResponse) -> None:
         """Prints a document for each event, preceded by one for the previous value if there
         is one.
         """
-        for event in answer.events:
+        for event in response.events:
             if event.HasField("prev_kv"):
-                self._document(event.prev_kv, "before ")
-            self._document(event.kv, f"{kv.Event.EventType.Name(event.type)} ")
+                self._print_document(event.prev_kv, "before ")
+            self._print_document(event.kv, f"{kv.Event.EventType.Name(event.type)} ")
 
-    def endpoints(self, table: Table, rows: Sequence[Mapping[str, Any]]) -> None:
+    def print_endpoints(self, table: TextTable, rows: Sequence[Mapping[str, Any]]) -> None:
         del table
-        self._print(list(rows))
+        self._print_yaml(list(rows))
 
-    def _manifest(self, each: kv.KeyValue) -> None:
+    def _print_manifest(self, key_value: kv.KeyValue) -> None:
         """Prints a Kubernetes object without the fields that are specific to its original
         cluster.
         """
         from rusd.console.kubernetes import as_yaml, decoded
         from rusd.console.kubernetes.manifests import manifest
 
-        found = decoded(each.value)
-        if not (isinstance(found, dict) and {"apiVersion", "kind"} <= found.keys()):
-            self._document(each, "")
-        elif (made := manifest(found)) is not None:
-            click.echo(f"---\n{as_yaml(made)}", nl=False)
+        value = decoded(key_value.value)
+        if not (isinstance(value, dict) and {"apiVersion", "kind"} <= value.keys()):
+            self._print_document(key_value, "")
+        elif (cleaned := manifest(value)) is not None:
+            click.echo(f"---\n{as_yaml(cleaned)}", nl=False)
 
-    def _document(self, each: kv.KeyValue, event: str) -> None:
+    def _print_document(self, key_value: kv.KeyValue, event: str) -> None:
         """Prints a value as a document. The key goes into a comment, so that programs see only the
         value.
         """
-        key = self.text(each.key).decode(errors="replace")
+        key = self.format_bytes(key_value.key).decode(errors="replace")
         if not key.isprintable() or "\ufffd" in key:
-            key = quote(each.key)
+            key = quote(key_value.key)
         click.echo(f"---\n# {event}{key}\n", nl=False)
-        self._print(each.value)
+        self._print_yaml(key_value.value)
 
-    def _print(self, data: Any) -> None:
+    def _print_yaml(self, data: Any) -> None:
         from rusd.console.kubernetes import as_yaml
 
-        click.echo(as_yaml(self._readable(data)), nl=False)
+        click.echo(as_yaml(self._decode_values(data)), nl=False)
 
-    def _readable(self, data: Any) -> Any:
+    def _decode_values(self, data: Any) -> Any:
         """Recursively decodes bytes into objects or text where possible. The rest become YAML
         binary.
         """
         if isinstance(data, dict):
-            return {name: self._readable(each) for name, each in data.items()}
+            return {name: self._decode_values(each) for name, each in data.items()}
         if isinstance(data, list):
-            return [self._readable(each) for each in data]
+            return [self._decode_values(each) for each in data]
         if not isinstance(data, bytes):
             return data
         if self.hexadecimal:
-            return self.text(data).decode()
+            return self.format_bytes(data).decode()
         from rusd.console.kubernetes import decoded
 
-        found = decoded(data)
-        if found is not None:
-            return found
+        value = decoded(data)
+        if value is not None:
+            return value
         with suppress(UnicodeDecodeError):
             if b"\0" not in data:
                 return data.decode()
@@ -232,35 +232,39 @@ _PRINTERS: Final = {
 }
 
 
-def printer(form: str, hexadecimal: bool) -> Printer:
+def make_printer(output_format: str, hexadecimal: bool) -> Printer:
     """Returns the printer for an output format. Raises `CommandError` if the format is unknown."""
-    if form not in _PRINTERS:
-        known = f"-w takes {', '.join(FORMATS)}"
-        raise Exit(f"unsupported output format\n{known}", Code.BAD_FEATURE)
-    return _PRINTERS[form](hexadecimal)
+    if output_format not in _PRINTERS:
+        hint = f"-w takes {', '.join(OUTPUT_FORMATS)}"
+        raise CommandError(f"unsupported output format\n{hint}", ExitCode.BAD_FEATURE)
+    return _PRINTERS[output_format](hexadecimal)
 
 
-def plain(message: Message) -> dict[str, Any]:
+def message_to_dict(message: Message) -> dict[str, Any]:
     """Converts a message to a dict as Go's JSON encoder does, omitting zero and unset fields."""
-    return {each.name: _value(each, value) for each, value in message.ListFields()}
+    return {each.name: _convert_field(each, value) for each, value in message.ListFields()}
 
 
-def _structure(answer: Message) -> dict[str, Any]:
+def _response_to_dict(response: Message) -> dict[str, Any]:
     """Converts a response to a dict with the structure that etcd's Go client gives it."""
-    return _LEASES[type(answer)](answer) if type(answer) in _LEASES else plain(answer)
+    return (
+        _LEASE_CONVERTERS[type(response)](response)
+        if type(response) in _LEASE_CONVERTERS
+        else message_to_dict(response)
+    )
 
 
-def _value(field: FieldDescriptor, value: Any) -> Any:
+def _convert_field(field: FieldDescriptor, value: Any) -> Any:
     if is_repeated(field):
-        return [_one(each) for each in value]
-    return _one(value)
+        return [_convert_value(each) for each in value]
+    return _convert_value(value)
 
 
-def _one(value: Any) -> Any:
+def _convert_value(value: Any) -> Any:
     if isinstance(value, rpc.ResponseOp):
-        return {"Response": plain(value)}
+        return {"Response": message_to_dict(value)}
     if isinstance(value, Message):
-        return plain(value)
+        return message_to_dict(value)
     return value
 
 
@@ -270,41 +274,41 @@ def _base64(data: bytes) -> str:
     return b64encode(data).decode()
 
 
-_ESCAPES: Final = str.maketrans(
+_GO_JSON_ESCAPES: Final = str.maketrans(
     {each: f"\\u{ord(each):04x}" for each in ("<", ">", "&", "\u2028", "\u2029")}
 )
 
 
-def encoded(value: Any) -> str:
+def encode_go_json(value: Any) -> str:
     """Encodes a value as Go's JSON encoder does, with a trailing newline."""
     import json  # only this format needs it
 
     text = json.dumps(value, ensure_ascii=False, separators=(",", ":"), default=_base64)
-    return text.translate(_ESCAPES) + "\n"
+    return text.translate(_GO_JSON_ESCAPES) + "\n"
 
 
 # For leases, etcd's client returns its own structures, whose fields have other names.
-_LEASES: Final[dict[type[Message], Callable[[Any], dict[str, Any]]]] = {
-    rpc.LeaseGrantResponse: lambda answer: {
-        **plain(answer.header),
-        "ID": answer.ID,
-        "TTL": answer.TTL,
-        "Error": answer.error,
+_LEASE_CONVERTERS: Final[dict[type[Message], Callable[[Any], dict[str, Any]]]] = {
+    rpc.LeaseGrantResponse: lambda response: {
+        **message_to_dict(response.header),
+        "ID": response.ID,
+        "TTL": response.TTL,
+        "Error": response.error,
     },
-    rpc.LeaseKeepAliveResponse: lambda answer: {
-        **plain(answer.header),
-        "ID": answer.ID,
-        "TTL": answer.TTL,
+    rpc.LeaseKeepAliveResponse: lambda response: {
+        **message_to_dict(response.header),
+        "ID": response.ID,
+        "TTL": response.TTL,
     },
-    rpc.LeaseTimeToLiveResponse: lambda answer: {
-        **plain(answer.header),
-        "id": answer.ID,
-        "ttl": answer.TTL,
-        "granted-ttl": answer.grantedTTL,
-        "keys": [*answer.keys] or None,
+    rpc.LeaseTimeToLiveResponse: lambda response: {
+        **message_to_dict(response.header),
+        "id": response.ID,
+        "ttl": response.TTL,
+        "granted-ttl": response.grantedTTL,
+        "keys": [*response.keys] or None,
     },
-    rpc.LeaseLeasesResponse: lambda answer: {
-        **plain(answer.header),
-        "leases": [{"id": each.ID} for each in answer.leases],
+    rpc.LeaseLeasesResponse: lambda response: {
+        **message_to_dict(response.header),
+        "leases": [{"id": each.ID} for each in response.leases],
     },
 }

@@ -6,46 +6,46 @@ from typing import Final, NamedTuple
 import click
 
 from rusd.cli.ctl.base import command
-from rusd.cli.ctl.diff_format import change, name
-from rusd.cli.ctl.errors import Exit, bad_arguments
-from rusd.cli.ctl.flags import MOMENT, TEXT, UINT, flag, switch
-from rusd.cli.ctl.insight import changes, key_of, only_prefix, sides
-from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.time_spec import moment
+from rusd.cli.ctl.diff_format import change_type, format_key
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.flags import TEXT, TIME_SPEC_HELP, UINT, flag, switch
+from rusd.cli.ctl.insight import before_and_after, changed_key, fetch_diff, prefix_argument
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.time_spec import parse_time_spec
 from rusd.client.methods import LEASES, TXN
 from rusd.pb import insight_pb2 as pb
 from rusd.pb import rpc_pb2 as rpc
 
-_OPERATIONS: Final = 128
+_DEFAULT_MAX_TXN_OPS: Final = 128
 """The server's default for --max-txn-ops."""
-_BYTES: Final = 1 << 20
+_MAX_TXN_BYTES: Final = 1 << 20
 """The approximate size limit of a transaction. The server's --max-request-bytes is 1.5 MiB by
 default.
 """
-_MOST: Final = 100_000
-_SHOWN: Final = 50
+_MAX_RESTORED_KEYS: Final = 100_000
+_MAX_LISTED_KEYS: Final = 50
 
 
-class Step(NamedTuple):
+class KeyRestoreOp(NamedTuple):
     """The write that restores one key, the comparison that guards it against concurrent changes,
     and its size in bytes.
     """
 
     guard: rpc.Compare
     operation: rpc.RequestOp
-    size: int
+    size_bytes: int
 
 
 @command(
     "restore",
     "[options] [prefix]",
-    flag("at", TEXT, "", f"The point to restore: {MOMENT}."),
+    flag("at", TEXT, "", f"The point to restore: {TIME_SPEC_HELP}."),
     switch("deleted", "Restore only deleted keys, and keep later changes to the others."),
-    flag("max-txn-ops", UINT, _OPERATIONS, "Maximum number of writes in a transaction."),
+    flag("max-txn-ops", UINT, _DEFAULT_MAX_TXN_OPS, "Maximum number of writes in a transaction."),
     switch("yes", "Do not prompt for confirmation."),
 )
 def restore(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],
     at: str,
     deleted: bool,
@@ -58,90 +58,102 @@ def restore(
     changes in the meantime. Each transaction writes up to --max-txn-ops keys.
     """
     if not at:
-        raise bad_arguments(f"restore command needs --at: {MOMENT}")
-    client, prefix, found = session.client, only_prefix(args), list[pb.Change]()
+        raise bad_arguments_error(f"restore command needs --at: {TIME_SPEC_HELP}")
+    client, prefix, differences = session.client, prefix_argument(args), list[pb.Change]()
     revision = 0
-    for answer in changes(client, prefix, pb.Moment(), moment(at)):
-        revision = answer.after_revision
-        found += [each for each in answer.changes if not (deleted and each.HasField("before"))]
-        if len(found) > _MOST:
-            raise Exit(f"more than {_MOST} keys differ: restore longer prefixes one by one")
+    for response in fetch_diff(client, prefix, pb.Moment(), parse_time_spec(at)):
+        revision = response.after_revision
+        differences += [
+            each for each in response.changes if not (deleted and each.HasField("before"))
+        ]
+        if len(differences) > _MAX_RESTORED_KEYS:
+            raise CommandError(
+                f"more than {_MAX_RESTORED_KEYS} keys differ: restore longer prefixes one by one"
+            )
     leases = {each.ID for each in session.call(LEASES, rpc.LeaseLeasesRequest()).leases}
-    lost = 0
-    for each in found:
+    missing_leases = 0
+    for each in differences:
         if each.after.lease not in (0, *leases):
             each.after.lease = 0
-            lost += 1
-    found = [each for each in found if _differs(each)]
-    if not found:
+            missing_leases += 1
+    differences = [each for each in differences if _differs(each)]
+    if not differences:
         click.echo(f"nothing differs from revision {revision}")
         return
-    steps = [_step(each) for each in found]
-    groups = list(_grouped(steps, max(1, max_txn_ops)))
-    for each in found[:_SHOWN]:
-        click.echo(f"{_DONE[change(*sides(each))]:8} {name(key_of(each))}")
-    if len(found) > _SHOWN:
-        click.echo(f"... and {len(found) - _SHOWN} more: see `diff --from {revision}`")
-    if lost:
-        click.echo(f"the leases of {_keys(lost)} no longer exist: restoring without a lease")
-    together = "one transaction" if len(groups) == 1 else f"{len(groups)} transactions"
+    operations = [_restore_op(each) for each in differences]
+    groups = list(_split_into_txns(operations, max(1, max_txn_ops)))
+    for each in differences[:_MAX_LISTED_KEYS]:
+        click.echo(
+            f"{_ACTION_BY_CHANGE_TYPE[change_type(*before_and_after(each))]:8} {format_key(changed_key(each))}"
+        )
+    if len(differences) > _MAX_LISTED_KEYS:
+        click.echo(
+            f"... and {len(differences) - _MAX_LISTED_KEYS} more: see `diff --from {revision}`"
+        )
+    if missing_leases:
+        click.echo(
+            f"the leases of {_format_key_count(missing_leases)} no longer exist: restoring without a lease"
+        )
+    txn_count_text = "one transaction" if len(groups) == 1 else f"{len(groups)} transactions"
     if not yes:
-        text = f"Restore {_keys(len(found))} as of revision {revision}, in {together}?"
+        text = f"Restore {_format_key_count(len(differences))} as of revision {revision}, in {txn_count_text}?"
         click.confirm(text, abort=True)
-    done = 0
+    restored = 0
     for group in groups:
         request = rpc.TxnRequest(
             compare=[each.guard for each in group], success=[each.operation for each in group]
         )
         if not session.call(TXN, request).succeeded:
-            raise Exit(
-                f"a key has changed meanwhile: restored {done} of {_keys(len(found))}; "
+            raise CommandError(
+                f"a key has changed meanwhile: restored {restored} of {_format_key_count(len(differences))}; "
                 "the command can be repeated"
             )
-        done += len(group)
-    click.echo(f"restored {_keys(done)} as of revision {revision}")
+        restored += len(group)
+    click.echo(f"restored {_format_key_count(restored)} as of revision {revision}")
 
 
-def _keys(number: int) -> str:
+def _format_key_count(number: int) -> str:
     return "1 key" if number == 1 else f"{number} keys"
 
 
-_DONE: Final = {"added": "add", "changed": "change", "deleted": "delete"}
+_ACTION_BY_CHANGE_TYPE: Final = {"added": "add", "changed": "change", "deleted": "delete"}
 
 
-def _differs(each: pb.Change) -> bool:
-    before, after = sides(each)
+def _differs(difference: pb.Change) -> bool:
+    before, after = before_and_after(difference)
     if before is None or after is None:
         return True
     return (before.value, before.lease) != (after.value, after.lease)
 
 
-def _step(each: pb.Change) -> Step:
+def _restore_op(difference: pb.Change) -> KeyRestoreOp:
     """Returns the guarded write that changes a key from `before`, its current state, to `after`."""
-    key = key_of(each)
+    key = changed_key(difference)
     guard = rpc.Compare(
         key=key,
         target=rpc.Compare.MOD,
         result=rpc.Compare.EQUAL,
-        mod_revision=each.before.mod_revision,  # 0 if the key does not exist
+        mod_revision=difference.before.mod_revision,  # 0 if the key does not exist
     )
-    if not each.HasField("after"):
+    if not difference.HasField("after"):
         delete = rpc.DeleteRangeRequest(key=key)
-        return Step(guard, rpc.RequestOp(request_delete_range=delete), len(key))
-    put = rpc.PutRequest(key=key, value=each.after.value, lease=each.after.lease)
-    return Step(guard, rpc.RequestOp(request_put=put), len(key) + len(put.value))
+        return KeyRestoreOp(guard, rpc.RequestOp(request_delete_range=delete), len(key))
+    put = rpc.PutRequest(key=key, value=difference.after.value, lease=difference.after.lease)
+    return KeyRestoreOp(guard, rpc.RequestOp(request_put=put), len(key) + len(put.value))
 
 
-def _grouped(steps: Sequence[Step], most: int) -> Iterator[list[Step]]:
+def _split_into_txns(
+    operations: Sequence[KeyRestoreOp], max_ops: int
+) -> Iterator[list[KeyRestoreOp]]:
     """Splits the writes into transactions of at most `max_ops` operations and about
     `_MAX_TXN_BYTES`.
     """
-    group: list[Step] = []
+    group: list[KeyRestoreOp] = []
     size = 0
-    for each in steps:
-        if group and (len(group) == most or size + each.size > _BYTES):
+    for each in operations:
+        if group and (len(group) == max_ops or size + each.size_bytes > _MAX_TXN_BYTES):
             yield group
             group, size = [], 0
         group.append(each)
-        size += each.size
+        size += each.size_bytes
     yield group

@@ -8,24 +8,24 @@ from typing import TYPE_CHECKING, Self, TypeVar
 
 import click
 
-from rusd.cli.ctl.errors import Code, Exit, Failure
-from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings, variable_of
-from rusd.cli.ctl.printers import Printer, printer
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GlobalFlags, env_variable_name
+from rusd.cli.ctl.printers import Printer, make_printer
 from rusd.client.methods import Method, Request, Response
 from rusd.config.go_literals import format_bool, format_duration
 
 if TYPE_CHECKING:
-    from rusd.cli.ctl.adapter import Client
+    from rusd.cli.ctl.adapter import CtlClient
 
 T = TypeVar("T")
 
 
-class Session:
+class CommandSession:
     """Gives a command its global flags, printer and client, and closes the client on exit."""
 
-    def __init__(self, settings: Settings) -> None:
-        self._given = settings
-        self._client: Client | None = None
+    def __init__(self, settings: GlobalFlags) -> None:
+        self._flags = settings
+        self._client: CtlClient | None = None
 
     def __enter__(self) -> Self:
         return self
@@ -34,90 +34,96 @@ class Session:
         """Closes the client, and converts a `CtlRequestError` into a `CommandError`."""
         if self._client is not None:
             self._client.close()
-        if isinstance(error, Failure):
-            raise Exit(error.text) from None
+        if isinstance(error, CtlRequestError):
+            raise CommandError(error.text) from None
 
     @cached_property
-    def settings(self) -> Settings:
+    def settings(self) -> GlobalFlags:
         """The global flags, with endpoints from DNS if --discovery-srv is set. Raises
         `CommandError`.
         """
-        if not self._given.discovery_srv:
-            return self._given
-        from rusd.cli.ctl.discovery import discovered
+        if not self._flags.discovery_srv:
+            return self._flags
+        from rusd.cli.ctl.discovery import discover_endpoints
 
-        return self._given._replace(endpoints=discovered(self._given))
+        return self._flags._replace(endpoints=discover_endpoints(self._flags))
 
     @cached_property
     def printer(self) -> Printer:
         """The printer for --write-out. Raises `CommandError` for an unknown format."""
-        return printer(self._given.write_out, self._given.hex)
+        return make_printer(self._flags.write_out, self._flags.hex)
 
     @property
-    def client(self) -> "Client":
+    def client(self) -> "CtlClient":
         """The authenticated client, created on first use. Raises `CommandError`."""
         if self._client is None:
             _ = self.printer  # an unknown format must fail before the first request
             if self.settings.debug:
-                _show(self.settings)
-            self._client = connected(self.settings)
+                _print_global_flags(self.settings)
+            self._client = connect_client(self.settings)
         return self._client
 
     def call(self, method: Method[Request, Response], request: Request) -> Response:
         """Sends a unary request with the command's timeout. Raises `CtlRequestError`."""
         return self.client.call(method, request)
 
-    def tell(self, method: Method[Request, Response], request: Request, done: str) -> None:
+    def call_and_print(
+        self, method: Method[Request, Response], request: Request, message: str
+    ) -> None:
         """Sends a request and prints the response. The `simple` format prints `message` instead."""
-        answer = self.call(method, request)
-        self.printer.show(answer, lambda: done)
+        response = self.call(method, request)
+        self.printer.print_response(response, lambda: message)
 
 
-def credentials(settings: Settings) -> tuple[str, str]:
+def resolve_credentials(settings: GlobalFlags) -> tuple[str, str]:
     """Returns the user name and password, prompting for the password if the flags lack it."""
     user, password = settings.user, settings.password
     if user and not password:
         user, colon, password = user.partition(":")
         if not colon:
-            password = ask_password("Password: ")
+            password = prompt_password("Password: ")
     return user, password
 
 
-def connected(settings: Settings) -> "Client":
+def connect_client(settings: GlobalFlags) -> "CtlClient":
     """Returns a new client, authenticated if the flags name a user. Raises `CommandError`."""
-    from rusd.cli.ctl.adapter import Client  # `rusd healthcheck` must not load grpcio
+    from rusd.cli.ctl.adapter import CtlClient  # `rusd healthcheck` must not load grpcio
 
-    user, password = credentials(settings)
+    user, password = resolve_credentials(settings)
     try:
-        client = Client(settings)
+        client = CtlClient(settings)
     except (OSError, ValueError) as error:
-        reason = f"open {error.filename}: {_lower(error)}" if isinstance(error, OSError) else error
-        raise Exit(str(reason), Code.BAD_ARGUMENTS) from None
+        reason = (
+            f"open {error.filename}: {_lowercase_reason(error)}"
+            if isinstance(error, OSError)
+            else error
+        )
+        raise CommandError(str(reason), ExitCode.BAD_ARGUMENTS) from None
     if user and password:
         try:
-            client.log_in(user, password)
-        except Failure as failure:
+            client.authenticate(user, password)
+        except CtlRequestError as failure:
             client.close()
-            raise Exit(failure.text, Code.BAD_CONNECTION) from None
+            raise CommandError(failure.text, ExitCode.BAD_CONNECTION) from None
     return client
 
 
-def ask_password(prompt: str) -> str:
+def prompt_password(prompt: str) -> str:
     """Prompts for a password on stdin, without echo on a terminal."""
     if sys.stdin.isatty():
-        answer: str = click.prompt(
+        password: str = click.prompt(
             prompt, prompt_suffix="", hide_input=True, default="", show_default=False
         )
-        return answer
+        return password
     click.echo(prompt)
     return sys.stdin.readline().rstrip("\r\n")
 
 
-def _lower(error: OSError) -> str:
+def _lowercase_reason(error: OSError) -> str:
     return (error.strerror or str(error)).lower()
 
 
-def _show(settings: Settings) -> None:
+def _print_global_flags(settings: GlobalFlags) -> None:
     """Prints the global flags as ETCDCTL_* variables, with secrets masked."""
     for name in sorted(each.name for each in GLOBAL_FLAGS):
         value = getattr(settings, name)
@@ -131,4 +137,4 @@ def _show(settings: Settings) -> None:
             value = format_duration(value)
         elif isinstance(value, tuple):
             value = f"[{','.join(value)}]"
-        click.echo(f"{variable_of(name)}={value}", err=True)
+        click.echo(f"{env_variable_name(name)}={value}", err=True)

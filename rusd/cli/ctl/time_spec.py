@@ -3,15 +3,15 @@
 from datetime import datetime, timedelta
 from typing import Final
 
-from rusd.cli.ctl.errors import bad_arguments
-from rusd.cli.ctl.flags import MOMENT
+from rusd.cli.ctl.errors import bad_arguments_error
+from rusd.cli.ctl.flags import TIME_SPEC_HELP
 from rusd.config.go_literals import parse_days
 from rusd.pb import insight_pb2 as pb
 
 _YESTERDAY: Final = "yesterday"
 
 
-def moment(text: str, now: datetime | None = None) -> pb.Moment:
+def parse_time_spec(text: str, now: datetime | None = None) -> pb.Moment:
     """Parses a revision, a time or an age. Raises `CommandError` if it is invalid or later than
     `now`.
     """
@@ -19,32 +19,32 @@ def moment(text: str, now: datetime | None = None) -> pb.Moment:
         return pb.Moment(revision=int(text))
     now = now or datetime.now().astimezone()
     try:
-        found = now - timedelta(seconds=parse_days(text))
+        parsed = now - timedelta(seconds=parse_days(text))
     except ValueError:
-        found = _time(text, now)
-    if found > now:
-        raise bad_arguments(f"{text!r} is in the future")
-    return pb.Moment(time=int(found.timestamp()))
+        parsed = _parse_time(text, now)
+    if parsed > now:
+        raise bad_arguments_error(f"{text!r} is in the future")
+    return pb.Moment(time=int(parsed.timestamp()))
 
 
-def _time(text: str, now: datetime) -> datetime:
+def _parse_time(text: str, now: datetime) -> datetime:
     """Parses a time. If its year or date is omitted, returns the most recent matching time."""
     if text.startswith(_YESTERDAY):
         time = text.removeprefix(_YESTERDAY).strip() or f"{now:%H:%M:%S}"
         text = f"{now - timedelta(days=1):%Y-%m-%d}T{time}"
-    found = _read(text)
-    if found is not None:
-        return found
-    last_days = (f"{now + timedelta(days=each):%Y-%m-%d}T" for each in (1, 0, -1))
+    parsed = _parse_iso_time(text)
+    if parsed is not None:
+        return parsed
+    date_prefixes = (f"{now + timedelta(days=each):%Y-%m-%d}T" for each in (1, 0, -1))
     # Includes tomorrow, which may have begun in the time zone that the text names.
-    for missing in (f"{now.year}-", f"{now.year - 1}-", *last_days):
-        found = _read(missing + text)
-        if found is not None and found <= now:
-            return found
-    raise bad_arguments(f"{text!r} is not {MOMENT}")
+    for prefix in (f"{now.year}-", f"{now.year - 1}-", *date_prefixes):
+        parsed = _parse_iso_time(prefix + text)
+        if parsed is not None and parsed <= now:
+            return parsed
+    raise bad_arguments_error(f"{text!r} is not {TIME_SPEC_HELP}")
 
 
-def _read(text: str) -> datetime | None:
+def _parse_iso_time(text: str) -> datetime | None:
     """Parses an ISO 8601 time, by default in the local time zone. Returns None if it is invalid."""
     try:
         return datetime.fromisoformat(text).astimezone()
@@ -52,8 +52,8 @@ def _read(text: str) -> datetime | None:
         return None
 
 
-def shown(seconds: int) -> str:
+def format_local_time(unix_time: int) -> str:
     """Formats a Unix time in the local time zone. 0 means unknown."""
-    if not seconds:
+    if not unix_time:
         return "at an unknown time"
-    return f"{datetime.fromtimestamp(seconds):%Y-%m-%d %H:%M:%S}"
+    return f"{datetime.fromtimestamp(unix_time):%Y-%m-%d %H:%M:%S}"

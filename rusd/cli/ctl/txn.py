@@ -11,23 +11,23 @@ import click
 
 from rusd.cli.ctl import kv
 from rusd.cli.ctl.base import CtlCommand, command
-from rusd.cli.ctl.errors import Code, Exit, bad_arguments
+from rusd.cli.ctl.errors import CommandError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import switch
 from rusd.cli.ctl.printers import Printer
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.session import CommandSession
 from rusd.client.methods import TXN
 from rusd.config.go_literals import parse_int, unquote
 from rusd.pb import rpc_pb2 as rpc
 
-_WORD: Final = re.compile(r"\"(?:\\.|[^\"\\])*\"|'[^']*'|[^'\"\s]\S*[^'\"\s]?")
-_COMPARE: Final = re.compile(r'(\w+)\("((?:\\.|[^"\\])*)"\)\s*(\S+)\s*"((?:\\.|[^"\\])*)"')
-_RESULTS: Final = {
+_WORD_PATTERN: Final = re.compile(r"\"(?:\\.|[^\"\\])*\"|'[^']*'|[^'\"\s]\S*[^'\"\s]?")
+_COMPARE_PATTERN: Final = re.compile(r'(\w+)\("((?:\\.|[^"\\])*)"\)\s*(\S+)\s*"((?:\\.|[^"\\])*)"')
+_COMPARE_OPERATORS: Final = {
     "=": rpc.Compare.EQUAL,
     "!=": rpc.Compare.NOT_EQUAL,
     ">": rpc.Compare.GREATER,
     "<": rpc.Compare.LESS,
 }
-_NUMBERS: Final = {
+_NUMERIC_TARGETS: Final = {
     "ver": ("version", rpc.Compare.VERSION),
     "version": ("version", rpc.Compare.VERSION),
     "c": ("create_revision", rpc.Compare.CREATE),
@@ -36,30 +36,30 @@ _NUMBERS: Final = {
     "mod": ("mod_revision", rpc.Compare.MOD),
     "lease": ("lease", rpc.Compare.LEASE),
 }
-_VALUES: Final = ("val", "value")
+_VALUE_TARGETS: Final = ("val", "value")
 _PROMPT: Final = "{} requests (get, put, del):"
 
 
-_REQUESTS: Final[dict[str, tuple[str, CtlCommand, Callable[..., Any]]]] = {
-    "get": ("request_range", kv.get, kv.get_request),
-    "put": ("request_put", kv.put, kv.put_request),
-    "del": ("request_delete_range", kv.delete, kv.delete_request),
+_REQUEST_TYPES: Final[dict[str, tuple[str, CtlCommand, Callable[..., Any]]]] = {
+    "get": ("request_range", kv.get, kv.build_range_request),
+    "put": ("request_put", kv.put, kv.build_put_request),
+    "del": ("request_delete_range", kv.delete, kv.build_delete_request),
 }
 """For each request keyword: its RequestOp field, the command that parses it, and its request
 builder.
 """
 
 
-def _invalid(text: str) -> Exit:
-    return Exit(text, Code.INVALID_INPUT)
+def _invalid_input_error(text: str) -> CommandError:
+    return CommandError(text, ExitCode.INVALID_INPUT)
 
 
-def split(line: str) -> list[str]:
+def split_quoted(line: str) -> list[str]:
     """Splits a line into words. Quoted words may contain spaces, and double quotes allow
     escapes.
     """
     args = []
-    for each in _WORD.findall(line):
+    for each in _WORD_PATTERN.findall(line):
         word = each
         if each[0] == "'":
             word = each[1:-1]
@@ -70,55 +70,55 @@ def split(line: str) -> list[str]:
     return args
 
 
-def compare(line: str) -> rpc.Compare:
+def parse_compare(line: str) -> rpc.Compare:
     """Parses a comparison such as `mod("key") > "0"`. Raises `CommandError`."""
-    found = _COMPARE.fullmatch(line.strip())
-    if found is None:
-        named, bracket, _ = line.strip().partition("(")
-        seen = f'; got {named}("")  ""' if bracket else ""
-        raise _invalid(f"malformed comparison: {line}{seen}")
-    target, quoted_key, operator, quoted_value = found.groups()
+    match = _COMPARE_PATTERN.fullmatch(line.strip())
+    if match is None:
+        target_name, bracket, _ = line.strip().partition("(")
+        detail = f'; got {target_name}("")  ""' if bracket else ""
+        raise _invalid_input_error(f"malformed comparison: {line}{detail}")
+    target, quoted_key, operator, quoted_value = match.groups()
     try:
         key, value = unquote(quoted_key), unquote(quoted_value)
     except ValueError:
-        raise _invalid(f"malformed comparison: {line}") from None
-    if operator not in _RESULTS:
-        raise _invalid(f"malformed comparison: {line} (unknown operator {operator})")
-    made = rpc.Compare(key=key, result=_RESULTS[operator])
-    if target in _VALUES:
-        made.target, made.value = rpc.Compare.VALUE, value
-    elif target in _NUMBERS:
-        field, made.target = _NUMBERS[target]
+        raise _invalid_input_error(f"malformed comparison: {line}") from None
+    if operator not in _COMPARE_OPERATORS:
+        raise _invalid_input_error(f"malformed comparison: {line} (unknown operator {operator})")
+    comparison = rpc.Compare(key=key, result=_COMPARE_OPERATORS[operator])
+    if target in _VALUE_TARGETS:
+        comparison.target, comparison.value = rpc.Compare.VALUE, value
+    elif target in _NUMERIC_TARGETS:
+        field, comparison.target = _NUMERIC_TARGETS[target]
         try:
             setattr(
-                made,
+                comparison,
                 field,
                 parse_int(value.decode(errors="replace"), 16 if target == "lease" else 0),
             )
         except ValueError as error:
-            raise _invalid(f"malformed comparison: {line} ({error})") from None
+            raise _invalid_input_error(f"malformed comparison: {line} ({error})") from None
     else:
-        raise _invalid(f"malformed comparison: {line} (unknown target {target})")
-    return made
+        raise _invalid_input_error(f"malformed comparison: {line} (unknown target {target})")
+    return comparison
 
 
-def request(line: str) -> rpc.RequestOp:
+def parse_request_op(line: str) -> rpc.RequestOp:
     """Parses a get, put or del line. Raises `CommandError`."""
-    args = split(line)
+    args = split_quoted(line)
     if len(args) < 2:
-        raise _invalid(f"invalid txn compare request: {line}")
+        raise _invalid_input_error(f"invalid txn compare request: {line}")
     name, *rest = args
-    if name not in _REQUESTS:
-        raise _invalid(f"invalid txn request: {line}")
-    field, line_of, meant = _REQUESTS[name]
+    if name not in _REQUEST_TYPES:
+        raise _invalid_input_error(f"invalid txn request: {line}")
+    field, ctl_command, build_request = _REQUEST_TYPES[name]
     try:
-        own = line_of.parse_arguments(rest)
-    except Exit:
-        raise _invalid(f"invalid txn request: {line}") from None
-    return rpc.RequestOp(**{field: meant(**own)})
+        arguments = ctl_command.parse_arguments(rest)
+    except CommandError:
+        raise _invalid_input_error(f"invalid txn request: {line}") from None
+    return rpc.RequestOp(**{field: build_request(**arguments)})
 
 
-def _lines(interactive: bool, prompt: str) -> Iterator[str]:
+def _read_section(interactive: bool, prompt: str) -> Iterator[str]:
     """Yields the lines of stdin up to an empty one. Raises `CommandError` at the end of input."""
     if interactive:
         click.echo(prompt)
@@ -126,38 +126,42 @@ def _lines(interactive: bool, prompt: str) -> Iterator[str]:
         if not line.strip("\n"):
             return
         yield line.strip("\n")
-    raise _invalid("EOF")
+    raise _invalid_input_error("EOF")
 
 
-def done(printer: Printer, answer: rpc.TxnResponse) -> bytes:
+def format_txn_response(printer: Printer, response: rpc.TxnResponse) -> bytes:
     """Formats a TxnResponse for the `simple` output format."""
-    parts = [b"SUCCESS\n" if answer.succeeded else b"FAILURE\n"]
-    for each in answer.responses:
+    parts = [b"SUCCESS\n" if response.succeeded else b"FAILURE\n"]
+    for each in response.responses:
         parts.append(b"\n")
         match each.WhichOneof("response"):
             case "response_range":
-                parts.append(kv.got(printer, each.response_range))
+                parts.append(kv.format_range_response(printer, each.response_range))
             case "response_put":
-                parts.append(kv.was_put(printer, each.response_put))
+                parts.append(kv.format_put_response(printer, each.response_put))
             case "response_delete_range":
-                parts.append(kv.deleted(printer, each.response_delete_range))
+                parts.append(kv.format_delete_response(printer, each.response_delete_range))
     return b"".join(parts)
 
 
 @command(
     "txn", "[options]", switch("interactive", "Prompt for each part of the transaction.", short="i")
 )
-def txn(session: Session, args: tuple[str, ...], interactive: bool) -> None:
+def txn(session: CommandSession, args: tuple[str, ...], interactive: bool) -> None:
     """Run a transaction that is read from standard input.
 
     The input has three parts, each ending with an empty line: comparisons such as `mod("key") >
     "0"`, the get, put and del requests to run if all comparisons hold, and those to run otherwise.
     """
     if args:
-        raise bad_arguments("txn command does not accept argument")
-    asked = rpc.TxnRequest()
-    asked.compare.extend(map(compare, _lines(interactive, "compares:")))
-    asked.success.extend(map(request, _lines(interactive, _PROMPT.format("success"))))
-    asked.failure.extend(map(request, _lines(interactive, _PROMPT.format("failure"))))
-    answer = session.call(TXN, asked)
-    session.printer.show(answer, lambda: done(session.printer, answer))
+        raise bad_arguments_error("txn command does not accept argument")
+    txn_request = rpc.TxnRequest()
+    txn_request.compare.extend(map(parse_compare, _read_section(interactive, "compares:")))
+    txn_request.success.extend(
+        map(parse_request_op, _read_section(interactive, _PROMPT.format("success")))
+    )
+    txn_request.failure.extend(
+        map(parse_request_op, _read_section(interactive, _PROMPT.format("failure")))
+    )
+    response = session.call(TXN, txn_request)
+    session.printer.print_response(response, lambda: format_txn_response(session.printer, response))

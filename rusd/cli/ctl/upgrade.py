@@ -5,9 +5,9 @@ from typing import Final
 
 import rusd
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import Exit, bad_arguments
-from rusd.cli.ctl.session import Session
-from rusd.cli.table import Table
+from rusd.cli.ctl.errors import CommandError, bad_arguments_error
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.table import TextTable
 from rusd.client.methods import Method
 from rusd.console.upgrade_status import UnsafeVersionError, check_target, newest, steps
 from rusd.pb import overview_pb2 as pb
@@ -17,50 +17,52 @@ MEMBERS: Final = Method("/rusd.Overview/Members", pb.MembersRequest, pb.MembersR
 _FINALIZE: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)
 
 
-def _show(answer: pb.MembersResponse, release: str) -> str:
+def _format_status(response: pb.MembersResponse, release: str) -> str:
     """Formats the members with their versions, and the remaining steps to `release`."""
-    table = Table(("Name", "Role", "Version"))
-    for each in answer.members:
-        leads = each.status.leader == each.member.ID
-        role = "leader" if leads else "learner" if each.member.isLearner else "follower"
+    table = TextTable(("Name", "Role", "Version"))
+    for each in response.members:
+        is_leader = each.status.leader == each.member.ID
+        role = "leader" if is_leader else "learner" if each.member.isLearner else "follower"
         role = role if each.HasField("status") else "unreachable"
         table.rows.append((each.member.name, role, each.rusd_version))
-    left = list(steps(answer.members, answer.level or 1, release))
-    lines = [f"{number}. {step}" for number, step in enumerate(left, 1)]
-    done = f"All members run rusd {release}, and the upgrade is finalized."
-    return table.drawn() + "\n".join(lines or [done]) + "\n"
+    remaining = list(steps(response.members, response.level or 1, release))
+    lines = [f"{number}. {step}" for number, step in enumerate(remaining, 1)]
+    finished_text = f"All members run rusd {release}, and the upgrade is finalized."
+    return table.render_boxed() + "\n".join(lines or [finished_text]) + "\n"
 
 
 @command("status", "")
-def status(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Show each member's version, and the steps that remain until the upgrade is finalized."""
-    answer = session.call(MEMBERS, pb.MembersRequest())
-    versions = [each.rusd_version for each in answer.members if each.rusd_version]
+    response = session.call(MEMBERS, pb.MembersRequest())
+    versions = [each.rusd_version for each in response.members if each.rusd_version]
     release = newest(versions or [RELEASES[1]])
-    session.printer.show(answer, lambda: _show(answer, release))
+    session.printer.print_response(response, lambda: _format_status(response, release))
 
 
 @command("plan", "[VERSION]")
-def plan(session: Session, args: tuple[str, ...]) -> None:
+def plan(session: CommandSession, args: tuple[str, ...]) -> None:
     """Show the steps to upgrade or roll back to VERSION, by default this program's.
 
     Rejects a version that skips a release, and a rollback after finalization.
     """
     release = args[0].removeprefix("v") if args else rusd.__version__
     if args and not re.fullmatch(r"(0|[1-9][0-9]{0,8})(\.(0|[1-9][0-9]{0,8})){2}", release):
-        raise bad_arguments(f'"{args[0]}" is not a version: give one such as {rusd.__version__}')
-    answer = session.call(MEMBERS, pb.MembersRequest())
+        raise bad_arguments_error(
+            f'"{args[0]}" is not a version: give one such as {rusd.__version__}'
+        )
+    response = session.call(MEMBERS, pb.MembersRequest())
     try:
-        check_target(answer.members, answer.level or 1, release)
+        check_target(response.members, response.level or 1, release)
     except UnsafeVersionError as error:
-        raise Exit(str(error)) from None
-    session.printer.show(answer, lambda: _show(answer, release))
+        raise CommandError(str(error)) from None
+    session.printer.print_response(response, lambda: _format_status(response, release))
 
 
 @command("finalize", "")
-def finalize(session: Session, args: tuple[str, ...]) -> None:  # noqa: ARG001
+def finalize(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG001
     """Finalize the upgrade now. Rollback to the previous version is then impossible."""
-    session.tell(_FINALIZE, pb.FinalizeRequest(), "The upgrade is finalized.\n")
+    session.call_and_print(_FINALIZE, pb.FinalizeRequest(), "The upgrade is finalized.\n")
 
 
 upgrade = group("upgrade", "Plan, monitor and finalize a rolling upgrade.", status, plan, finalize)

@@ -6,130 +6,141 @@ from functools import partial
 import click
 
 from rusd.cli.ctl.base import command, group
-from rusd.cli.ctl.errors import bad_arguments
+from rusd.cli.ctl.errors import bad_arguments_error
 from rusd.cli.ctl.flags import TEXT, flag, switch
-from rusd.cli.ctl.roles import described
-from rusd.cli.ctl.session import Session, ask_password
+from rusd.cli.ctl.roles import format_role
+from rusd.cli.ctl.session import CommandSession, prompt_password
 from rusd.client import methods
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 
-_INTERACTIVE = switch(
+_INTERACTIVE_FLAG = switch(
     "interactive", "Prompt for the password twice. With =false, read it from standard input.", True
 )
 
 
-def _named(args: tuple[str, ...], subcommand: str) -> str:
+def _user_name_argument(args: tuple[str, ...], subcommand: str) -> str:
     if len(args) != 1:
-        raise bad_arguments(f"user {subcommand} command requires user name as its argument")
+        raise bad_arguments_error(f"user {subcommand} command requires user name as its argument")
     return args[0]
 
 
-def _new_password(user: str, interactive: bool) -> str:
+def _read_new_password(user: str, interactive: bool) -> str:
     if not interactive:
         return sys.stdin.readline().split("\n")[0].strip()
-    first = ask_password(f"Password of {user}: ")
+    first = prompt_password(f"Password of {user}: ")
     if not first:
-        raise bad_arguments("empty password")
-    if ask_password(f"Type password of {user} again for confirmation: ") != first:
-        raise bad_arguments("given passwords are different")
+        raise bad_arguments_error("empty password")
+    if prompt_password(f"Type password of {user} again for confirmation: ") != first:
+        raise bad_arguments_error("given passwords are different")
     return first
 
 
 @command(
     "add",
     "<user name or user:password> [options]",
-    _INTERACTIVE,
+    _INTERACTIVE_FLAG,
     flag("new-user-password", TEXT, "", "Password of the new user."),
     switch("no-password", "Create a user who can authenticate only with a certificate."),
 )
 def add(
-    session: Session,
+    session: CommandSession,
     args: tuple[str, ...],
     interactive: bool,
     new_user_password: str,
     no_password: bool,
 ) -> None:
     """Add a user."""
-    name, password = _named(args, "add"), ""
+    name, password = _user_name_argument(args, "add"), ""
     if not no_password:
         if new_user_password:
             password = new_user_password
         else:
             name, colon, password = name.partition(":")
             if not colon:
-                password = _new_password(name, interactive)
+                password = _read_new_password(name, interactive)
             elif not name:
-                raise bad_arguments("empty user name is not allowed")
+                raise bad_arguments_error("empty user name is not allowed")
     request = rpc.AuthUserAddRequest(
         name=name, password=password, options=auth.UserAddOptions(no_password=no_password)
     )
-    session.tell(methods.USER_ADD, request, f"User {name} created\n")
+    session.call_and_print(methods.USER_ADD, request, f"User {name} created\n")
 
 
 @command("delete", "<user name>")
-def delete(session: Session, args: tuple[str, ...]) -> None:
+def delete(session: CommandSession, args: tuple[str, ...]) -> None:
     """Delete a user."""
-    name = _named(args, "delete")
+    name = _user_name_argument(args, "delete")
     request = rpc.AuthUserDeleteRequest(name=name)
-    session.tell(methods.USER_DELETE, request, f"User {name} deleted\n")
+    session.call_and_print(methods.USER_DELETE, request, f"User {name} deleted\n")
 
 
 @command(
     "get", "<user name> [options]", switch("detail", "Also show the permissions of each role.")
 )
-def get(session: Session, args: tuple[str, ...], detail: bool) -> None:
+def get(session: CommandSession, args: tuple[str, ...], detail: bool) -> None:
     """Show the roles of a user."""
-    name = _named(args, "get")
-    answer = session.call(methods.USER_GET, rpc.AuthUserGetRequest(name=name))
+    name = _user_name_argument(args, "get")
+    response = session.call(methods.USER_GET, rpc.AuthUserGetRequest(name=name))
     if not detail:
-        session.printer.show(
-            answer, lambda: f"User: {name}\nRoles:{''.join(f' {each}' for each in answer.roles)}\n"
+        session.printer.print_response(
+            response,
+            lambda: f"User: {name}\nRoles:{''.join(f' {each}' for each in response.roles)}\n",
         )
         return
     click.echo(f"User: {name}")
-    for each in answer.roles:
+    for each in response.roles:
         click.echo()
         role = session.call(methods.ROLE_GET, rpc.AuthRoleGetRequest(role=each))
-        session.printer.show(role, partial(described, each, role))
+        session.printer.print_response(role, partial(format_role, each, role))
 
 
 @command("list", "")
-def list_users(session: Session, args: tuple[str, ...]) -> None:
+def list_users(session: CommandSession, args: tuple[str, ...]) -> None:
     """List the users."""
     if args:
-        raise bad_arguments("user list command requires no arguments")
-    answer = session.call(methods.USER_LIST, rpc.AuthUserListRequest())
-    session.printer.show(answer, lambda: "".join(f"{each}\n" for each in answer.users))
+        raise bad_arguments_error("user list command requires no arguments")
+    response = session.call(methods.USER_LIST, rpc.AuthUserListRequest())
+    session.printer.print_response(
+        response, lambda: "".join(f"{each}\n" for each in response.users)
+    )
 
 
-@command("passwd", "<user name> [options]", _INTERACTIVE)
-def passwd(session: Session, args: tuple[str, ...], interactive: bool) -> None:
+@command("passwd", "<user name> [options]", _INTERACTIVE_FLAG)
+def passwd(session: CommandSession, args: tuple[str, ...], interactive: bool) -> None:
     """Change the password of a user."""
-    name = _named(args, "passwd")
-    password = _new_password(name, interactive)
+    name = _user_name_argument(args, "passwd")
+    password = _read_new_password(name, interactive)
     request = rpc.AuthUserChangePasswordRequest(name=name, password=password)
-    session.tell(methods.USER_CHANGE_PASSWORD, request, "Password updated\n")
+    session.call_and_print(methods.USER_CHANGE_PASSWORD, request, "Password updated\n")
 
 
 @command("grant-role", "<user name> <role name>")
-def grant_role(session: Session, args: tuple[str, ...]) -> None:
+def grant_role(session: CommandSession, args: tuple[str, ...]) -> None:
     """Grant a role to a user."""
     if len(args) != 2:
-        raise bad_arguments("user grant command requires user name and role name as its argument")
+        raise bad_arguments_error(
+            "user grant command requires user name and role name as its argument"
+        )
     name, role = args
     request = rpc.AuthUserGrantRoleRequest(user=name, role=role)
-    session.tell(methods.USER_GRANT_ROLE, request, f"Role {role} is granted to user {name}\n")
+    session.call_and_print(
+        methods.USER_GRANT_ROLE, request, f"Role {role} is granted to user {name}\n"
+    )
 
 
 @command("revoke-role", "<user name> <role name>")
-def revoke_role(session: Session, args: tuple[str, ...]) -> None:
+def revoke_role(session: CommandSession, args: tuple[str, ...]) -> None:
     """Revoke a role from a user."""
     if len(args) != 2:
-        raise bad_arguments("user revoke-role requires user name and role name as its argument")
+        raise bad_arguments_error(
+            "user revoke-role requires user name and role name as its argument"
+        )
     name, role = args
     request = rpc.AuthUserRevokeRoleRequest(name=name, role=role)
-    session.tell(methods.USER_REVOKE_ROLE, request, f"Role {role} is revoked from user {name}\n")
+    session.call_and_print(
+        methods.USER_REVOKE_ROLE, request, f"Role {role} is revoked from user {name}\n"
+    )
 
 
 user = group(

@@ -9,13 +9,13 @@ from typing import Any, Final
 
 import click
 
-from rusd.cli.ctl.adapter import Client
+from rusd.cli.ctl.adapter import CtlClient
 from rusd.cli.ctl.base import as_bytes, command
-from rusd.cli.ctl.errors import Code, Exit, Failure, bad_arguments
+from rusd.cli.ctl.errors import CommandError, CtlRequestError, ExitCode, bad_arguments_error
 from rusd.cli.ctl.flags import INT, flag, switch
-from rusd.cli.ctl.global_flags import WATCH_KEY, WATCH_RANGE_END
-from rusd.cli.ctl.session import Session
-from rusd.cli.ctl.txn import split
+from rusd.cli.ctl.global_flags import WATCH_KEY_VARIABLE, WATCH_RANGE_END_VARIABLE
+from rusd.cli.ctl.session import CommandSession
+from rusd.cli.ctl.txn import split_quoted
 from rusd.client.errors import ClientError
 from rusd.client.runtime import run
 from rusd.client.watch_stream import Subscription, WatchStream
@@ -24,18 +24,18 @@ from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.ranges import prefix_end
 
-_BAD_NUMBER: Final = "bad number of arguments"
+_BAD_ARGUMENT_COUNT: Final = "bad number of arguments"
 
 
-class Watcher:
+class CtlWatch:
     """A watch that yields raw WatchResponse messages.
 
     It has its own stream, so it receives only the progress notifications that it requested.
     """
 
-    def __init__(self, client: Client, create: rpc.WatchCreateRequest) -> None:
+    def __init__(self, client: CtlClient, create: rpc.WatchCreateRequest) -> None:
         """Nothing is sent before the iteration starts."""
-        self._client, self._create = client, create
+        self._client, self._create_request = client, create
         self._stream = WatchStream(client.transport)
         self._subscription: Subscription | None = None
 
@@ -43,8 +43,8 @@ class Watcher:
         """Yields the responses. One that cancels the watch is the last. Raises
         `CtlRequestError`.
         """
-        with self._client.translating():
-            subscription = self._subscription = run(self._stream.subscribe(self._create))
+        with self._client.translate_errors():
+            subscription = self._subscription = run(self._stream.subscribe(self._create_request))
             try:
                 while (response := run(self._stream.take(subscription, None))) is not None:
                     yield response
@@ -55,20 +55,20 @@ class Watcher:
             finally:
                 self._stream.unsubscribe(subscription)
 
-    def ask_progress(self) -> None:
+    def request_progress(self) -> None:
         """Requests a progress notification, which arrives among the responses."""
         if self._subscription is not None:
             self._stream.request_progress(self._subscription)
 
 
-def create_request(
+def build_watch_request(
     args: Sequence[str], *, prefix: bool, prev_kv: bool, progress_notify: bool, rev: int
 ) -> rpc.WatchCreateRequest:
     """Builds the request for the arguments and flags of `watch`. Raises `CommandError`."""
     if not 1 <= len(args) <= 2:
-        raise bad_arguments(_BAD_NUMBER)
+        raise bad_arguments_error(_BAD_ARGUMENT_COUNT)
     if prefix and len(args) > 1:
-        raise bad_arguments("`range_end` and `--prefix` are mutually exclusive")
+        raise bad_arguments_error("`range_end` and `--prefix` are mutually exclusive")
     key, *ends = as_bytes(args)
     end = ends[0] if ends else b""
     return rpc.WatchCreateRequest(
@@ -90,60 +90,62 @@ def create_request(
     flag("rev", INT, 0, "Revision to start watching from."),
     keep_separator=True,
 )
-def watch(session: Session, args: tuple[str, ...], interactive: bool, **given: Any) -> None:
+def watch(session: CommandSession, args: tuple[str, ...], interactive: bool, **flags: Any) -> None:
     """Watch a key or a range, and print each event or run a program for it.
 
     The program gets ETCD_WATCH_REVISION, ETCD_WATCH_EVENT_TYPE, ETCD_WATCH_KEY and ETCD_WATCH_VALUE
     in its environment. ETCDCTL_WATCH_KEY and ETCDCTL_WATCH_RANGE_END can replace the arguments.
     """
     if interactive:
-        _converse(session)
-    named, execute = _parted(args)
-    _follow(session, Watcher(session.client, create_request(named, **given)), execute)
+        _run_interactive(session)
+    keys, program = _split_keys_and_program(args)
+    _print_events(session, CtlWatch(session.client, build_watch_request(keys, **flags)), program)
 
 
-def _parted(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
+def _split_keys_and_program(args: tuple[str, ...]) -> tuple[list[str], list[str]]:
     """Splits the arguments at `--` into the keys to watch and the program to run."""
-    named, execute = list(args), []
+    keys, program = list(args), []
     if "--" in args:
-        place = named.index("--")
-        named, execute = named[:place], named[place + 1 :]
-        if not execute:
-            raise bad_arguments(f"{_BAD_NUMBER} (found separator --, but no commands)")
-    key = os.environ.get(WATCH_KEY, "")
+        index = keys.index("--")
+        keys, program = keys[:index], keys[index + 1 :]
+        if not program:
+            raise bad_arguments_error(
+                f"{_BAD_ARGUMENT_COUNT} (found separator --, but no commands)"
+            )
+    key = os.environ.get(WATCH_KEY_VARIABLE, "")
     if key:
-        if named:
-            raise bad_arguments(f"{_BAD_NUMBER} (found conflicting environment key)")
-        end = os.environ.get(WATCH_RANGE_END, "")
-        named = [key, end] if end else [key]
-    return named, execute
+        if keys:
+            raise bad_arguments_error(f"{_BAD_ARGUMENT_COUNT} (found conflicting environment key)")
+        end = os.environ.get(WATCH_RANGE_END_VARIABLE, "")
+        keys = [key, end] if end else [key]
+    return keys, program
 
 
-def _follow(session: Session, watcher: Watcher, execute: list[str]) -> None:
+def _print_events(session: CommandSession, watcher: CtlWatch, program: list[str]) -> None:
     """Prints the events and runs the program for each. Raises `CommandError` if the server cancels
     the watch.
     """
-    for answer in watcher:
-        if answer.canceled:
-            click.echo(f"watch was canceled ({canceled_by(answer)})", err=True)
-        session.printer.watched(answer)
-        if answer.canceled:
-            raise Exit("watch is canceled by the server", Code.INTERRUPTED)
-        if execute:
-            for event in answer.events:
-                _execute(execute, answer.header.revision, event)
+    for response in watcher:
+        if response.canceled:
+            click.echo(f"watch was canceled ({cancel_reason(response)})", err=True)
+        session.printer.print_watch_response(response)
+        if response.canceled:
+            raise CommandError("watch is canceled by the server", ExitCode.INTERRUPTED)
+        if program:
+            for event in response.events:
+                _run_program(program, response.header.revision, event)
 
 
-def canceled_by(answer: rpc.WatchResponse) -> str:
+def cancel_reason(response: rpc.WatchResponse) -> str:
     """Returns why the server canceled a watch, with etcdctl's default if the response has no
     reason.
     """
-    if answer.compact_revision:
+    if response.compact_revision:
         return "etcdserver: mvcc: required revision has been compacted"
-    return answer.cancel_reason or "etcdserver: mvcc: required revision is a future revision"
+    return response.cancel_reason or "etcdserver: mvcc: required revision is a future revision"
 
 
-def _execute(args: list[str], revision: int, event: kv.Event) -> None:
+def _run_program(args: list[str], revision: int, event: kv.Event) -> None:
     """Runs the program for one event. Raises `CommandError` if it fails."""
     variables = {
         "ETCD_WATCH_REVISION": str(revision),
@@ -158,32 +160,32 @@ def _execute(args: list[str], revision: int, event: kv.Event) -> None:
     except OSError as error:
         reason = f'exec: "{args[0]}": {(error.strerror or "").lower()}'
     if reason:
-        shown = " ".join(map(quote, args))
-        click.echo(f"command [{shown}] error ({reason})", err=True)
-        raise Exit
+        quoted = " ".join(map(quote, args))
+        click.echo(f"command [{quoted}] error ({reason})", err=True)
+        raise CommandError
 
 
-def _converse(session: Session) -> None:
+def _run_interactive(session: CommandSession) -> None:
     """Runs `watch` and `progress` commands from stdin. Raises `CommandError` at the end of input,
     as etcdctl does.
     """
     _ = session.client
-    watchers: list[Watcher] = []
+    watchers: list[CtlWatch] = []
 
-    over = threading.Event()
+    input_ended = threading.Event()
 
-    def follow(watcher: Watcher) -> None:
+    def follow(watcher: CtlWatch) -> None:
         try:
-            _follow(session, watcher, [])
-        except (Failure, Exit) as error:
-            if not over.is_set():
+            _print_events(session, watcher, [])
+        except (CtlRequestError, CommandError) as error:
+            if not input_ended.is_set():
                 click.echo(f"Error: {error}", err=True)
 
     for text in iter(sys.stdin.readline, ""):
-        args = split(text)
+        args = split_quoted(text)
         if args == ["progress"]:
             for each in watchers:
-                each.ask_progress()
+                each.request_progress()
         elif not args:
             click.echo("Invalid command:  (watch and progress supported)", err=True)
         elif args[0] != "watch":
@@ -193,14 +195,16 @@ def _converse(session: Session) -> None:
             click.echo(f"Invalid command {text.strip()} ({reason})", err=True)
         else:
             try:
-                own = watch.parse_arguments(args[1:])
-                own.pop("interactive")
-                watcher = Watcher(session.client, create_request(own.pop("args"), **own))
-            except Exit as error:
+                arguments = watch.parse_arguments(args[1:])
+                arguments.pop("interactive")
+                watcher = CtlWatch(
+                    session.client, build_watch_request(arguments.pop("args"), **arguments)
+                )
+            except CommandError as error:
                 reason = error.message
                 click.echo(f"Invalid command {text.strip()} ({reason})", err=True)
                 continue
             watchers.append(watcher)
             threading.Thread(target=follow, args=(watcher,), daemon=True).start()
-    over.set()
-    raise Exit("error reading watch request line: EOF", Code.INVALID_INPUT)
+    input_ended.set()
+    raise CommandError("error reading watch request line: EOF", ExitCode.INVALID_INPUT)

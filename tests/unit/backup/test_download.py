@@ -13,9 +13,9 @@ import pytest
 
 from rusd.backup.download import download
 from rusd.backup.reader import DigestError
-from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.errors import Failure
-from rusd.cli.ctl.global_flags import Settings
+from rusd.cli.ctl.adapter import CtlClient
+from rusd.cli.ctl.errors import CtlRequestError
+from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.client.methods import SNAPSHOT
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
 from tests.unit.backup.fake_server import Answer, in_blocks, served
@@ -32,9 +32,9 @@ def saved(target: str, path: Path, password: str = "hers") -> tuple[int, list[in
         told.append(size)
         return told.append
 
-    with closing(Client(Settings.with_defaults(endpoints=(target,)))) as client:
-        client.log_in("ann", password)
-        return download(client.listen(SNAPSHOT, SnapshotRequest(), 30.0), path, begin), told
+    with closing(CtlClient(GlobalFlags.with_defaults(endpoints=(target,)))) as client:
+        client.authenticate("ann", password)
+        return download(client.stream(SNAPSHOT, SnapshotRequest(), 30.0), path, begin), told
 
 
 @pytest.mark.parametrize("block", [7, 1000, 10_000, 100_000])
@@ -85,8 +85,8 @@ def broken(context: Any) -> Iterator[SnapshotResponse]:
         (lambda _: in_blocks(CONTENT[1:] + DIGEST, 1000), "hers", DigestError, "SHA-256"),
         (lambda _: in_blocks(CONTENT, 1000), "hers", DigestError, "SHA-256"),
         (lambda _: iter(()), "hers", DigestError, "SHA-256"),
-        (broken, "hers", Failure, "the member stops"),
-        (lambda _: iter(()), "wrong", Failure, "permission denied"),
+        (broken, "hers", CtlRequestError, "the member stops"),
+        (lambda _: iter(()), "wrong", CtlRequestError, "permission denied"),
     ],
     ids=["wrong checksum", "wrong content", "no checksum", "empty", "aborted", "denied"],
 )

@@ -6,10 +6,10 @@ from ssl import CERT_REQUIRED, Purpose, create_default_context
 
 import pytest
 
-from rusd.cli.ctl.benchmark import _resident
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.global_flags import Settings
-from rusd.cli.ctl.session import Session
+from rusd.cli.ctl.benchmark import _resident_memory_bytes
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.global_flags import GlobalFlags
+from rusd.cli.ctl.session import CommandSession
 from tests.certificates import Certificates
 from tests.unit.cli.test_healthcheck import answering
 
@@ -33,7 +33,9 @@ def target(certificates: Certificates) -> Iterator[str]:
 def resident(endpoint: str, certificates: Certificates, **given: str | bool) -> float:
     """Reads the resident memory, using the client certificate and the given global flags."""
     files = {name: certificates[f"client.{end}"] for name, end in (("cert", "crt"), ("key", "key"))}
-    return _resident(Session(Settings.with_defaults(endpoints=(endpoint,), **files, **given)))
+    return _resident_memory_bytes(
+        CommandSession(GlobalFlags.with_defaults(endpoints=(endpoint,), **files, **given))
+    )
 
 
 @pytest.mark.parametrize("scheme", ["https://", ""])
@@ -47,11 +49,11 @@ def test_a_member_is_known_by_its_authority(
 def test_one_that_is_not_known_tells_nothing(target: str, certificates: Certificates) -> None:
     """Unless verification is skipped."""
     for other in ({}, {"cacert": certificates["wrong-ca.crt"]}):
-        with pytest.raises(Exit, match="certificate was rejected"):
+        with pytest.raises(CommandError, match="certificate was rejected"):
             resident(f"https://{target}", certificates, **other)
     assert resident(f"https://{target}", certificates, insecure_skip_tls_verify=True) == 5e6
 
 
 def test_an_endpoint_without_metrics_is_named(certificates: Certificates, tmp_path: Path) -> None:
-    with pytest.raises(Exit, match="unix://"):
+    with pytest.raises(CommandError, match="unix://"):
         resident(f"unix://{tmp_path}/socket", certificates)

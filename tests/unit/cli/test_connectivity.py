@@ -8,8 +8,8 @@ from pathlib import Path
 import grpc
 import pytest
 
-from rusd.cli.ctl.connectivity import unreachable
-from rusd.cli.ctl.global_flags import Settings
+from rusd.cli.ctl.connectivity import probe_endpoint
+from rusd.cli.ctl.global_flags import GlobalFlags
 from tests.certificates import Certificates
 from tests.members import free_ports
 from tests.unit.backup.fake_server import served
@@ -25,20 +25,20 @@ def start() -> Iterator[Start]:
 
 
 def test_without_tls(start: Start) -> None:
-    settings = Settings.with_defaults(dial_timeout=30)
+    settings = GlobalFlags.with_defaults(dial_timeout=30)
     plain = start()
-    assert unreachable(plain, False, settings) == ""
-    assert f"http://{plain}" in unreachable(plain, True, settings)
-    assert unreachable(f"127.0.0.1:{free_ports(1)[0]}", False, settings) == "connection refused"
-    assert unreachable(plain.removeprefix("127.0.0.1"), False, settings) == ""
+    assert probe_endpoint(plain, False, settings) == ""
+    assert f"http://{plain}" in probe_endpoint(plain, True, settings)
+    assert probe_endpoint(f"127.0.0.1:{free_ports(1)[0]}", False, settings) == "connection refused"
+    assert probe_endpoint(plain.removeprefix("127.0.0.1"), False, settings) == ""
     for target in ("nosuch.invalid:1", "127.0.0.1:99999", "127.0.0.1:port", f"{'a' * 70}:1"):
-        assert unreachable(target, False, settings), target
-    assert "not known" in unreachable("nosuch.invalid:1", False, settings)
+        assert probe_endpoint(target, False, settings), target
+    assert "not known" in probe_endpoint("nosuch.invalid:1", False, settings)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        settings = Settings.with_defaults(dial_timeout=0.2)
-        assert unreachable(address, False, settings) == "no response to the HTTP/2 preface"
-        assert unreachable(address, True, settings) == "no response to the TLS handshake"
+        settings = GlobalFlags.with_defaults(dial_timeout=0.2)
+        assert probe_endpoint(address, False, settings) == "no response to the HTTP/2 preface"
+        assert probe_endpoint(address, True, settings) == "no response to the TLS handshake"
 
 
 def test_with_tls(start: Start, tmp_path: Path) -> None:
@@ -48,9 +48,9 @@ def test_with_tls(start: Start, tmp_path: Path) -> None:
     secure = start(grpc.ssl_server_credentials([pair], authority, True))
 
     def found(**settings: str) -> str:
-        return unreachable(secure, True, Settings.with_defaults(**settings))
+        return probe_endpoint(secure, True, GlobalFlags.with_defaults(**settings))
 
     assert "certificate was rejected: " in found()
     assert "--cert" in found(cacert=made["ca.crt"])
     assert found(cacert=made["ca.crt"], cert=made["client.crt"], key=made["client.key"]) == ""
-    assert f"https://{secure}" in unreachable(secure, False, Settings.with_defaults())
+    assert f"https://{secure}" in probe_endpoint(secure, False, GlobalFlags.with_defaults())

@@ -19,9 +19,9 @@ from click.testing import CliRunner, Result
 
 from cluster.tls.authority import Authority
 from rusd.cli.ctl import ctl
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, Settings
-from rusd.cli.ctl.printers import printer
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GlobalFlags
+from rusd.cli.ctl.printers import make_printer
 from rusd.cli.server import serve
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
@@ -41,8 +41,8 @@ def test_yaml_shows_what_values_mean(capsys: pytest.CaptureFixture[str]) -> None
     pod = b'{"apiVersion": "v1", "kind": "Pod"}'
     values = {b"pod": pod, b"text": b"1", b"word": b"hello", b"bytes": b"\xff\0", b"a\nb": b"[{}]"}
     pairs = [kv.KeyValue(key=key, value=value) for key, value in values.items()]
-    shown = printer("yaml", hexadecimal=False)
-    shown.show(rpc.RangeResponse(kvs=pairs), str)
+    shown = make_printer("yaml", hexadecimal=False)
+    shown.print_response(rpc.RangeResponse(kvs=pairs), str)
     assert capsys.readouterr().out == (
         "---\n# pod\napiVersion: v1\nkind: Pod\n"
         '---\n# text\n"1"\n'
@@ -50,28 +50,28 @@ def test_yaml_shows_what_values_mean(capsys: pytest.CaptureFixture[str]) -> None
         "---\n# bytes\n!!binary |\n  /wA=\n"
         '---\n# "a\\nb"\n- {}\n'
     )
-    shown.show(rpc.PutResponse(prev_kv=pairs[0]), str)
+    shown.print_response(rpc.PutResponse(prev_kv=pairs[0]), str)
     assert capsys.readouterr().out == (
         "prev_kv:\n  key: pod\n  value:\n    apiVersion: v1\n    kind: Pod\n"
     )
     event = kv.Event(type=kv.Event.DELETE, kv=kv.KeyValue(key=b"text"), prev_kv=pairs[1])
-    shown.watched(rpc.WatchResponse(events=[event]))
+    shown.print_watch_response(rpc.WatchResponse(events=[event]))
     assert capsys.readouterr().out == '---\n# before text\n"1"\n---\n# DELETE text\n""\n'
 
 
-def settings_of(monkeypatch: pytest.MonkeyPatch, *words: str) -> Settings:
+def settings_of(monkeypatch: pytest.MonkeyPatch, *words: str) -> GlobalFlags:
     """Runs a command line, and returns the global flags that it resolved."""
-    seen: list[Settings] = []
-    made = Settings.of.__func__  # type: ignore[attr-defined]
+    seen: list[GlobalFlags] = []
+    made = GlobalFlags.from_command_line.__func__  # type: ignore[attr-defined]
 
-    def of(cls: type[Settings], line: Mapping[str, Any]) -> Settings:
+    def of(cls: type[GlobalFlags], line: Mapping[str, Any]) -> GlobalFlags:
         seen.append(made(cls, line))
         return seen[0]
 
-    monkeypatch.setattr(Settings, "of", classmethod(of))
+    monkeypatch.setattr(GlobalFlags, "from_command_line", classmethod(of))
     ended = run(*words)
     if ended.exit_code:
-        raise Exit(ended.stderr, ended.exit_code)
+        raise CommandError(ended.stderr, ended.exit_code)
     return seen[0]
 
 
@@ -83,7 +83,7 @@ def test_the_environment_has_etcdctls_variables(monkeypatch: pytest.MonkeyPatch)
     assert (settings.endpoints, settings.command_timeout) == (("c:3",), 60.0)
     monkeypatch.undo()
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", "c:3")
-    with pytest.raises(Exit, match="ETCDCTL_ENDPOINTS and --endpoints are both set"):
+    with pytest.raises(CommandError, match="ETCDCTL_ENDPOINTS and --endpoints are both set"):
         settings_of(monkeypatch, "version", "--endpoints=d:4")
 
 

@@ -12,8 +12,8 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl import ctl
-from rusd.cli.ctl.adapter import Client
-from rusd.cli.ctl.global_flags import Settings
+from rusd.cli.ctl.adapter import CtlClient
+from rusd.cli.ctl.global_flags import GlobalFlags
 from rusd.client.methods import GRANT, PUT, RANGE, REVOKE, TXN
 from rusd.pb import rpc_pb2 as rpc
 from tests.cli_runner import run_line
@@ -29,8 +29,8 @@ def member(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Member]:
 
 
 @pytest.fixture
-def client(member: Member) -> Iterator[Client]:
-    client = Client(Settings.with_defaults(endpoints=(member.endpoint,)))
+def client(member: Member) -> Iterator[CtlClient]:
+    client = CtlClient(GlobalFlags.with_defaults(endpoints=(member.endpoint,)))
     yield client
     client.close()
 
@@ -39,7 +39,7 @@ def ctl_of(member: Member, *words: str) -> Result:
     return run_line(ctl, ["--endpoints", member.endpoint, *words])
 
 
-def put(client: Client, values: dict[str, str], lease: int = 0) -> int:
+def put(client: CtlClient, values: dict[str, str], lease: int = 0) -> int:
     """Writes keys in transactions, and returns the revision of the last one."""
     operations = [
         rpc.RequestOp(
@@ -54,14 +54,14 @@ def put(client: Client, values: dict[str, str], lease: int = 0) -> int:
     return revision
 
 
-def stored(client: Client, prefix: str) -> dict[str, tuple[str, int]]:
+def stored(client: CtlClient, prefix: str) -> dict[str, tuple[str, int]]:
     """Returns the value and lease of each key under a prefix that ends with a slash."""
     end = prefix[:-1] + "0"
     answer = client.call(RANGE, rpc.RangeRequest(key=prefix.encode(), range_end=end.encode()))
     return {each.key.decode(): (each.value.decode(), each.lease) for each in answer.kvs}
 
 
-def test_a_prefix_is_restored_as_it_was(member: Member, client: Client) -> None:
+def test_a_prefix_is_restored_as_it_was(member: Member, client: CtlClient) -> None:
     """Covers deleted, changed and added keys, more than fit in one transaction. Other keys are
     untouched.
     """
@@ -86,7 +86,7 @@ def test_a_prefix_is_restored_as_it_was(member: Member, client: Client) -> None:
 
 
 def test_a_deleted_key_is_brought_back_and_what_came_later_stays(
-    member: Member, client: Client
+    member: Member, client: CtlClient
 ) -> None:
     """Uses the command that `history` suggests."""
     put(client, {"/d/a": "1", "/d/b": "1"})
@@ -121,7 +121,7 @@ def test_the_history_names_the_users_while_auth_is_on(tmp_path: Path) -> None:
 
 
 def test_a_key_that_changes_while_restore_asks_is_left_alone(
-    member: Member, client: Client
+    member: Member, client: CtlClient
 ) -> None:
     revision = put(client, {"/g/a": "1", "/g/b": "1"})
     put(client, {"/g/a": "2", "/g/b": "2"})
@@ -150,7 +150,7 @@ def test_a_key_that_changes_while_restore_asks_is_left_alone(
     assert stored(client, "/g/") == {"/g/a": ("2", 0), "/g/b": ("3", 0)}
 
 
-def test_the_past_of_keys_is_shown(member: Member, client: Client) -> None:
+def test_the_past_of_keys_is_shown(member: Member, client: CtlClient) -> None:
     first = put(client, {"/h/a": '{"price":3,"name":"a"}'})
     put(client, {"/h/a": '{"price":4,"name":"a"}', "/h/b": "b"})
     ctl_of(member, "del", "/h/a")
@@ -187,7 +187,7 @@ def test_the_past_of_keys_is_shown(member: Member, client: Client) -> None:
     )
 
 
-def test_prefixes_are_shown_by_size_and_by_load(member: Member, client: Client) -> None:
+def test_prefixes_are_shown_by_size_and_by_load(member: Member, client: CtlClient) -> None:
     put(client, {"/u/small/a": "1", "/u/large/a": "1" * 5000, "/u/large/b": "1"})
     put(client, {"/u/large/a": "2"})
     lines = ctl_of(member, "du", "/u/").output.splitlines()

@@ -7,9 +7,9 @@ import pytest
 from click.testing import Result
 
 from rusd.cli.ctl import ctl
-from rusd.cli.ctl.discovery import discovered
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.global_flags import Settings
+from rusd.cli.ctl.discovery import discover_endpoints
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.global_flags import GlobalFlags
 from tests.cli_runner import run_line
 from tests.unit.backup.fake_server import TOKEN, in_blocks, served
 from tests.unit.cli.test_ctl import BACKUP
@@ -20,8 +20,8 @@ PLAIN, SECURE = "_etcd-client._tcp.example.test", "_etcd-client-ssl._tcp.example
 
 def found(**given: str | bool) -> tuple[str, ...]:
     """Returns the endpoints discovered for example.test."""
-    settings = Settings.with_defaults(discovery_srv="example.test", **given)
-    return discovered(settings)
+    settings = GlobalFlags.with_defaults(discovery_srv="example.test", **given)
+    return discover_endpoints(settings)
 
 
 def test_members_with_tls_come_first_each_kind_by_priority(zone: Callable[[Zone], None]) -> None:
@@ -39,7 +39,7 @@ def test_members_with_tls_come_first_each_kind_by_priority(zone: Callable[[Zone]
 def test_a_service_may_have_a_name(zone: Callable[[Zone], None]) -> None:
     zone({"_etcd-client-one._tcp.example.test": ["0 0 1 a.test."]})
     assert found(discovery_srv_name="one") == ("http://a.test:1",)
-    with pytest.raises(Exit):
+    with pytest.raises(CommandError):
         found()
 
 
@@ -57,7 +57,7 @@ def test_where_there_is_no_member_nobody_is_asked(
 ) -> None:
     """There is no fallback to the default endpoint, which etcdctl uses in the last case."""
     zone(records)
-    with pytest.raises(Exit, match=reason):
+    with pytest.raises(CommandError, match=reason):
         found(**given)
 
 

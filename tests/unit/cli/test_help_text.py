@@ -4,8 +4,8 @@ import re
 
 import pytest
 
-from rusd.cli import COMMANDS
-from rusd.cli.help_text import SECTIONS
+from rusd.cli import SUBCOMMANDS
+from rusd.cli.help_text import HELP_SECTIONS
 from rusd.config.flags import FLAGS, IGNORED
 from tests.unit.cli.test_server import here
 
@@ -28,7 +28,7 @@ def test_it_has_every_flag_in_etcds_groups_on_lines_of_a_page(page: str) -> None
 
 def test_flags_without_effect_stand_apart(page: str) -> None:
     _, _, apart = page.partition(f"{IGNORED.value}:")
-    apart, _, _ = apart.partition(f"{next(iter(SECTIONS))}:")
+    apart, _, _ = apart.partition(f"{next(iter(HELP_SECTIONS))}:")
     shown = set(re.findall(r"^  --([a-z0-9-]+) ", apart, flags=re.M))
     assert shown == {name for name, flag in FLAGS.items() if flag.support is IGNORED}
 
@@ -37,7 +37,7 @@ def test_it_has_a_whole_sentence_for_each_command_that_there_is(page: str) -> No
     lines = page.splitlines()
     section = lines[lines.index("Commands:") + 1 : lines.index("General:")]
     shown = dict(line.split(maxsplit=1) for line in section if line[2:3].strip())
-    assert list(shown) == list(COMMANDS)
+    assert list(shown) == list(SUBCOMMANDS)
     assert "..." not in "".join(section)
     for name in shown:
         helped = here(name, "--help")

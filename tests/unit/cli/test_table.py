@@ -2,11 +2,11 @@
 
 import pytest
 
-from rusd.cli.table import Table, human
+from rusd.cli.table import TextTable, format_size
 
 
 def test_titles_are_centred_and_cells_stand_at_the_right() -> None:
-    assert Table(("id", "name"), [("1", "default"), ("22", "")]).drawn() == (
+    assert TextTable(("id", "name"), [("1", "default"), ("22", "")]).render_boxed() == (
         "┌────┬─────────┐\n"
         "│ ID │  NAME   │\n"
         "├────┼─────────┤\n"
@@ -26,4 +26,4 @@ def test_titles_are_centred_and_cells_stand_at_the_right() -> None:
     ],
 )  # fmt: skip
 def test_sizes_have_two_digits_or_whole_ones(size: int, text: str) -> None:
-    assert human(size) == text
+    assert format_size(size) == text

@@ -6,8 +6,8 @@ from datetime import datetime
 
 import pytest
 
-from rusd.cli.ctl.errors import Exit
-from rusd.cli.ctl.time_spec import moment
+from rusd.cli.ctl.errors import CommandError
+from rusd.cli.ctl.time_spec import parse_time_spec
 
 
 @pytest.fixture(autouse=True)
@@ -38,23 +38,23 @@ def _in_new_york(monkeypatch: pytest.MonkeyPatch) -> Iterator[None]:
 )
 def test_a_time_is_the_last_one_that_fits(now: str, text: str, meant: str) -> None:
     """The form ending in Z is the one in log lines."""
-    found = moment(text, datetime.fromisoformat(now))
+    found = parse_time_spec(text, datetime.fromisoformat(now))
     assert datetime.fromtimestamp(found.time) == datetime.fromisoformat(meant).astimezone().replace(
         tzinfo=None
     )
 
 
 def test_a_number_is_a_revision() -> None:
-    assert moment("1432").revision == 1432
+    assert parse_time_spec("1432").revision == 1432
 
 
 @pytest.mark.parametrize("text", ["2027-01-01T10:00", "-10m"])
 def test_the_future_is_refused(text: str) -> None:
-    with pytest.raises(Exit, match="is in the future"):
-        moment(text, datetime.fromisoformat("2026-06-10T15:00-04:00"))
+    with pytest.raises(CommandError, match="is in the future"):
+        parse_time_spec(text, datetime.fromisoformat("2026-06-10T15:00-04:00"))
 
 
 @pytest.mark.parametrize("text", ["yesterday 26:00", "25:00", "13-01T10:00", ""])
 def test_what_names_no_moment_is_refused(text: str) -> None:
-    with pytest.raises(Exit, match="is not a revision, a time"):
-        moment(text)
+    with pytest.raises(CommandError, match="is not a revision, a time"):
+        parse_time_spec(text)
