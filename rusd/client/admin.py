@@ -27,7 +27,7 @@ from rusd.client.transport import Transport
 from rusd.pb import auth_pb2
 from rusd.pb import rpc_pb2 as rpc
 
-_ROOT: Final = Codec(b"")
+_ROOT_CODEC: Final = Codec(b"")
 
 
 class AsyncAuth:
@@ -128,7 +128,7 @@ class AsyncAuth:
         """Gives a role "READ", "WRITE" or "READWRITE" access to `key`, to all keys with that
         `prefix`, or to the keys from it to before `end`.
         """
-        start, range_end = _ROOT.span(key, prefix, end)
+        start, range_end = _ROOT_CODEC.key_range(key, prefix, end)
         permission = auth_pb2.Permission(permType=access, key=start, range_end=range_end)
         request = rpc.AuthRoleGrantPermissionRequest(name=role, perm=permission)
         await self._call(methods.ROLE_GRANT, request, timeout)
@@ -143,7 +143,7 @@ class AsyncAuth:
         timeout: float | None = None,
     ) -> None:
         """Revokes the permission that a role was granted for exactly this range."""
-        start, range_end = _ROOT.span(key, prefix, end)
+        start, range_end = _ROOT_CODEC.key_range(key, prefix, end)
         request = rpc.AuthRoleRevokePermissionRequest(role=role, key=start, range_end=range_end)
         await self._call(methods.ROLE_REVOKE, request, timeout)
 
@@ -200,11 +200,11 @@ class AsyncMaintenance:
         self._transport = transport
 
     @asynccontextmanager
-    async def _at(self, endpoint: str | None) -> AsyncIterator[Transport]:
+    async def _transport_for(self, endpoint: str | None) -> AsyncIterator[Transport]:
         if endpoint is None:
             yield self._transport
             return
-        transport = self._transport.only(endpoint)
+        transport = self._transport.for_endpoint(endpoint)
         try:
             yield transport
         finally:
@@ -217,7 +217,7 @@ class AsyncMaintenance:
         request: Request,
         timeout: float | None,
     ) -> Response:
-        async with self._at(endpoint) as transport:
+        async with self._transport_for(endpoint) as transport:
             return await transport.call(method, request, timeout)
 
     async def status(
@@ -287,7 +287,7 @@ class AsyncMaintenance:
 
         digest, trailer = hashlib.sha256(), b""
         async with (
-            self._at(endpoint) as transport,
+            self._transport_for(endpoint) as transport,
             aclosing(
                 transport.responses(methods.SNAPSHOT, rpc.SnapshotRequest(), timeout)
             ) as parts,

@@ -9,13 +9,13 @@ from rusd.client.cache import AsyncCache
 from rusd.client.codec import to_bytes
 from rusd.client.lock import AsyncElection, AsyncLock
 from rusd.client.operations import Data
-from rusd.client.options import ClientOptions, resolve
+from rusd.client.options import ClientOptions, resolve_options
 from rusd.client.runtime import Runtime
 from rusd.client.services import AsyncService
 from rusd.client.session import AsyncSession
 from rusd.client.store import Store
 from rusd.client.transport import Transport
-from rusd.client.watch_stream import WatchStream
+from rusd.client.watch_stream import WatchMultiplexer
 
 
 class AsyncClient(Store):
@@ -34,8 +34,8 @@ class AsyncClient(Store):
         namespace: Data = "",
         **options: Unpack[ClientOptions],
     ) -> None:
-        transport = Transport(resolve(endpoints, options), self._runtime_type())
-        super().__init__(WatchStream(transport), to_bytes(namespace))
+        transport = Transport(resolve_options(endpoints, options), self._runtime_type())
+        super().__init__(WatchMultiplexer(transport), to_bytes(namespace))
         self._owns_transport = True
         self.auth = AsyncAuth(transport)
         self.cluster = AsyncCluster(transport)

@@ -10,11 +10,11 @@ import grpc.aio
 from rusd.client.errors import StatusError
 from rusd.client.runtime import (
     CHANNEL_CLOSED,
-    Channel,
     ChannelOptions,
     Condition,
+    GrpcChannel,
     Metadata,
-    Stream,
+    StreamingCall,
     open_channel,
     status_of,
 )
@@ -22,7 +22,7 @@ from rusd.client.runtime import (
 T = TypeVar("T")
 
 
-async def _result(operation: Awaitable[T], is_closed: Callable[[], bool]) -> T:
+async def _await_grpc(operation: Awaitable[T], is_closed: Callable[[], bool]) -> T:
     """Awaits a gRPC operation. Raises StatusError, also if the client has closed it: grpc.aio
     reports that as CancelledError, which would look like a cancellation of the caller's task.
     """
@@ -53,7 +53,7 @@ class _AsyncioStream:
         self._requests.put_nowait(message)
 
     async def receive(self) -> bytes | None:
-        message = await _result(self.call.read(), lambda: self._is_cancelled)
+        message = await _await_grpc(self.call.read(), lambda: self._is_cancelled)
         return message if isinstance(message, bytes) else None
 
     def cancel(self) -> None:
@@ -78,12 +78,12 @@ class _AsyncioChannel:
         call = method(message, timeout=timeout, metadata=metadata)
         self._calls.add(call)
         try:
-            response: bytes = await _result(call, lambda: self._closed)
+            response: bytes = await _await_grpc(call, lambda: self._closed)
         finally:
             self._calls.discard(call)
         return response
 
-    def open(self, path: str, timeout: float | None, metadata: Metadata) -> Stream:
+    def open(self, path: str, timeout: float | None, metadata: Metadata) -> StreamingCall:
         if self._closed:
             raise StatusError("CANCELLED", CHANNEL_CLOSED)
         stream = _AsyncioStream(self._channel.stream_stream(path), timeout, metadata)
@@ -125,7 +125,7 @@ class AsyncioRuntime:
     def __init__(self) -> None:
         self._tasks: set[asyncio.Task[None]] = set()
 
-    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> Channel:
+    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> GrpcChannel:
         return _AsyncioChannel(open_channel(grpc.aio, target, credentials, options), self)
 
     def condition(self) -> Condition:

@@ -28,7 +28,7 @@ _RETRY_TIMEOUT_S: Final = 3.0
 """A follower that waits for the cluster checks this often whether it was stopped."""
 
 
-class Follower:
+class RangeFollower:
     """Tracks the state of a key or a prefix at `revision`, by listing and then watching.
 
     A single caller drives it by calling `advance`.
@@ -143,7 +143,7 @@ async def observe(
     """Yields a summary of the keys under `prefix` now and whenever it changes, until the client is
     closed. The watch is cancelled by its finalizer, which is safe during garbage collection.
     """
-    follower = Follower(store, prefix, prefix=True)
+    follower = RangeFollower(store, prefix, prefix=True)
     await follower.load(None)
     try:
         summary = summarize(follower.items.values())
@@ -160,7 +160,7 @@ class CacheReader(ABC):
     """The dict-like read methods of a cache. They never block."""
 
     @abstractmethod
-    def _current(self) -> Follower:
+    def _current(self) -> RangeFollower:
         """Returns the follower. Raises ClientError if it has stopped."""
 
     @property
@@ -210,7 +210,7 @@ class AsyncCache(CacheReader, AsyncResource):
 
     def __init__(self, store: Store, prefix: Data, timeout: float | None = None) -> None:
         self._store, self._timeout = store, timeout
-        self._follower = Follower(store, prefix, prefix=True)
+        self._follower = RangeFollower(store, prefix, prefix=True)
         self._changed = store._transport.condition()
         self._error: ClientError | None = None
 
@@ -233,7 +233,7 @@ class AsyncCache(CacheReader, AsyncResource):
         self._follower.stop()
         self._changed.notify()
 
-    def _current(self) -> Follower:
+    def _current(self) -> RangeFollower:
         if self._error is not None:
             raise self._error.with_traceback(None)
         if not self._follower.revision:

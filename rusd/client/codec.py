@@ -43,7 +43,7 @@ class Codec:
 
     def __init__(self, namespace: bytes) -> None:
         self.namespace = namespace
-        self._skip = len(namespace)
+        self._namespace_length = len(namespace)
 
     def key(self, key: Data) -> bytes:
         """Returns a key with the namespace prepended. Raises ValueError for an empty key."""
@@ -51,7 +51,7 @@ class Codec:
             raise ValueError("the key is empty")
         return self.namespace + encoded
 
-    def span(self, key: Data, prefix: bool, end: Data | None) -> tuple[bytes, bytes]:
+    def key_range(self, key: Data, prefix: bool, end: Data | None) -> tuple[bytes, bytes]:
         """Returns a request's `key` and `range_end`. The range never leaves the namespace."""
         if not prefix and end is None:
             return self.key(key), b""
@@ -66,7 +66,7 @@ class Codec:
 
     def range_request(self, get: Get) -> rpc.RangeRequest:
         """Converts a `Get` to a `RangeRequest`."""
-        key, end = self.span(get.key, get.prefix, get.end)
+        key, end = self.key_range(get.key, get.prefix, get.end)
         request = rpc.RangeRequest(
             key=key,
             range_end=end,
@@ -102,7 +102,7 @@ class Codec:
 
     def delete_request(self, delete: Delete) -> rpc.DeleteRangeRequest:
         """Converts a `Delete` to a `DeleteRangeRequest`."""
-        key, end = self.span(delete.key, delete.prefix, delete.end)
+        key, end = self.key_range(delete.key, delete.prefix, delete.end)
         return rpc.DeleteRangeRequest(key=key, range_end=end, prev_kv=delete.previous)
 
     def txn_request(self, txn: Txn) -> rpc.TxnRequest:
@@ -119,7 +119,7 @@ class Codec:
         if compare.target not in _TARGETS or compare.operator not in _OPERATORS:
             raise ValueError(f"cannot compare {compare.target!r} with {compare.operator!r}")
         codec = Codec(b"") if compare.absolute else self
-        key, end = codec.span(compare.key, compare.prefix, compare.end)
+        key, end = codec.key_range(compare.key, compare.prefix, compare.end)
         operand: Any = compare.operand
         if compare.target == "value":
             operand = to_bytes(operand)
@@ -150,7 +150,7 @@ class Codec:
 
     def item(self, kv: kv_pb2.KeyValue) -> KeyValue:
         """Converts a protobuf KeyValue to the client's, without the namespace."""
-        key = kv.key[self._skip :]
+        key = kv.key[self._namespace_length :]
         return KeyValue(key, kv.value, kv.create_revision, kv.mod_revision, kv.version, kv.lease)
 
     def event(self, event: kv_pb2.Event) -> Event:

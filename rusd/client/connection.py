@@ -4,7 +4,7 @@ from rusd.client.dialing import channel_arguments
 from rusd.client.errors import StatusError, is_transient
 from rusd.client.options import Options
 from rusd.client.runtime import Metadata, ThreadRuntime, run
-from rusd.client.transport import PROBE
+from rusd.client.transport import PROBE_METHOD
 
 
 class SingleConnection:
@@ -14,7 +14,7 @@ class SingleConnection:
         """Connects to the first endpoint within the dial timeout. Raises OSError."""
         self._channel = ThreadRuntime().channel(*channel_arguments(options.endpoints[0], options))
         try:
-            self.call(PROBE, b"", options.dial_timeout)
+            self.call(PROBE_METHOD, b"", options.dial_timeout)
         except StatusError as status:
             if is_transient(status):
                 self.close()

@@ -40,19 +40,19 @@ def channel_arguments(endpoint: str, options: Options) -> ChannelArguments:
     ]
     if not secure:
         return ChannelArguments(target, None, settings)
-    authority, key, certificate = (
-        _read(path) if path else None for path in (options.cacert, options.key, options.cert)
+    ca_bundle, key, certificate = (
+        _read_pem(path) if path else None for path in (options.cacert, options.key, options.cert)
     )
     if options.insecure_skip_tls_verify:
-        authority, name = _presented_certificate(target, options)
+        ca_bundle, name = _presented_certificate(target, options)
         settings.append(("grpc.ssl_target_name_override", name))
-    elif authority is None:
-        authority = _system_authorities()
-    credentials = grpc.ssl_channel_credentials(authority, key, certificate)
+    elif ca_bundle is None:
+        ca_bundle = _system_ca_bundle()
+    credentials = grpc.ssl_channel_credentials(ca_bundle, key, certificate)
     return ChannelArguments(target, credentials, settings)
 
 
-def _read(path: FilePath) -> bytes:
+def _read_pem(path: FilePath) -> bytes:
     with open(path, "rb") as file:
         content = file.read()
     if not content.strip():  # gRPC would take an empty CA for none, and trust its default roots
@@ -60,12 +60,12 @@ def _read(path: FilePath) -> bytes:
     return content
 
 
-def _system_authorities() -> bytes | None:
+def _system_ca_bundle() -> bytes | None:
     """Returns the system's CA bundle, or None for the one that grpcio ships."""
     import ssl
 
     path = ssl.get_default_verify_paths().cafile
-    return _read(path) if path else None
+    return _read_pem(path) if path else None
 
 
 def _presented_certificate(target: str, options: Options) -> tuple[bytes, str]:

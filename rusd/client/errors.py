@@ -85,7 +85,7 @@ AUTH_NOT_ENABLED: Final = "etcdserver: authentication is not enabled"
 PERMISSION_DENIED: Final = "etcdserver: permission denied"
 COMPACTED: Final = "etcdserver: mvcc: required revision has been compacted"
 LEASE_NOT_FOUND: Final = "etcdserver: requested lease not found"
-STALE_TOKEN: Final = (
+STALE_TOKEN_ERRORS: Final = (
     "etcdserver: invalid auth token",
     "etcdserver: revision of auth store is old",
     "etcdserver: user name is empty",
@@ -145,7 +145,7 @@ def final_error(status: ClientError, *, is_write: bool) -> ClientError:
     elif details == LEASE_NOT_FOUND:
         kind = LeaseNotFoundError
     elif code in ("PERMISSION_DENIED", "UNAUTHENTICATED") or details.endswith(
-        (*STALE_TOKEN, PERMISSION_DENIED, AUTH_FAILED)
+        (*STALE_TOKEN_ERRORS, PERMISSION_DENIED, AUTH_FAILED)
     ):
         kind = AuthError
     elif (

@@ -14,7 +14,7 @@ from time import monotonic
 from typing import Final, NamedTuple, Self
 
 from rusd.client import methods
-from rusd.client.cache import Follower, observe
+from rusd.client.cache import RangeFollower, observe
 from rusd.client.codec import to_bytes
 from rusd.client.errors import (
     ClientError,
@@ -40,7 +40,7 @@ async def _wait_deleted(
     """Waits for the deletion of a key that existed at `revision`. Returns False at `deadline`, or
     when the session is lost.
     """
-    follower = Follower(store, item.key, prefix=False)
+    follower = RangeFollower(store, item.key, prefix=False)
     follower.reset(RangeResult((item,), 1, False, revision))
     unregister = session._on_loss(follower.stop)
     try:
@@ -63,10 +63,10 @@ async def guard_key(store: Store, session: AsyncSession, item: KeyValue) -> None
         reason = str(error)
     finally:
         if session.is_valid:
-            session._lose(reason)
+            session._mark_lost(reason)
 
 
-class _Claim(NamedTuple):
+class _Acquisition(NamedTuple):
     session: AsyncSession
     item: KeyValue
 
@@ -88,26 +88,26 @@ class AsyncLock:
         self._ttl, self._timeout = ttl, timeout
         self._in_use = threading.Lock()
         """Held from the start of `acquire` until its failure or `release`."""
-        self._claim: _Claim | None = None
+        self._acquisition: _Acquisition | None = None
         """The last successful acquisition."""
         self._is_acquired = False
 
-    def _held(self) -> _Claim:
-        if self._claim is None:
+    def _require_acquisition(self) -> _Acquisition:
+        if self._acquisition is None:
             raise RuntimeError("the lock has not been acquired")
-        return self._claim
+        return self._acquisition
 
     @property
     def key(self) -> bytes:
         """The key that represents this acquisition of the lock."""
-        return self._held().item.key
+        return self._require_acquisition().item.key
 
     @property
     def token(self) -> int:
         """The fencing token, which is greater than that of every earlier holder. Another system
         can reject a request whose token is lower than one that it has seen.
         """
-        return self._held().item.create_revision
+        return self._require_acquisition().item.create_revision
 
     @property
     def is_owner(self) -> Compare:
@@ -118,12 +118,12 @@ class AsyncLock:
     @property
     def lease(self) -> int:
         """The ID of the holder's lease. Keys that are attached to it are deleted with the lock."""
-        return self._held().session.lease
+        return self._require_acquisition().session.lease
 
     @property
     def remaining(self) -> float:
         """For how many seconds the lock stays valid without a renewal; 0 if it is not held."""
-        return 0.0 if self._claim is None else self._claim.session.remaining
+        return 0.0 if self._acquisition is None else self._acquisition.session.remaining
 
     @property
     def is_valid(self) -> bool:
@@ -137,13 +137,15 @@ class AsyncLock:
 
     def _lost_error(self) -> LockLostError:
         name = self._prefix[:-1].decode(errors="backslashreplace")
-        return LockLostError(f"the session of {name!r} is lost: {self._held().session._reason()}")
+        return LockLostError(
+            f"the session of {name!r} is lost: {self._require_acquisition().session._describe_loss()}"
+        )
 
     async def wait_lost(self, timeout: float | None = None) -> bool:
         """Waits until the lock is lost or released, or for `timeout` seconds. Returns whether it
         is no longer held.
         """
-        return await self._held().session.wait_lost(timeout)
+        return await self._require_acquisition().session.wait_lost(timeout)
 
     async def acquire(self, timeout: float | None = None) -> bool:
         """Waits for the lock, and returns whether it was acquired.
@@ -164,7 +166,7 @@ class AsyncLock:
         try:
             session = await AsyncSession(self._store, self._ttl)
             if item := await self._contend(session, deadline):
-                self._claim, self._is_acquired = _Claim(session, item), True
+                self._acquisition, self._is_acquired = _Acquisition(session, item), True
         finally:
             if not self._is_acquired:
                 self._in_use.release()
@@ -230,7 +232,7 @@ class AsyncLock:
         when its lease expires.
         """
         if self._is_acquired:
-            session, self._is_acquired = self._held().session, False
+            session, self._is_acquired = self._require_acquisition().session, False
             try:
                 await session.close()
             finally:
@@ -256,7 +258,7 @@ class AsyncLeadership(AsyncLock):
         self.check()
         put = Put(self.key, value, lease=self.lease)
         if not await self._store.txn([self.is_owner], [put], timeout=timeout):
-            self._held().session._lose("its key was deleted")
+            self._require_acquisition().session._mark_lost("its key was deleted")
             raise self._lost_error()
 
 

@@ -27,7 +27,7 @@ class Method(NamedTuple, Generic[Request, Response]):
     """
 
 
-class Service:
+class MethodFactory:
     """Defines the methods of one gRPC service."""
 
     def __init__(self, name: str, *, requires_leader: bool = False) -> None:
@@ -44,7 +44,7 @@ class Service:
         return Method(path, request, response, repeatable, self._requires_leader)
 
 
-_kv = Service("etcdserverpb.KV", requires_leader=True)
+_kv = MethodFactory("etcdserverpb.KV", requires_leader=True)
 RANGE: Final = _kv("Range", rpc.RangeRequest, rpc.RangeResponse, True)
 RANGE_STREAM: Final = _kv("RangeStream", rpc.RangeRequest, rpc.RangeStreamResponse, True)
 PUT: Final = _kv("Put", rpc.PutRequest, rpc.PutResponse)
@@ -52,10 +52,10 @@ DELETE_RANGE: Final = _kv("DeleteRange", rpc.DeleteRangeRequest, rpc.DeleteRange
 TXN: Final = _kv("Txn", rpc.TxnRequest, rpc.TxnResponse)
 COMPACT: Final = _kv("Compact", rpc.CompactionRequest, rpc.CompactionResponse)
 
-_watch = Service("etcdserverpb.Watch", requires_leader=True)
+_watch = MethodFactory("etcdserverpb.Watch", requires_leader=True)
 WATCH: Final = _watch("Watch", rpc.WatchRequest, rpc.WatchResponse, True)
 
-_lease = Service("etcdserverpb.Lease", requires_leader=True)
+_lease = MethodFactory("etcdserverpb.Lease", requires_leader=True)
 GRANT: Final = _lease("LeaseGrant", rpc.LeaseGrantRequest, rpc.LeaseGrantResponse)
 REVOKE: Final = _lease("LeaseRevoke", rpc.LeaseRevokeRequest, rpc.LeaseRevokeResponse)
 KEEP_ALIVE: Final = _lease(
@@ -68,7 +68,7 @@ TIME_TO_LIVE: Final = _lease(
 )
 LEASES: Final = _lease("LeaseLeases", rpc.LeaseLeasesRequest, rpc.LeaseLeasesResponse, True)
 
-_cluster = Service("etcdserverpb.Cluster")
+_cluster = MethodFactory("etcdserverpb.Cluster")
 MEMBER_LIST: Final = _cluster("MemberList", rpc.MemberListRequest, rpc.MemberListResponse, True)
 MEMBER_ADD: Final = _cluster("MemberAdd", rpc.MemberAddRequest, rpc.MemberAddResponse)
 MEMBER_REMOVE: Final = _cluster("MemberRemove", rpc.MemberRemoveRequest, rpc.MemberRemoveResponse)
@@ -77,7 +77,7 @@ MEMBER_PROMOTE: Final = _cluster(
     "MemberPromote", rpc.MemberPromoteRequest, rpc.MemberPromoteResponse
 )
 
-_maintenance = Service("etcdserverpb.Maintenance")
+_maintenance = MethodFactory("etcdserverpb.Maintenance")
 STATUS: Final = _maintenance("Status", rpc.StatusRequest, rpc.StatusResponse, True)
 HASH: Final = _maintenance("Hash", rpc.HashRequest, rpc.HashResponse, True)
 HASH_KV: Final = _maintenance("HashKV", rpc.HashKVRequest, rpc.HashKVResponse, True)
@@ -87,7 +87,7 @@ SNAPSHOT: Final = _maintenance("Snapshot", rpc.SnapshotRequest, rpc.SnapshotResp
 MOVE_LEADER: Final = _maintenance("MoveLeader", rpc.MoveLeaderRequest, rpc.MoveLeaderResponse)
 DOWNGRADE: Final = _maintenance("Downgrade", rpc.DowngradeRequest, rpc.DowngradeResponse)
 
-_auth = Service("etcdserverpb.Auth")
+_auth = MethodFactory("etcdserverpb.Auth")
 AUTH_ENABLE: Final = _auth("AuthEnable", rpc.AuthEnableRequest, rpc.AuthEnableResponse)
 AUTH_DISABLE: Final = _auth("AuthDisable", rpc.AuthDisableRequest, rpc.AuthDisableResponse)
 AUTH_STATUS: Final = _auth("AuthStatus", rpc.AuthStatusRequest, rpc.AuthStatusResponse, True)

@@ -90,40 +90,42 @@ class Options(NamedTuple):
                 open(path, "rb").close()
 
 
-_UNITS_S: Final = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
+_SECONDS_PER_UNIT: Final = {"ns": 1e-9, "us": 1e-6, "ms": 1e-3, "s": 1.0, "m": 60.0, "h": 3600.0}
 _DURATION_PART: Final = r"(\d+\.?\d*|\.\d+)(ns|us|ms|s|m|h)"
 
 
-def _duration(text: str) -> float:
+def _parse_duration(text: str) -> float:
     if not re.fullmatch(f"({_DURATION_PART})+", text):
         raise ValueError("expected a duration such as 500ms or 1m30s")
-    return sum(float(number) * _UNITS_S[unit] for number, unit in re.findall(_DURATION_PART, text))
+    return sum(
+        float(number) * _SECONDS_PER_UNIT[unit] for number, unit in re.findall(_DURATION_PART, text)
+    )
 
 
-def _boolean(text: str) -> bool:
+def _parse_boolean(text: str) -> bool:
     if text.lower() not in ("1", "t", "true", "0", "f", "false"):
         raise ValueError("expected true or false")
     return text.lower() in ("1", "t", "true")
 
 
-def _endpoints(text: str) -> tuple[str, ...]:
+def _parse_endpoints(text: str) -> tuple[str, ...]:
     return tuple(filter(None, map(str.strip, text.split(","))))
 
 
-_VARIABLES: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
-    "ETCDCTL_ENDPOINTS": ("endpoints", _endpoints),
+_ENVIRONMENT_VARIABLES: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
+    "ETCDCTL_ENDPOINTS": ("endpoints", _parse_endpoints),
     "ETCDCTL_USER": ("user", str),
     "ETCDCTL_PASSWORD": ("password", str),
     "ETCDCTL_AUTH_JWT_TOKEN": ("token", str),
     "ETCDCTL_CACERT": ("cacert", str),
     "ETCDCTL_CERT": ("cert", str),
     "ETCDCTL_KEY": ("key", str),
-    "ETCDCTL_INSECURE_TRANSPORT": ("insecure_transport", _boolean),
-    "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": ("insecure_skip_tls_verify", _boolean),
-    "ETCDCTL_COMMAND_TIMEOUT": ("timeout", _duration),
-    "ETCDCTL_DIAL_TIMEOUT": ("dial_timeout", _duration),
-    "ETCDCTL_KEEPALIVE_TIME": ("keepalive_time", _duration),
-    "ETCDCTL_KEEPALIVE_TIMEOUT": ("keepalive_timeout", _duration),
+    "ETCDCTL_INSECURE_TRANSPORT": ("insecure_transport", _parse_boolean),
+    "ETCDCTL_INSECURE_SKIP_TLS_VERIFY": ("insecure_skip_tls_verify", _parse_boolean),
+    "ETCDCTL_COMMAND_TIMEOUT": ("timeout", _parse_duration),
+    "ETCDCTL_DIAL_TIMEOUT": ("dial_timeout", _parse_duration),
+    "ETCDCTL_KEEPALIVE_TIME": ("keepalive_time", _parse_duration),
+    "ETCDCTL_KEEPALIVE_TIMEOUT": ("keepalive_timeout", _parse_duration),
     "ETCDCTL_MAX_REQUEST_BYTES": ("max_request_bytes", int),
     "ETCDCTL_MAX_RECV_BYTES": ("max_response_bytes", int),
 }
@@ -131,7 +133,7 @@ _VARIABLES: Final[dict[str, tuple[str, Callable[[str], object]]]] = {
 
 def _from_environment() -> dict[str, Any]:
     values: dict[str, Any] = {}
-    for variable, (name, parse) in _VARIABLES.items():
+    for variable, (name, parse) in _ENVIRONMENT_VARIABLES.items():
         if text := os.environ.get(variable):
             try:
                 values[name] = parse(text)
@@ -142,7 +144,7 @@ def _from_environment() -> dict[str, Any]:
     return values
 
 
-def resolve(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Options:
+def resolve_options(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Options:
     """Returns the options of a new client. Raises ValueError, TypeError and OSError.
 
     The environment is read only without `endpoints`, so that its credentials are never sent to
@@ -151,7 +153,7 @@ def resolve(endpoints: str | Sequence[str] | None, given: ClientOptions) -> Opti
     if endpoints is None:
         values = _from_environment()
     else:
-        listed = _endpoints(endpoints) if isinstance(endpoints, str) else tuple(endpoints)
+        listed = _parse_endpoints(endpoints) if isinstance(endpoints, str) else tuple(endpoints)
         values = {"endpoints": listed}
     options = Options(**{**values, **given})
     if not options.endpoints:

@@ -24,7 +24,7 @@ CHANNEL_CLOSED: Final = "the client closed the connection"
 _JOIN_TIMEOUT_S: Final = 2.0
 
 
-class Stream(Protocol):
+class StreamingCall(Protocol):
     """A streaming call, with serialized messages."""
 
     def send(self, message: bytes | None) -> None:
@@ -37,13 +37,13 @@ class Stream(Protocol):
         """Cancels the call. A pending `receive` raises StatusError."""
 
 
-class Channel(Protocol):
+class GrpcChannel(Protocol):
     """A gRPC channel to one member."""
 
     async def call(self, path: str, message: bytes, timeout: float, metadata: Metadata) -> bytes:
         """Makes one unary call. Raises StatusError."""
 
-    def open(self, path: str, timeout: float | None, metadata: Metadata) -> Stream:
+    def open(self, path: str, timeout: float | None, metadata: Metadata) -> StreamingCall:
         """Starts a streaming call. Raises StatusError."""
 
     def close(self) -> None:
@@ -63,7 +63,7 @@ class Condition(Protocol):
 class Runtime(Protocol):
     """The concurrency primitives of one client, based on either threads or asyncio."""
 
-    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> Channel:
+    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> GrpcChannel:
         """Returns a channel that connects with its first call; with TLS if it has credentials."""
 
     def condition(self) -> Condition:
@@ -154,20 +154,20 @@ class _ThreadChannel:
         except grpc.RpcError as error:
             raise status_of(error) from None
         except ValueError as error:
-            raise _closed_or(error) from None
+            raise _map_closed_error(error) from None
         return response
 
-    def open(self, path: str, timeout: float | None, metadata: Metadata) -> Stream:
+    def open(self, path: str, timeout: float | None, metadata: Metadata) -> StreamingCall:
         try:
             return _ThreadStream(self._channel.stream_stream(path), timeout, metadata)
         except ValueError as error:
-            raise _closed_or(error) from None
+            raise _map_closed_error(error) from None
 
     def close(self) -> None:
         self._channel.close()
 
 
-def _closed_or(error: ValueError) -> Exception:
+def _map_closed_error(error: ValueError) -> Exception:
     return StatusError("CANCELLED", CHANNEL_CLOSED) if "closed" in str(error) else error
 
 
@@ -192,7 +192,7 @@ class ThreadRuntime:
     def __init__(self) -> None:
         self._threads: set[threading.Thread] = set()
 
-    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> Channel:
+    def channel(self, target: str, credentials: Any, options: ChannelOptions) -> GrpcChannel:
         return _ThreadChannel(open_channel(grpc, target, credentials, options))
 
     def condition(self) -> Condition:

@@ -20,13 +20,13 @@ from rusd.client.resource import AsyncResource
 from rusd.client.store import Store
 from rusd.client.transport import log
 
-MARGIN: Final = 0.1
+SAFETY_MARGIN_TTL_FRACTION: Final = 0.1
 """The fraction of the TTL by which a session counts as lost before its lease can expire.
 
 It covers different clock rates, and gives the holder time to stop.
 """
-_RENEW_AFTER: Final = 1 / 3
-_ATTEMPT_TIMEOUT: Final = 1 / 5
+_RENEW_AFTER_TTL_FRACTION: Final = 1 / 3
+_ATTEMPT_TIMEOUT_TTL_FRACTION: Final = 1 / 5
 """Fractions of the TTL: when to renew, and each attempt's timeout. Three members can be tried."""
 _MAX_SLEEP_S: Final = 1.0
 """Timers do not run while the machine is suspended, so long waits check `now` this often."""
@@ -51,7 +51,7 @@ class AsyncSession(AsyncResource):
         self._lock = threading.Lock()
         self._renewed_at = float("-inf")
         """When the last acknowledged grant or renewal was sent; the server got it later."""
-        self._loss = ""
+        self._loss_reason = ""
         """Why the session is lost; empty while it is not."""
         self._is_revoked = False
         self._callbacks: set[Callable[[], None]] = set()
@@ -76,9 +76,9 @@ class AsyncSession(AsyncResource):
             return self._remaining()
 
     def _remaining(self) -> float:
-        if self._loss or not self._lease or self._transport.closed:
+        if self._loss_reason or not self._lease or self._transport.closed:
             return 0.0
-        return max(self._renewed_at + self._ttl * (1 - MARGIN) - now(), 0.0)
+        return max(self._renewed_at + self._ttl * (1 - SAFETY_MARGIN_TTL_FRACTION) - now(), 0.0)
 
     @property
     def is_valid(self) -> bool:
@@ -90,11 +90,11 @@ class AsyncSession(AsyncResource):
     def check(self) -> None:
         """Raises SessionLostError unless the session is valid."""
         if not self.is_valid:
-            raise SessionLostError(f"the session is lost: {self._reason()}")
+            raise SessionLostError(f"the session is lost: {self._describe_loss()}")
 
-    def _reason(self) -> str:
-        if self._loss:
-            return self._loss
+    def _describe_loss(self) -> str:
+        if self._loss_reason:
+            return self._loss_reason
         if not self._lease:
             return "it has not been started"
         return "the client was closed" if self._transport.closed else "it was not renewed in time"
@@ -116,7 +116,7 @@ class AsyncSession(AsyncResource):
         """Stops the renewals and revokes the lease, which deletes its keys. If the cluster is
         unavailable, the lease is left to expire.
         """
-        self._lose("it was closed")  # before the revocation lets another client in
+        self._mark_lost("it was closed")  # before the revocation lets another client in
         if self._lease and not self._is_revoked:
             self._is_revoked = True
             try:
@@ -147,12 +147,14 @@ class AsyncSession(AsyncResource):
     async def _keep_alive(self) -> None:
         failures, failure = 0, ""
         try:
-            while not await self._wait_lost_until(self._renewed_at + self._ttl * _RENEW_AFTER):
+            while not await self._wait_lost_until(
+                self._renewed_at + self._ttl * _RENEW_AFTER_TTL_FRACTION
+            ):
                 try:
                     await self._renew()
                     failures, failure = 0, ""
                 except LeaseNotFoundError:
-                    self._lose("its lease has expired or was revoked")
+                    self._mark_lost("its lease has expired or was revoked")
                 except ClientClosedError:
                     break
                 except ClientError as error:
@@ -160,20 +162,20 @@ class AsyncSession(AsyncResource):
                     await self._transport.back_off(failures, time.monotonic() + self.remaining)
         finally:
             # The lease is not revoked here: that would take the margin away from the holder.
-            self._lose(self._reason() + failure)
+            self._mark_lost(self._describe_loss() + failure)
 
     async def _renew(self) -> None:
         sent_at = now()
-        timeout = min(self._ttl * _ATTEMPT_TIMEOUT, self.remaining)
+        timeout = min(self._ttl * _ATTEMPT_TIMEOUT_TTL_FRACTION, self.remaining)
         await self._store.renew_lease(self._lease, timeout=timeout)
         with self._lock:
             # A late response must not revive a session that a check has already reported as lost.
             if self._remaining():
                 self._renewed_at = sent_at
 
-    def _lose(self, reason: str) -> None:
+    def _mark_lost(self, reason: str) -> None:
         with self._lock:
-            self._loss = self._loss or reason
+            self._loss_reason = self._loss_reason or reason
             callbacks, self._callbacks = self._callbacks, set()
         self._changed.notify()
         for callback in callbacks:
@@ -182,7 +184,7 @@ class AsyncSession(AsyncResource):
     def _on_loss(self, callback: Callable[[], None]) -> Callable[[], None]:
         """Calls `callback` once the session is lost. Returns a function that unregisters it."""
         with self._lock:
-            is_lost = bool(self._loss)
+            is_lost = bool(self._loss_reason)
             if not is_lost:
                 self._callbacks.add(callback)
         if is_lost:

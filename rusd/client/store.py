@@ -20,13 +20,13 @@ from rusd.client.results import (
     TxnResult,
 )
 from rusd.client.watch import AsyncWatch
-from rusd.client.watch_stream import WatchStream
+from rusd.client.watch_stream import WatchMultiplexer
 from rusd.pb import rpc_pb2 as rpc
 
 # Retrying these is harmless: a duplicate lease has no keys and expires, and a second revocation
 # finds no lease.
-_GRANT = methods.GRANT._replace(repeatable=True)
-_REVOKE = methods.REVOKE._replace(repeatable=True)
+_REPEATABLE_GRANT = methods.GRANT._replace(repeatable=True)
+_REPEATABLE_REVOKE = methods.REVOKE._replace(repeatable=True)
 
 
 class Store:
@@ -37,7 +37,7 @@ class Store:
     it. A write can also raise OutcomeUnknownError.
     """
 
-    def __init__(self, watches: WatchStream, namespace: bytes) -> None:
+    def __init__(self, watches: WatchMultiplexer, namespace: bytes) -> None:
         self._transport, self._watches = watches.transport, watches
         self._codec = Codec(namespace)
 
@@ -253,7 +253,7 @@ class Store:
         """
         if start_revision < 0:
             raise ValueError("start_revision must not be negative")
-        start, range_end = self._codec.span(key, prefix, end)
+        start, range_end = self._codec.key_range(key, prefix, end)
         excluded = {None: [], EventType.PUT: ["NODELETE"], EventType.DELETE: ["NOPUT"]}[only]
         request = rpc.WatchCreateRequest(
             key=start,
@@ -269,7 +269,9 @@ class Store:
         `lease` chooses its ID. It is not renewed: for that, use `session`.
         """
         request = rpc.LeaseGrantRequest(TTL=ttl, ID=lease)
-        response = await self._transport.call(methods.GRANT if lease else _GRANT, request, timeout)
+        response = await self._transport.call(
+            methods.GRANT if lease else _REPEATABLE_GRANT, request, timeout
+        )
         return Lease(response.ID, response.TTL)
 
     async def renew_lease(self, lease: int, *, timeout: float | None = None) -> int:
@@ -285,7 +287,9 @@ class Store:
         gone after an UnavailableError, because this call is always retried.
         """
         try:
-            await self._transport.call(_REVOKE, rpc.LeaseRevokeRequest(ID=lease), timeout)
+            await self._transport.call(
+                _REPEATABLE_REVOKE, rpc.LeaseRevokeRequest(ID=lease), timeout
+            )
         except LeaseNotFoundError:
             return
 

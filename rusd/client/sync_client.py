@@ -6,7 +6,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, Self, TypeVar, Unpack
 
 from rusd.client.admin import AsyncAuth, AsyncCluster, AsyncMaintenance
 from rusd.client.async_client import AsyncClient
-from rusd.client.cache import AsyncCache, CacheReader, Follower
+from rusd.client.cache import AsyncCache, CacheReader, RangeFollower
 from rusd.client.lock import AsyncElection, AsyncLeadership, AsyncLock
 from rusd.client.methods import Method, Request, Response
 from rusd.client.operations import Compare, Data
@@ -196,7 +196,7 @@ class Cache(CacheReader, _Resource[AsyncCache]):
     wait_for_change = _blocking(AsyncCache.wait_for_change)
     close = _blocking(AsyncCache.close)
 
-    def _current(self) -> Follower:
+    def _current(self) -> RangeFollower:
         return self._core._current()
 
 

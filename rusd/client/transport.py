@@ -26,17 +26,17 @@ from rusd.client.errors import (
 )
 from rusd.client.methods import AUTHENTICATE, Method, Request, Response, for_request
 from rusd.client.options import Options
-from rusd.client.runtime import Channel, Condition, Metadata, Runtime, Stream
+from rusd.client.runtime import Condition, GrpcChannel, Metadata, Runtime, StreamingCall
 from rusd.pb.rpc_pb2 import AuthenticateRequest
 
 log: Final = logging.getLogger("rusd.client")
 
-PROBE: Final = "/grpc.health.v1.Health/Check"
+PROBE_METHOD: Final = "/grpc.health.v1.Health/Check"
 """The method that probes a member. It needs no permission, and even UNIMPLEMENTED proves
 liveness.
 """
 _REQUIRE_LEADER: Final[Metadata] = (("hasleader", "true"),)
-_NOT_CONNECTED: Final = "failed to connect to all addresses"
+_NOT_CONNECTED_MESSAGE: Final = "failed to connect to all addresses"
 """How gRPC fails a call for which it had no connection, and which it therefore never sent."""
 _MAX_SILENCE_BEFORE_WRITE_S: Final = 1.0
 """A member that has been silent for longer is probed before it gets a write. So a member that
@@ -49,12 +49,12 @@ _MAX_TIMEOUT_S: Final = 365 * 24 * 3600.0
 _NEVER: Final = float("-inf")
 
 
-class Connection:
+class MemberConnection:
     """A channel to one member. It is closed once it is retired and has no calls."""
 
-    def __init__(self, endpoint: str, channel: Channel) -> None:
+    def __init__(self, endpoint: str, channel: GrpcChannel) -> None:
         self.endpoint, self.channel = endpoint, channel
-        self.calls = 0
+        self.open_calls = 0
         """The number of open calls and streams."""
         self.responded_at = _NEVER
         """When the member last responded."""
@@ -66,7 +66,11 @@ class OpenStream:
     """A streaming call at one member. The caller closes it."""
 
     def __init__(
-        self, stream: Stream, connection: Connection, token: str, release: Callable[[], None]
+        self,
+        stream: StreamingCall,
+        connection: MemberConnection,
+        token: str,
+        release: Callable[[], None],
     ) -> None:
         self.connection, self.token = connection, token
         self.send, self.receive, self.cancel = stream.send, stream.receive, stream.cancel
@@ -96,11 +100,11 @@ class Transport:
         """By endpoint, why its last attempt failed. A successful call clears it."""
         self._lock = threading.RLock()
         """Reentrant, because the garbage collector can close an abandoned stream at any point."""
-        self._index = 0
+        self._endpoint_index = 0
         """The position, in `options.endpoints`, of the member that gets new calls."""
-        self._current: Connection | None = None
+        self._current: MemberConnection | None = None
         """The connection to that member. All others are retired."""
-        self._connections: set[Connection] = set()
+        self._connections: set[MemberConnection] = set()
         self._is_monitoring = False
         self._token: str | None = None if options.user else options.token
         """None if the next call has to authenticate first; empty if no token is needed."""
@@ -115,7 +119,7 @@ class Transport:
             self._conditions.add(condition)
         return condition
 
-    def only(
+    def for_endpoint(
         self, endpoint: str, on_failure: Callable[[str], None] = lambda _endpoint: None
     ) -> "Transport":
         """Returns a transport to one member, with the same credentials. The caller closes it."""
@@ -186,13 +190,13 @@ class Transport:
                 return method.response.FromString(response)
             finally:
                 self._release(connection)
-            if status.details in errors.STALE_TOKEN and method.path != AUTHENTICATE.path:
+            if status.details in errors.STALE_TOKEN_ERRORS and method.path != AUTHENTICATE.path:
                 logins += 1
                 if logins <= _MAX_LOGINS_PER_CALL and self.discard_token(token):
                     continue
                 raise final_error(status, is_write=is_write)
             if self._should_fail_over(status):
-                self.leave(connection, status)
+                self.fail_over(connection, status)
             elif status.details != errors.OVERLOADED or is_write:
                 raise final_error(status, is_write=is_write)
             if is_write and not _was_not_applied(status, method.requires_leader):
@@ -245,13 +249,13 @@ class Transport:
                 stream.close()
             if has_responded:
                 raise final_error(status, is_write=False)
-            if status.details in errors.STALE_TOKEN:
+            if status.details in errors.STALE_TOKEN_ERRORS:
                 logins += 1
                 if logins <= _MAX_LOGINS_PER_CALL and self.discard_token(stream.token):
                     continue
             if not self._should_fail_over(status):
                 raise final_error(status, is_write=False)
-            self.leave(stream.connection, status)
+            self.fail_over(stream.connection, status)
             failures += 1
             await self.back_off(failures, min(deadline, end))
 
@@ -312,18 +316,18 @@ class Transport:
             return len(self.options.endpoints) > 1
         return is_transient(status)
 
-    def leave(self, connection: Connection, status: StatusError) -> None:
+    def fail_over(self, connection: MemberConnection, status: StatusError) -> None:
         """Fails over: sends new calls to the next member. Calls open on `connection` continue."""
         with self._lock:
             # Calls that fail together must advance by one endpoint in total.
             if self._current is not connection:
                 return
             self._current = None
-            self._index = (self._index + 1) % len(self.options.endpoints)
+            self._endpoint_index = (self._endpoint_index + 1) % len(self.options.endpoints)
         self._close_if_unused(connection)
-        self._report(connection.endpoint, status.details)
+        self._report_failure(connection.endpoint, status.details)
 
-    def _report(self, endpoint: str, reason: str) -> None:
+    def _report_failure(self, endpoint: str, reason: str) -> None:
         log.info("leaving %s: %s", endpoint, reason)
         self.failures[endpoint] = reason
         self._on_failure(endpoint)
@@ -337,7 +341,7 @@ class Transport:
                 pause = min(pause, deadline - monotonic())
             await self._changed.wait_for(lambda: self.closed, pause)
 
-    async def _connect(self, deadline: float, is_write: bool, retry: bool) -> Connection:
+    async def _connect(self, deadline: float, is_write: bool, retry: bool) -> MemberConnection:
         """Returns a connection to a member that is alive; the caller releases it. Raises
         UnavailableError and ClientClosedError, in which case nothing was sent.
         """
@@ -363,7 +367,7 @@ class Transport:
                 except BaseException as error:
                     self._release(connection)
                     if isinstance(error, StatusError):
-                        self.leave(connection, error)
+                        self.fail_over(connection, error)
                     raise
                 return connection
             except StatusError as status:
@@ -372,33 +376,33 @@ class Transport:
             failures += 1
             await self.back_off(failures, deadline)
 
-    def _acquire(self) -> tuple[Connection | None, int]:
+    def _acquire(self) -> tuple[MemberConnection | None, int]:
         """Counts a call on the current connection, if there is one. Also returns its position."""
         with self._lock:
-            connection, index = self._current, self._index
+            connection, index = self._current, self._endpoint_index
             if connection is None:
                 return None, index
-            connection.calls += 1
+            connection.open_calls += 1
             needs_monitor, self._is_monitoring = not self._is_monitoring, True
         if needs_monitor:
             self.runtime.spawn(self._monitor(), "monitor")
         return connection, index
 
-    def _release(self, connection: Connection) -> None:
+    def _release(self, connection: MemberConnection) -> None:
         with self._lock:
-            connection.calls -= 1
+            connection.open_calls -= 1
             if connection is self._current:
                 return
         self._close_if_unused(connection)
 
-    def _close_if_unused(self, connection: Connection) -> None:
+    def _close_if_unused(self, connection: MemberConnection) -> None:
         with self._lock:
-            if connection.calls or connection not in self._connections:
+            if connection.open_calls or connection not in self._connections:
                 return
             self._connections.remove(connection)
         connection.channel.close()
 
-    async def _dial(self, endpoint: str) -> Connection:
+    async def _dial(self, endpoint: str) -> MemberConnection:
         """Returns a new, retired connection. Raises StatusError and ClientClosedError."""
         prepare = partial(channel_arguments, endpoint, self.options)
         try:
@@ -408,7 +412,7 @@ class Transport:
                 arguments = prepare()
         except (OSError, ValueError) as error:
             raise StatusError("UNAVAILABLE", str(error)) from None
-        connection = Connection(endpoint, self.runtime.channel(*arguments))
+        connection = MemberConnection(endpoint, self.runtime.channel(*arguments))
         with self._lock:
             if not self.closed:
                 self._connections.add(connection)
@@ -425,20 +429,22 @@ class Transport:
             connection = await self._dial(endpoint)
         except StatusError as status:
             with self._lock:
-                if self._current is None and self._index == index:
-                    self._index = (index + 1) % len(self.options.endpoints)
-            self._report(endpoint, status.details)
+                if self._current is None and self._endpoint_index == index:
+                    self._endpoint_index = (index + 1) % len(self.options.endpoints)
+            self._report_failure(endpoint, status.details)
             raise
         with self._lock:
-            if self._current is None and self._index == index and not self.closed:
+            if self._current is None and self._endpoint_index == index and not self.closed:
                 self._current = connection
                 return
         self._close_if_unused(connection)
 
-    async def _probe(self, connection: Connection, timeout: float, metadata: Metadata) -> None:
+    async def _probe(
+        self, connection: MemberConnection, timeout: float, metadata: Metadata
+    ) -> None:
         """Raises StatusError unless the member responds within `timeout` seconds."""
         try:
-            await connection.channel.call(PROBE, b"", timeout, metadata)
+            await connection.channel.call(PROBE_METHOD, b"", timeout, metadata)
         except StatusError as status:
             if is_transient(status) and status.details != errors.NOT_FOR_LEARNER:
                 raise
@@ -455,7 +461,7 @@ class Transport:
         try:
             while not await self._changed.wait_for(lambda: self.closed, interval / 4):
                 with self._lock:
-                    busy = [each for each in tuple(self._connections) if each.calls]
+                    busy = [each for each in tuple(self._connections) if each.open_calls]
                     if not busy:
                         self._is_monitoring = False
                         return
@@ -465,7 +471,7 @@ class Transport:
         except ClientClosedError:
             pass
 
-    async def _is_healthy(self, connection: Connection, timeout: float) -> bool:
+    async def _is_healthy(self, connection: MemberConnection, timeout: float) -> bool:
         try:
             await self._probe(connection, timeout, _REQUIRE_LEADER)
         except StatusError:
@@ -473,7 +479,7 @@ class Transport:
         connection.healthy_at = monotonic()
         return True
 
-    async def _replace_if_unhealthy(self, suspect: Connection) -> None:
+    async def _replace_if_unhealthy(self, suspect: MemberConnection) -> None:
         """Closes `suspect` if it fails a probe both before and after a new connection passes one.
 
         Closing makes the outcome of its open writes unknown. That would gain nothing if the whole
@@ -497,13 +503,13 @@ class Transport:
                         self._close_if_unused(candidate)
         suspect.healthy_at = monotonic()  # no member is better; try again after an interval
 
-    def _replace(self, suspect: Connection, candidate: Connection, index: int) -> None:
+    def _replace(self, suspect: MemberConnection, candidate: MemberConnection, index: int) -> None:
         with self._lock:
             if self._current in (suspect, None) and not self.closed:
-                self._current, self._index = candidate, index
+                self._current, self._endpoint_index = candidate, index
             self._connections.discard(suspect)
         suspect.channel.close()
-        self._report(suspect.endpoint, "the member does not respond, or has no leader")
+        self._report_failure(suspect.endpoint, "the member does not respond, or has no leader")
 
 
 def _metadata(token: str, requires_leader: bool) -> Metadata:
@@ -515,4 +521,6 @@ def _was_not_applied(status: StatusError, requires_leader: bool) -> bool:
     """Returns whether a failure proves that the request was never proposed."""
     if status.details == errors.NO_LEADER:
         return requires_leader
-    return status.details == errors.NOT_FOR_LEARNER or status.details.startswith(_NOT_CONNECTED)
+    return status.details == errors.NOT_FOR_LEARNER or status.details.startswith(
+        _NOT_CONNECTED_MESSAGE
+    )

@@ -7,7 +7,7 @@ from typing import Self
 from rusd.client.codec import Codec
 from rusd.client.resource import AsyncResource
 from rusd.client.results import Event
-from rusd.client.watch_stream import Subscription, WatchStream
+from rusd.client.watch_stream import Subscription, WatchMultiplexer
 from rusd.pb.rpc_pb2 import WatchCreateRequest
 
 
@@ -20,7 +20,11 @@ class AsyncWatch(AsyncResource):
     """
 
     def __init__(
-        self, stream: WatchStream, codec: Codec, request: WatchCreateRequest, timeout: float | None
+        self,
+        stream: WatchMultiplexer,
+        codec: Codec,
+        request: WatchCreateRequest,
+        timeout: float | None,
     ) -> None:
         self._stream, self._codec, self._request, self._timeout = stream, codec, request, timeout
         self._subscription: Subscription | None = None

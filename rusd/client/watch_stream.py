@@ -32,9 +32,9 @@ _RESPONSE_OVERHEAD_BYTES: Final = 1024
 """What a parsed response costs in memory beyond its size on the wire."""
 PROGRESS_INTERVAL_S: Final = 5.0
 """Progress requests keep the resume revision of a quiet watch ahead of compaction."""
-_FIRST_SAFE_PROGRESS: Final = (3, 5, 13)
+_MIN_VERSION_WITH_SAFE_PROGRESS: Final = (3, 5, 13)
 """Earlier etcd releases can report a revision before they have sent its events."""
-_ALL_WATCHERS: Final = -1
+_BROADCAST_WATCH_ID: Final = -1
 _MAX_LOGINS: Final = 3
 _PROGRESS_REQUEST: Final = rpc.WatchRequest(
     progress_request=rpc.WatchProgressRequest()
@@ -80,7 +80,7 @@ class _Watcher:
     """The member's revision when it created the watcher."""
 
 
-class WatchStream:
+class WatchMultiplexer:
     """Multiplexes all watches of one client over one gRPC stream, which is open while any exist."""
 
     def __init__(self, transport: Transport) -> None:
@@ -92,7 +92,7 @@ class WatchStream:
         self._requested: deque[_Watcher] = deque()
         """Watchers that await confirmation. Servers confirm in the order of the requests."""
         self._watchers: dict[int, _Watcher] = {}
-        self._unanswered_progress = 0
+        self._pending_progress_requests = 0
         self._changed = transport.condition()
         self._needs_progress = False
 
@@ -183,13 +183,13 @@ class WatchStream:
 
     def _send_progress_request(self) -> None:
         if self._stream is not None:
-            self._unanswered_progress += 1
+            self._pending_progress_requests += 1
             self._stream.send(_PROGRESS_REQUEST)
 
     def _create(self, subscription: Subscription) -> None:
         if self._stream is None or subscription.is_paused or subscription.error is not None:
             return
-        subscription.watcher = _Watcher(subscription, self._unanswered_progress > 0)
+        subscription.watcher = _Watcher(subscription, self._pending_progress_requests > 0)
         self._requested.append(subscription.watcher)
         self._stream.send(rpc.WatchRequest(create_request=subscription.request).SerializeToString())
 
@@ -216,7 +216,7 @@ class WatchStream:
         """
         if response.created:
             return self._on_created(response)
-        if response.watch_id == _ALL_WATCHERS and not response.canceled:
+        if response.watch_id == _BROADCAST_WATCH_ID and not response.canceled:
             return self._on_progress(response, size)
         watcher = self._watchers.get(response.watch_id)
         if watcher is None:
@@ -262,7 +262,7 @@ class WatchStream:
             self._buffer(subscription, response, size)
 
     def _on_progress(self, response: rpc.WatchResponse, size: int) -> list[Subscription]:
-        self._unanswered_progress = max(self._unanswered_progress - 1, 0)
+        self._pending_progress_requests = max(self._pending_progress_requests - 1, 0)
         changed = []
         for watcher in list(self._watchers.values()):
             # In etcd, a watcher's confirmation can overtake an earlier progress response, which
@@ -303,12 +303,12 @@ class WatchStream:
             raise StatusError("UNAVAILABLE", errors.NO_LEADER)
         # A stream keeps the token that it was opened with. Early etcd 3.5 releases report an
         # expired one as "permission denied".
-        may_be_stale = reason.endswith(errors.STALE_TOKEN) or (
+        may_be_stale = reason.endswith(errors.STALE_TOKEN_ERRORS) or (
             response.created and reason.endswith(errors.PERMISSION_DENIED)
         )
         if may_be_stale and self.transport.options.user and subscription.logins < _MAX_LOGINS:
-            subscription.logins += 1 if reason.endswith(errors.STALE_TOKEN) else _MAX_LOGINS
-            raise StatusError("UNAUTHENTICATED", errors.STALE_TOKEN[0])
+            subscription.logins += 1 if reason.endswith(errors.STALE_TOKEN_ERRORS) else _MAX_LOGINS
+            raise StatusError("UNAUTHENTICATED", errors.STALE_TOKEN_ERRORS[0])
         if response.compact_revision:
             error = CompactedError(
                 f"the watch needs revision {subscription.request.start_revision}, but revisions"
@@ -344,12 +344,12 @@ class WatchStream:
             failures, logins = (1, 0) if has_served else (failures + 1, logins)
             if status is None:
                 continue
-            if status.details in errors.STALE_TOKEN:
+            if status.details in errors.STALE_TOKEN_ERRORS:
                 logins += 1
                 if logins > 2 * _MAX_LOGINS or not transport.discard_token(stream.token):
                     self._fail_all(final_error(status, is_write=False))
             elif self._is_member_failure(status):
-                transport.leave(stream.connection, status)
+                transport.fail_over(stream.connection, status)
             else:
                 self._fail_all(final_error(status, is_write=False))
             await transport.back_off(failures)
@@ -402,7 +402,7 @@ class WatchStream:
             return (status if self._stream is stream else None), has_served
         finally:
             with self._lock:
-                self._stream, self._unanswered_progress = None, 0
+                self._stream, self._pending_progress_requests = None, 0
                 self._requested.clear()
                 self._watchers.clear()
             self._changed.notify()
@@ -439,4 +439,4 @@ class WatchStream:
         except StatusError as status:
             return None if is_transient(status) else False
         version = rpc.StatusResponse.FromString(response).version
-        return tuple(map(int, re.findall(r"\d+", version)[:3])) >= _FIRST_SAFE_PROGRESS
+        return tuple(map(int, re.findall(r"\d+", version)[:3])) >= _MIN_VERSION_WITH_SAFE_PROGRESS

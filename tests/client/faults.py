@@ -38,7 +38,7 @@ from rusd.client import (
     UnavailableError,
     Watch,
 )
-from rusd.client.cache import Follower
+from rusd.client.cache import RangeFollower
 from rusd.client.session import now
 from tests.client.bridge import Loop
 from tests.cluster.machines import Machines
@@ -129,13 +129,13 @@ class _Worker:
         self._turns(lambda: self.db.election("leader", _TTL).campaign(str(self.number)), lead)
 
     def follow(self) -> None:
-        load = Follower.load
+        load = RangeFollower.load
 
-        async def counted(follower: Follower, timeout: float | None) -> None:
+        async def counted(follower: RangeFollower, timeout: float | None) -> None:
             await load(follower, timeout)
             self.counts["listings"] += 1
 
-        Follower.load = counted  # type: ignore[method-assign, assignment]
+        RangeFollower.load = counted  # type: ignore[method-assign, assignment]
         with self.db.cache("", timeout=_SETTLE_S) as cache:
             final = self.directory / "final"
             wait_for(final.exists, float("inf"), "the final revision")

@@ -21,7 +21,7 @@ from rusd.client import (
     session,
 )
 from rusd.client.store import Store
-from rusd.client.watch_stream import WatchStream
+from rusd.client.watch_stream import WatchMultiplexer
 from tests.client.conftest import LONG_TTL, WAIT_S, Connect
 from tests.client.proxy import Proxy
 from tests.members import Member, wait_for
@@ -114,7 +114,7 @@ def test_late_renewal_does_not_revive_a_lost_session(
     clock.now = LONG_TTL * 0.95
     assert not held.is_valid
     proxy.restore()
-    wait_for(lambda: bool(held._core._loss) or held.is_valid, WAIT_S, "the response")
+    wait_for(lambda: bool(held._core._loss_reason) or held.is_valid, WAIT_S, "the response")
     assert not held.is_valid
 
 
@@ -203,7 +203,7 @@ def test_waiter_acquires_even_if_its_watch_misses_the_deletion(
     db: Client, background: ThreadPoolExecutor, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(lock, "_REREAD_INTERVAL_S", 0.05)
-    monkeypatch.setattr(WatchStream, "_on_events", lambda *_: None)
+    monkeypatch.setattr(WatchMultiplexer, "_on_events", lambda *_: None)
     with db.lock("q", LONG_TTL):
         waiting = background.submit(db.lock("q", LONG_TTL).acquire)
         wait_for(lambda: len(db._core._watches._subscriptions) >= 3, WAIT_S, "the waiter's watch")
@@ -321,8 +321,8 @@ def test_cache_does_not_skip_a_change_that_it_has_not_received(
     db: Client, monkeypatch: pytest.MonkeyPatch, change: Put | Delete
 ) -> None:
     db.put("c/a", "1")
-    monkeypatch.setattr(WatchStream, "_on_events", lambda *_: None)
-    monkeypatch.setattr(WatchStream, "_on_progress", lambda *_: [])
+    monkeypatch.setattr(WatchMultiplexer, "_on_events", lambda *_: None)
+    monkeypatch.setattr(WatchMultiplexer, "_on_progress", lambda *_: [])
     with db.cache("c/") as cache:
         assert not cache.wait_for_revision(db.txn(success=[change]).revision, 0.4)
 

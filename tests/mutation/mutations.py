@@ -933,7 +933,7 @@ MUTATIONS: Final = {
     ),
     "client-watch-unsafe-progress": Mutation(
         "client/watch_stream.py",
-        ">= _FIRST_SAFE_PROGRESS",
+        ">= _MIN_VERSION_WITH_SAFE_PROGRESS",
         ">= ()",
         (
             "tests/client/test_watch_protocol.py::test_progress_is_not_requested_from_a_release_that_reports_it_early",
@@ -949,7 +949,7 @@ MUTATIONS: Final = {
     ),
     "client-session-no-margin": Mutation(
         "client/session.py",
-        "self._ttl * (1 - MARGIN)",
+        "self._ttl * (1 - SAFETY_MARGIN_TTL_FRACTION)",
         "self._ttl",
         ("tests/client/test_recipes.py::test_session_is_lost_before_its_lease_can_expire",),
     ),

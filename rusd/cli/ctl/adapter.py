@@ -51,7 +51,7 @@ class CtlClient:
         closes it.
         """
         client = CtlClient(self.settings._replace(endpoints=(endpoint,)), retry=retry)
-        client.transport = self.transport.only(endpoint, client._warn_if_all_unreachable)
+        client.transport = self.transport.for_endpoint(endpoint, client._warn_if_all_unreachable)
         return client
 
     def authenticate(self, user: str, password: str) -> None:

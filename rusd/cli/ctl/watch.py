@@ -18,7 +18,7 @@ from rusd.cli.ctl.session import CommandSession
 from rusd.cli.ctl.txn import split_quoted
 from rusd.client.errors import ClientError
 from rusd.client.runtime import run
-from rusd.client.watch_stream import Subscription, WatchStream
+from rusd.client.watch_stream import Subscription, WatchMultiplexer
 from rusd.config.go_literals import quote
 from rusd.pb import kv_pb2 as kv
 from rusd.pb import rpc_pb2 as rpc
@@ -36,7 +36,7 @@ class CtlWatch:
     def __init__(self, client: CtlClient, create: rpc.WatchCreateRequest) -> None:
         """Nothing is sent before the iteration starts."""
         self._client, self._create_request = client, create
-        self._stream = WatchStream(client.transport)
+        self._stream = WatchMultiplexer(client.transport)
         self._subscription: Subscription | None = None
 
     def __iter__(self) -> Iterator[rpc.WatchResponse]:
