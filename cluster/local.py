@@ -16,39 +16,39 @@ from pathlib import Path
 
 import click
 
-from cluster.state import Observer, Screen, tls_flags
+from cluster.state import ClusterPoller, StatusDisplay, tls_flags
 from cluster.tls import member_flags
 from rusd.testing.forkserver import end_with
 from rusd.testing.member_process import HOST, Launched, initial_cluster
 from rusd.testing.processes import Program
 
-_POLL_SECONDS = 1.0
-_STOP_SECONDS = 15.0
+_POLL_INTERVAL_S = 1.0
+_STOP_TIMEOUT_S = 15.0
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM, signal.SIGHUP)
-_AWAITED = {*_STOP_SIGNALS, signal.SIGCHLD}
+_AWAITED_SIGNALS = {*_STOP_SIGNALS, signal.SIGCHLD}
 
 
-class Member(Launched):
+class LocalClusterMember(Launched):
     """A member of the local cluster. Its peer port is its client port plus one."""
 
     def __init__(
         self,
         name: str,
         port: int,
-        folder: Path,
+        directory: Path,
         scheme: str,
         command: Sequence[str],
         flags: Sequence[str],
     ) -> None:
         """Prepares the member without starting it. `flags` are appended to its command line."""
         self.name, self.port, self.peer_port, self._scheme = name, port, port + 1, scheme
-        self.data_dir, self.log_file = folder / f"{name}.etcd", folder / f"{name}.log"
-        self.pid_file = folder / f"{self.endpoint}.pid"
+        self.data_dir, self.log_file = directory / f"{name}.etcd", directory / f"{name}.log"
+        self.pid_file = directory / f"{self.endpoint}.pid"
         """Contains the process ID only while the process runs, so that `kill` cannot hit another
         one.
         """
         self.command, self.flags = command, flags
-        self.reported = False
+        self.exit_reported = False
         """Whether the exit of the process has been printed."""
 
     def arguments(self) -> list[str]:
@@ -56,21 +56,21 @@ class Member(Launched):
         return [*self.command, *self._place(), *self.flags]
 
     def _start_process(self) -> Program:
-        launcher = os.getpid()
+        launcher_pid = os.getpid()
 
-        def with_its_parent() -> None:
+        def prepare_child() -> None:
             # The signal mask is inherited, and this process blocks SIGTERM; a member must get it.
-            end_with(launcher)
-            signal.pthread_sigmask(signal.SIG_UNBLOCK, _AWAITED)
+            end_with(launcher_pid)
+            signal.pthread_sigmask(signal.SIG_UNBLOCK, _AWAITED_SIGNALS)
 
         # Ctrl-C must only reach this process, which then stops all members.
-        own_session = {"start_new_session": True, "preexec_fn": with_its_parent}
-        process = Program(self.arguments(), self.log_file, {}, **own_session)
+        popen_options = {"start_new_session": True, "preexec_fn": prepare_child}
+        process = Program(self.arguments(), self.log_file, {}, **popen_options)
         self.pid_file.write_text(f"{process.pid}\n")
         return process
 
     @property
-    def ended(self) -> str | None:
+    def exit_description(self) -> str | None:
         """Describes how the process exited, or is None while it runs. Removes the PID file after an
         exit.
         """
@@ -80,13 +80,13 @@ class Member(Launched):
         status = self._process.wait(0)
         return f"killed by {signal.Signals(-status).name}" if status < 0 else f"status {status}"
 
-    def last_words(self) -> str:
+    def last_log_line(self) -> str:
         """Returns the last line of the member's log, truncated to its last 300 characters."""
         lines = self.log.strip().splitlines()
         return lines[-1][-300:] if lines else ""
 
 
-def stop(members: Sequence[Member]) -> list[Member]:
+def stop_members(members: Sequence[LocalClusterMember]) -> list[LocalClusterMember]:
     """Stops all members with SIGTERM. Kills those that do not exit in time, and returns them.
 
     A second signal to this process kills them immediately.
@@ -95,18 +95,18 @@ def stop(members: Sequence[Member]) -> list[Member]:
     for member in running:
         os.kill(member.pid, signal.SIGTERM)
         member.resume()
-    deadline = time.monotonic() + _STOP_SECONDS
-    while (left := deadline - time.monotonic()) > 0 and any(m.is_running for m in running):
-        heard = signal.sigtimedwait(_AWAITED, min(left, _POLL_SECONDS))
-        if heard and heard.si_signo in _STOP_SIGNALS:
+    deadline = time.monotonic() + _STOP_TIMEOUT_S
+    while (remaining_s := deadline - time.monotonic()) > 0 and any(m.is_running for m in running):
+        received = signal.sigtimedwait(_AWAITED_SIGNALS, min(remaining_s, _POLL_INTERVAL_S))
+        if received and received.si_signo in _STOP_SIGNALS:
             break
-    late = [member for member in running if member.is_running]
-    for member in late:
+    killed = [member for member in running if member.is_running]
+    for member in killed:
         member.kill()
-    return late
+    return killed
 
 
-def _check_ports(members: Sequence[Member]) -> None:
+def _check_ports(members: Sequence[LocalClusterMember]) -> None:
     """Raises ClickException if a member's client or peer port is in use."""
     for member in members:
         for port in (member.port, member.peer_port):
@@ -121,38 +121,44 @@ def _check_ports(members: Sequence[Member]) -> None:
                     ) from None
 
 
-def _tell_ends(members: Sequence[Member]) -> bool:
+def _report_exits(members: Sequence[LocalClusterMember]) -> bool:
     """Prints each member's exit once. Returns whether anything was printed."""
-    told = False
+    printed = False
     for member in members:
-        if member.ended is None or member.reported:
+        if member.exit_description is None or member.exit_reported:
             continue
-        member.reported = told = True
-        click.echo(f"{member.name} exited ({member.ended}); {member.log_file} ends with:")
-        click.echo(f"  {member.last_words()}")
+        member.exit_reported = printed = True
+        click.echo(
+            f"{member.name} exited ({member.exit_description}); {member.log_file} ends with:"
+        )
+        click.echo(f"  {member.last_log_line()}")
         click.echo(f"to restart it:\n  {shlex.join(member.arguments())}")
-    return told
+    return printed
 
 
-def _watch(members: Sequence[Member], certificates: Path | None) -> None:
+def _monitor(members: Sequence[LocalClusterMember], certificates: Path | None) -> None:
     """Shows the members' state until a signal arrives, or all members have exited."""
     urls = {member.name: member.client_url for member in members}
-    observer = Observer(certificates)  # after the forks, because gRPC starts threads
-    screen = Screen()
+    observer = ClusterPoller(certificates)  # after the forks, because gRPC starts threads
+    screen = StatusDisplay()
     while True:
-        heard = signal.sigtimedwait(_AWAITED, _POLL_SECONDS)
-        if heard and heard.si_signo in _STOP_SIGNALS:
+        received = signal.sigtimedwait(_AWAITED_SIGNALS, _POLL_INTERVAL_S)
+        if received and received.si_signo in _STOP_SIGNALS:
             click.echo("\nstopping all members")
             return
-        if _tell_ends(members):
-            screen.forget()
-        ends = {member.name: member.ended for member in members if member.ended is not None}
-        if len(ends) == len(members):
+        if _report_exits(members):
+            screen.reset_position()
+        exits = {
+            member.name: member.exit_description
+            for member in members
+            if member.exit_description is not None
+        }
+        if len(exits) == len(members):
             return
-        screen.show(observer.poll(urls, ends))
+        screen.show(observer.poll(urls, exits))
 
 
-def _ports(_: click.Context, __: click.Parameter, text: str) -> list[int]:
+def _parse_ports(_: click.Context, __: click.Parameter, text: str) -> list[int]:
     """Parses --client-ports."""
     with suppress(ValueError):
         ports = [int(part) for part in text.split(",")]
@@ -173,7 +179,7 @@ def _ports(_: click.Context, __: click.Parameter, text: str) -> list[int]:
 )
 @click.option(
     "--client-ports",
-    callback=_ports,
+    callback=_parse_ports,
     default="2379,22379,32379",
     show_default=True,
     help="Client ports, one per member. Each peer port is the client port plus one.",
@@ -197,45 +203,47 @@ def main(
 
     FLAGS, after --, are passed to every member. Logs are written to the data directory.
     """
-    folder = data.absolute()
-    certificates = folder / "certificates" if tls else None
+    directory = data.absolute()
+    certificates = directory / "certificates" if tls else None
     server, scheme = shlex.split(command), "http"
     if certificates is not None:
         scheme, flags = "https", (*member_flags(certificates), *flags)
     members = [
-        Member(f"infra{number}", port, folder, scheme, server, flags)
+        LocalClusterMember(f"infra{number}", port, directory, scheme, server, flags)
         for number, port in enumerate(client_ports, 1)
     ]
     for member in members:
         member.initial_cluster = initial_cluster(members)
     _check_ports(members)
-    folder.mkdir(0o700, parents=True, exist_ok=True)
+    directory.mkdir(0o700, parents=True, exist_ok=True)
     if certificates is not None and not certificates.exists():
-        from cluster.tls.__main__ import write_all  # only --tls needs it
+        from cluster.tls.__main__ import write_certificates  # only --tls needs it
 
-        write_all(certificates)
+        write_certificates(certificates)
     # Block signals until `_monitor` waits for them, so that none interrupts the launches.
-    signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED)
+    signal.pthread_sigmask(signal.SIG_BLOCK, _AWAITED_SIGNALS)
     try:
         for member in members:
             member.launch()
         endpoints = ",".join(f"{HOST}:{port}" for port in client_ports)
-        click.echo(f"starting {len(members)} members; data and logs are in {folder}")
-        trust = "".join(f" --{flag}={path}" for flag, path in tls_flags(certificates).items())
+        click.echo(f"starting {len(members)} members; data and logs are in {directory}")
+        tls_arguments = "".join(
+            f" --{flag}={path}" for flag, path in tls_flags(certificates).items()
+        )
         rusd = os.path.relpath(Path(sys.executable).with_name("rusd"))
-        click.echo(f"  {rusd} ctl --endpoints={endpoints}{trust} endpoint status -w table")
+        click.echo(f"  {rusd} ctl --endpoints={endpoints}{tls_arguments} endpoint status -w table")
         click.echo("Ctrl-C stops them all.")
-        _watch(members, certificates)
+        _monitor(members, certificates)
     except OSError as error:
         raise click.ClickException(f"cannot start {server[0]}: {error}") from None
     finally:
-        asked = any(member.is_running for member in members)
-        late = stop(members)
-    for member in late:
+        was_running = any(member.is_running for member in members)
+        killed = stop_members(members)
+    for member in killed:
         click.echo(f"{member.name} did not stop in time and was killed")
     for member in members:
         member.pid_file.unlink(missing_ok=True)
-    if not asked:
+    if not was_running:
         raise click.ClickException("all members have exited")
     click.echo("all members are stopped")
 

@@ -24,7 +24,7 @@ _HEADINGS = ("NAME", "ENDPOINT", "ROLE", "HEALTH", "TERM", "INDEX", "REVISION", 
 
 
 @dataclass(frozen=True, slots=True)
-class Row:
+class MemberRow:
     """One member's row in the table. `status` is None if the member did not respond."""
 
     name: str
@@ -61,7 +61,7 @@ def tls_flags(certificates: Path | None) -> dict[str, str]:
     return {flag: str(certificates / name) for flag, name in files.items()} if certificates else {}
 
 
-class Observer:
+class ClusterPoller:
     """Polls members for their status and health."""
 
     def __init__(self, certificates: Path | None = None) -> None:
@@ -70,36 +70,43 @@ class Observer:
             dial_timeout=_TIMEOUT_S, command_timeout=_TIMEOUT_S, **tls_flags(certificates)
         )
 
-    def poll(self, urls: Mapping[str, str], ends: Mapping[str, str]) -> list[Row]:
+    def poll(self, urls: Mapping[str, str], exits: Mapping[str, str]) -> list[MemberRow]:
         """Polls the members in `urls` (client URLs by name), and any other members that they list.
 
         `exits` describes the processes that have exited, by name. Takes a few seconds if a member
         does not respond.
         """
         with ThreadPoolExecutor(2 * len(urls)) as threads:
-            rows = list(threads.map(lambda name: self._ask(name, urls[name], ends.get(name)), urls))
-            listed = next(filter(None, threads.map(self._members, urls.values())), [])
+            rows = list(
+                threads.map(lambda name: self._poll_member(name, urls[name], exits.get(name)), urls)
+            )
+            listed = next(filter(None, threads.map(self._list_members, urls.values())), [])
             # During its first start, a local member is listed by name but has no client URLs yet.
             others = [
                 member
                 for member in listed
                 if member.name not in urls and not set(member.clientURLs) & set(urls.values())
             ]
-            return [*rows, *threads.map(self._ask_other, others)]
+            return [*rows, *threads.map(self._poll_listed_member, others)]
 
-    def _ask_other(self, member: rpc.Member) -> Row:
+    def _poll_listed_member(self, member: rpc.Member) -> MemberRow:
         if not member.clientURLs:
-            return Row(member.name or "(added)", member.peerURLs[0], None, "not started")
-        return self._ask(member.name, member.clientURLs[0], None)
+            return MemberRow(member.name or "(added)", member.peerURLs[0], None, "not started")
+        return self._poll_member(member.name, member.clientURLs[0], None)
 
-    def _ask(self, name: str, url: str, end: str | None) -> Row:
+    def _poll_member(self, name: str, url: str, exit_description: str | None) -> MemberRow:
         """Polls one member, even if its process has exited: it may have been restarted manually."""
         status = self._call(url, STATUS, rpc.StatusRequest())
         if status is None:
-            return Row(name, url, None, f"exited: {end}" if end else "unreachable")
-        return Row(name, url, status, self._health(url))
+            return MemberRow(
+                name,
+                url,
+                None,
+                f"exited: {exit_description}" if exit_description else "unreachable",
+            )
+        return MemberRow(name, url, status, self._check_health(url))
 
-    def _members(self, url: str) -> Sequence[rpc.Member]:
+    def _list_members(self, url: str) -> Sequence[rpc.Member]:
         listed = self._call(url, MEMBER_LIST, rpc.MemberListRequest())
         return listed.members if listed is not None else []
 
@@ -112,7 +119,7 @@ class Observer:
             return client.call(method, request)
         return None
 
-    def _health(self, url: str) -> str:
+    def _check_health(self, url: str) -> str:
         """Returns the result of /health, which needs a linearizable read, in one word."""
         try:
             status, _ = http_get(
@@ -123,7 +130,7 @@ class Observer:
         return "healthy" if status == 200 else "unhealthy"
 
 
-def table(rows: Sequence[Row]) -> list[str]:
+def format_table(rows: Sequence[MemberRow]) -> list[str]:
     """Formats rows as lines with headings and aligned columns."""
     lines = [_HEADINGS, *(row.cells() for row in rows)]
     widths = [max(map(len, column)) for column in zip(*lines, strict=True)]
@@ -133,31 +140,31 @@ def table(rows: Sequence[Row]) -> list[str]:
     ]
 
 
-class Screen:
+class StatusDisplay:
     """Prints the status table: in place on a terminal, and otherwise whenever a role or health
     changes.
     """
 
     def __init__(self) -> None:
-        self._lines = 0
-        self._shown: list[tuple[str, ...]] | None = None
+        self._printed_lines = 0
+        self._last_summary: list[tuple[str, ...]] | None = None
 
-    def forget(self) -> None:
+    def reset_position(self) -> None:
         """Makes the next table appear below other output, instead of overwriting the
         previous one.
         """
-        self._lines = 0
+        self._printed_lines = 0
 
-    def show(self, rows: Sequence[Row]) -> None:
+    def show(self, rows: Sequence[MemberRow]) -> None:
         """Prints the table, overwriting the previous one on a terminal."""
-        lines = table(rows)
+        lines = format_table(rows)
         if sys.stdout.isatty():
-            up = f"\x1b[{self._lines}A" if self._lines else ""
+            cursor_up = f"\x1b[{self._printed_lines}A" if self._printed_lines else ""
             width = shutil.get_terminal_size().columns  # a line that wraps would count as two
-            click.echo(up + "\n".join(f"{line[:width]}\x1b[K" for line in lines) + "\x1b[J")
-            self._lines = len(lines)
+            click.echo(cursor_up + "\n".join(f"{line[:width]}\x1b[K" for line in lines) + "\x1b[J")
+            self._printed_lines = len(lines)
             return
-        what: list[tuple[str, ...]] = [(row.name, row.role, row.health) for row in rows]
-        if what != self._shown:
-            self._shown = what
+        summary: list[tuple[str, ...]] = [(row.name, row.role, row.health) for row in rows]
+        if summary != self._last_summary:
+            self._last_summary = summary
             click.echo("\n".join(lines))

@@ -17,15 +17,15 @@ from pathlib import Path
 
 from grpc_tools import protoc
 
-PROTOS = Path(__file__).parent
-TARGET = PROTOS.parent / "rusd" / "pb"
+PROTO_DIR = Path(__file__).parent
+OUTPUT_DIR = PROTO_DIR.parent / "rusd" / "pb"
 
 _VERSION_CHECK = re.compile(
     r"from google.protobuf import runtime_version as _runtime_version\n"
     r"|_runtime_version.ValidateProtobufRuntimeVersion\(.*?\n\)\n",
     re.DOTALL,
 )
-_EDITS = {
+_REPLACEMENTS = {
     "from google.protobuf import descriptor_pool as _descriptor_pool": (
         "from rusd.pb.pool import POOL"
     ),
@@ -37,17 +37,17 @@ _EDITS = {
 
 def generate(target: Path) -> None:
     """Writes the message modules and their type stubs into the directory `target`."""
-    sources = sorted(path.name for path in PROTOS.glob("*.proto"))
+    sources = sorted(path.name for path in PROTO_DIR.glob("*.proto"))
     status = protoc.main(
-        ["protoc", f"-I{PROTOS}", f"--python_out={target}", f"--pyi_out={target}", *sources]
+        ["protoc", f"-I{PROTO_DIR}", f"--python_out={target}", f"--pyi_out={target}", *sources]
     )
     if status != 0:
         raise SystemExit(status)
     for path in [*target.glob("*_pb2.py"), *target.glob("*_pb2.pyi")]:
         text = path.read_text()
         text = re.sub(r"^import (\w+_pb2)", r"from rusd.pb import \1", text, flags=re.M)
-        for written, meant in _EDITS.items():
-            text = text.replace(written, meant)
+        for old, new in _REPLACEMENTS.items():
+            text = text.replace(old, new)
         path.write_text(_VERSION_CHECK.sub("", text))
 
 
@@ -56,7 +56,7 @@ def check() -> None:
     with tempfile.TemporaryDirectory() as scratch:
         generate(Path(scratch))
         names = sorted(path.name for path in Path(scratch).iterdir())
-        same, different, missing = filecmp.cmpfiles(scratch, TARGET, names, shallow=False)
+        same, different, missing = filecmp.cmpfiles(scratch, OUTPUT_DIR, names, shallow=False)
     if different or missing:
         raise SystemExit(f"rusd/pb is not current, run `make protos`: {different + missing}")
     print(f"rusd/pb is current: {len(same)} files")
@@ -66,4 +66,4 @@ if __name__ == "__main__":
     if sys.argv[1:] == ["--check"]:
         check()
     else:
-        generate(TARGET)
+        generate(OUTPUT_DIR)

@@ -9,8 +9,8 @@ from pathlib import Path
 import grpc
 
 from cluster.tls import member_flags
-from cluster.tls.__main__ import write_all
-from cluster.tls.authority import LOCAL, Authority, Credential
+from cluster.tls.__main__ import write_certificates
+from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority, Credential
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,7 +26,7 @@ class Certificates:
         cls, folder: Path, hosts: Sequence[str] = (), client: str = "client"
     ) -> "Certificates":
         """Generates all certificates. `hosts` are additional member addresses."""
-        write_all(folder, tuple(hosts))
+        write_certificates(folder, tuple(hosts))
         return cls(folder, client)
 
     def copied(self, folder: Path) -> "Certificates":
@@ -36,9 +36,11 @@ class Certificates:
 
     def renew(self, hosts: Sequence[str], days: float) -> None:
         """Replaces the server and peer certificates with ones valid for `days`."""
-        authority = Authority(Credential.read(self.folder, "ca"))
+        authority = CertificateAuthority(Credential.read(self.folder, "ca"))
         for name in ("server", "peer"):
-            authority.issue(f"rusd {name}", (*LOCAL, *hosts), days=days).write(self.folder, name)
+            authority.issue(f"rusd {name}", (*LOCAL_HOSTS, *hosts), days=days).write(
+                self.folder, name
+            )
 
     def __getitem__(self, name: str) -> str:
         """Returns the path of the file called `name`."""

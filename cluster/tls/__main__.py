@@ -5,31 +5,33 @@ from pathlib import Path
 import click
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from cluster.tls.authority import LOCAL, Authority
+from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority
 
-_NAME = "rusd lab CA"
+_CA_NAME = "rusd lab CA"
 
 
-def write_all(folder: Path, hosts: tuple[str, ...] = (), users: tuple[str, ...] = ()) -> None:
+def write_certificates(
+    directory: Path, hosts: tuple[str, ...] = (), users: tuple[str, ...] = ()
+) -> None:
     """Creates a CA, and writes it and all the certificates listed in README.md into `directory`."""
-    folder.mkdir(parents=True, exist_ok=True)
-    everywhere = tuple(dict.fromkeys((*LOCAL, *hosts)))
-    authority = Authority.create(_NAME)
-    authority.credential.write(folder, "ca")
-    authority.issue("rusd server", everywhere).write(folder, "server")
-    authority.issue("rusd peer", everywhere).write(folder, "peer")
-    authority.issue("", server=False).write(folder, "client")
+    directory.mkdir(parents=True, exist_ok=True)
+    all_hosts = tuple(dict.fromkeys((*LOCAL_HOSTS, *hosts)))
+    authority = CertificateAuthority.create(_CA_NAME)
+    authority.credential.write(directory, "ca")
+    authority.issue("rusd server", all_hosts).write(directory, "server")
+    authority.issue("rusd peer", all_hosts).write(directory, "peer")
+    authority.issue("", server=False).write(directory, "client")
     for user in dict.fromkeys(("root", *users)):
-        authority.issue(user, server=False).write(folder, f"user-{user}")
-    authority.issue("expired", everywhere, days=-1).write(folder, "expired")
-    revoked = authority.issue("revoked", everywhere)
-    revoked.write(folder, "revoked")
+        authority.issue(user, server=False).write(directory, f"user-{user}")
+    authority.issue("expired", all_hosts, days=-1).write(directory, "expired")
+    revoked = authority.issue("revoked", all_hosts)
+    revoked.write(directory, "revoked")
     authority.revoke(revoked)
-    (folder / "crl.pem").write_bytes(authority.revocations())
-    (folder / "crl.der").write_bytes(authority.revocations(Encoding.DER))
-    stranger = Authority.create(_NAME)  # the same name, but another key
-    stranger.credential.write(folder, "wrong-ca")
-    stranger.issue("stranger", everywhere).write(folder, "wrong")
+    (directory / "crl.pem").write_bytes(authority.build_crl())
+    (directory / "crl.der").write_bytes(authority.build_crl(Encoding.DER))
+    untrusted_ca = CertificateAuthority.create(_CA_NAME)  # the same name, but another key
+    untrusted_ca.credential.write(directory, "wrong-ca")
+    untrusted_ca.issue("stranger", all_hosts).write(directory, "wrong")
 
 
 @click.command(context_settings={"max_content_width": 100})
@@ -54,7 +56,7 @@ def write_all(folder: Path, hosts: tuple[str, ...] = (), users: tuple[str, ...] 
 )
 def main(out: Path, hosts: tuple[str, ...], users: tuple[str, ...]) -> None:
     """Generate test certificates: CA, server, peer, clients, and invalid ones."""
-    write_all(out, hosts, users)
+    write_certificates(out, hosts, users)
     click.echo(f"certificates and keys are in {out}")
 
 

@@ -22,11 +22,11 @@ from cryptography.hazmat.primitives.serialization import (
 )
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
-LOCAL = ("localhost", "127.0.0.1", "::1")
+LOCAL_HOSTS = ("localhost", "127.0.0.1", "::1")
 """The names and addresses of a member on this machine."""
 
 _DAY = datetime.timedelta(days=1)
-_SKEW = datetime.timedelta(minutes=5)
+_CLOCK_SKEW = datetime.timedelta(minutes=5)
 """Certificates are backdated by this much, to tolerate clock skew."""
 
 
@@ -38,10 +38,10 @@ class Credential:
     key: ec.EllipticCurvePrivateKey
 
     @classmethod
-    def read(cls, folder: Path, name: str) -> Self:
+    def read(cls, directory: Path, name: str) -> Self:
         """Loads `name`.crt and `name`.key from `directory`."""
-        certificate = x509.load_pem_x509_certificate((folder / f"{name}.crt").read_bytes())
-        key = load_pem_private_key((folder / f"{name}.key").read_bytes(), None)
+        certificate = x509.load_pem_x509_certificate((directory / f"{name}.crt").read_bytes())
+        key = load_pem_private_key((directory / f"{name}.key").read_bytes(), None)
         assert isinstance(key, ec.EllipticCurvePrivateKey)
         return cls(certificate, key)
 
@@ -57,9 +57,9 @@ class Credential:
             Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption()
         )
 
-    def write(self, folder: Path, name: str) -> tuple[Path, Path]:
+    def write(self, directory: Path, name: str) -> tuple[Path, Path]:
         """Writes `name`.crt and `name`.key into `directory`, and returns both paths."""
-        certificate, key = folder / f"{name}.crt", folder / f"{name}.key"
+        certificate, key = directory / f"{name}.crt", directory / f"{name}.key"
         certificate.write_bytes(self.certificate_pem)
         descriptor = os.open(key, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
         with os.fdopen(descriptor, "wb") as file:
@@ -69,25 +69,29 @@ class Credential:
 
 
 @dataclass(slots=True)
-class Authority:
+class CertificateAuthority:
     """A certificate authority that issues and revokes certificates."""
 
     credential: Credential
-    revoked: list[int] = field(default_factory=list)
+    revoked_serials: list[int] = field(default_factory=list)
     """Serial numbers of the revoked certificates."""
 
     @classmethod
     def create(cls, name: str, days: float = 3650) -> Self:
         """Creates a root CA with a self-signed certificate."""
         key = ec.generate_private_key(ec.SECP256R1())
-        subject = _name(name)
-        return cls(Credential(_authority(subject, subject, key, key, days), key))
+        subject = _distinguished_name(name)
+        return cls(Credential(_ca_certificate(subject, subject, key, key, days), key))
 
-    def delegate(self, name: str, days: float = 3650) -> "Authority":
+    def create_intermediate(self, name: str, days: float = 3650) -> "CertificateAuthority":
         """Creates an intermediate CA, signed by this one."""
-        key, own = ec.generate_private_key(ec.SECP256R1()), self.credential
-        subject = own.certificate.subject
-        return Authority(Credential(_authority(_name(name), subject, key, own.key, days), key))
+        key, issuer = ec.generate_private_key(ec.SECP256R1()), self.credential
+        subject = issuer.certificate.subject
+        return CertificateAuthority(
+            Credential(
+                _ca_certificate(_distinguished_name(name), subject, key, issuer.key, days), key
+            )
+        )
 
     def issue(
         self,
@@ -110,9 +114,11 @@ class Authority:
         usages += [ExtendedKeyUsageOID.ANY_EXTENDED_KEY_USAGE] * any_usage
         authority = self.credential
         builder = (
-            _builder(_name(common_name), authority.certificate.subject, key, days)
+            _certificate_builder(
+                _distinguished_name(common_name), authority.certificate.subject, key, days
+            )
             .add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-            .add_extension(_usage(signs_certificates=False), critical=True)
+            .add_extension(_key_usage(signs_certificates=False), critical=True)
             .add_extension(x509.ExtendedKeyUsage(usages), critical=False)
             .add_extension(
                 x509.AuthorityKeyIdentifier.from_issuer_public_key(authority.key.public_key()),
@@ -126,28 +132,28 @@ class Authority:
 
     def revoke(self, credential: Credential) -> None:
         """Adds a certificate to the revocation list."""
-        self.revoked.append(credential.certificate.serial_number)
+        self.revoked_serials.append(credential.certificate.serial_number)
 
-    def revocations(self, encoding: Encoding = Encoding.PEM) -> bytes:
+    def build_crl(self, encoding: Encoding = Encoding.PEM) -> bytes:
         """Returns a signed certificate revocation list (CRL) that is valid for 30 days."""
         now = datetime.datetime.now(datetime.UTC)
         builder = (
             x509.CertificateRevocationListBuilder()
             .issuer_name(self.credential.certificate.subject)
-            .last_update(now - _SKEW)
+            .last_update(now - _CLOCK_SKEW)
             .next_update(now + 30 * _DAY)
         )
-        for serial in self.revoked:
+        for serial in self.revoked_serials:
             builder = builder.add_revoked_certificate(
                 x509.RevokedCertificateBuilder()
                 .serial_number(serial)
-                .revocation_date(now - _SKEW)
+                .revocation_date(now - _CLOCK_SKEW)
                 .build()
             )
         return builder.sign(self.credential.key, SHA256()).public_bytes(encoding)
 
 
-def _name(common_name: str) -> x509.Name:
+def _distinguished_name(common_name: str) -> x509.Name:
     organization = x509.NameAttribute(NameOID.ORGANIZATION_NAME, "rusd")
     if not common_name:
         return x509.Name([organization])
@@ -161,23 +167,23 @@ def _general_name(host: str) -> x509.GeneralName:
         return x509.DNSName(host)
 
 
-def _builder(
+def _certificate_builder(
     subject: x509.Name, issuer: x509.Name, key: ec.EllipticCurvePrivateKey, days: float
 ) -> x509.CertificateBuilder:
     now = datetime.datetime.now(datetime.UTC)
-    until = now + days * _DAY
+    expires_at = now + days * _DAY
     return (
         x509.CertificateBuilder()
         .subject_name(subject)
         .issuer_name(issuer)
         .public_key(key.public_key())
         .serial_number(x509.random_serial_number())
-        .not_valid_before(min(now - _SKEW, until - _DAY))
-        .not_valid_after(until)
+        .not_valid_before(min(now - _CLOCK_SKEW, expires_at - _DAY))
+        .not_valid_after(expires_at)
     )
 
 
-def _authority(
+def _ca_certificate(
     subject: x509.Name,
     issuer: x509.Name,
     key: ec.EllipticCurvePrivateKey,
@@ -185,15 +191,15 @@ def _authority(
     days: float,
 ) -> x509.Certificate:
     return (
-        _builder(subject, issuer, key, days)
+        _certificate_builder(subject, issuer, key, days)
         .add_extension(x509.BasicConstraints(ca=True, path_length=None), critical=True)
-        .add_extension(_usage(signs_certificates=True), critical=True)
+        .add_extension(_key_usage(signs_certificates=True), critical=True)
         .add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
         .sign(signer, SHA256())
     )
 
 
-def _usage(*, signs_certificates: bool) -> x509.KeyUsage:
+def _key_usage(*, signs_certificates: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
         digital_signature=True,
         content_commitment=False,

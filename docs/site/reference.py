@@ -69,8 +69,8 @@ def metrics() -> Iterator[str]:
     with rusd.testing.cluster(3, "--metrics=extensive") as cluster:
         member = cluster.leader()
         for path in ("health", "readyz", "metrics"):  # the checks have labels once they have run
-            with urlopen(f"http://{member.host}:{member.port}/{path}") as answer:
-                text = answer.read().decode()
+            with urlopen(f"http://{member.host}:{member.port}/{path}") as response:
+                text = response.read().decode()
     served = sorted(re.findall(r"^# HELP (\S+) (.+)\n# TYPE \S+ (\w+)$", text, re.MULTILINE))
     for prefix, metrics in groupby(served, key=lambda metric: metric[0].partition("_")[0]):
         yield f"## {prefix}"
@@ -156,11 +156,11 @@ def _documented(name: str, member: Any) -> str:
     return f"```text\n{name}{signature}\n\n{inspect.getdoc(member)}\n```"
 
 
-def main(folder: Path) -> None:
+def main(directory: Path) -> None:
     """Writes all reference pages into the directory."""
     pages = {"flags": flags(), "metrics": metrics(), "api": api(), "python": python()}
     for name, page in pages.items():
-        (folder / f"{name}.md").write_text("\n\n".join(page) + "\n")
+        (directory / f"{name}.md").write_text("\n\n".join(page) + "\n")
 
 
 if __name__ == "__main__":

@@ -11,7 +11,7 @@ import grpc
 import pytest
 from google.protobuf.message import Message
 
-from cluster.tls.__main__ import write_all
+from cluster.tls.__main__ import write_certificates
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from tests.certificates import Certificates
@@ -158,7 +158,7 @@ def sites(
 ) -> Iterator[tuple[Site, Site]]:
     """Etcd and the server under test, once their first tokens have expired."""
     folder = tmp_path_factory.mktemp("matrix")
-    write_all(folder / "certificates", users=("user",))
+    write_certificates(folder / "certificates", users=("user",))
     certificates = Certificates(folder / "certificates", client="user-user")
     with ExitStack() as stack:
         both = (

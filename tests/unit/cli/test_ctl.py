@@ -17,7 +17,7 @@ import grpc
 import pytest
 from click.testing import CliRunner, Result
 
-from cluster.tls.authority import Authority
+from cluster.tls.authority import CertificateAuthority
 from rusd.cli.ctl import ctl
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.global_flags import GLOBAL_FLAGS, GlobalFlags
@@ -114,7 +114,7 @@ def test_a_backup_is_given_to_who_shows_a_token(tmp_path: Path) -> None:
 
 def self_signed(name: str) -> grpc.ServerCredentials:
     """Returns server credentials signed by a CA that no client trusts."""
-    credential = Authority.create("nobody knows").issue(name, (name,))
+    credential = CertificateAuthority.create("nobody knows").issue(name, (name,))
     return grpc.ssl_server_credentials([(credential.key_pem, credential.certificate_pem)])
 
 

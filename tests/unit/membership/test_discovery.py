@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.tls.authority import Authority
+from cluster.tls.authority import CertificateAuthority
 from rusd.config import Config, ConfigError, load
 from rusd.membership.discovery import discovered
 from rusd.node.identity import founder
@@ -84,7 +84,7 @@ def test_members_that_dns_names_form_a_cluster(
     """
     zone: dict[str, list[str]] = {}
     made = Certificates.made(tmp_path / "certificates")
-    authority = Authority.create("the system's")
+    authority = CertificateAuthority.create("the system's")
     authority.credential.write(made.folder, "system")
     authority.issue("domain", ["example.test"]).write(made.folder, "domain")
     monkeypatch.setenv("SSL_CERT_FILE", made["system.crt"])

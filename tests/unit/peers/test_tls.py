@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from cluster.tls.authority import LOCAL, Authority
+from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority
 from rusd.peers.bootstrap_client import ask
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.limits import PeerLimits
@@ -33,8 +33,8 @@ from tests.unit.tls.certificates import SECONDS, Site, dialing
 @pytest.fixture
 def certs(tmp_path: Path) -> Site:
     """Certificates issued by a fresh CA."""
-    certs = Site(tmp_path, Authority.create("peers"))
-    certs.write("member", "member", (*LOCAL, ELSEWHERE))
+    certs = Site(tmp_path, CertificateAuthority.create("peers"))
+    certs.write("member", "member", (*LOCAL_HOSTS, ELSEWHERE))
     return certs
 
 
@@ -74,12 +74,14 @@ def rejected(node: Node) -> list[Mapping[str, Any]]:
 
 def bad_settings(certs: Site) -> list[tuple[Settings, str]]:
     """Returns TLS settings that must be rejected, each with the reason that the acceptor logs."""
-    Authority.create("peers").issue("member", LOCAL).write(certs.folder, "untrusted")
-    certs.write("renamed", "other", LOCAL)
+    CertificateAuthority.create("peers").issue("member", LOCAL_HOSTS).write(
+        certs.folder, "untrusted"
+    )
+    certs.write("renamed", "other", LOCAL_HOSTS)
     certs.write("elsewhere", "member", ["192.0.2.7"])
-    certs.write("serves", "member", LOCAL, client=False)
-    certs.authority.revoke(certs.write("revoked", "member", LOCAL))
-    (certs.folder / "crl").write_bytes(certs.authority.revocations())
+    certs.write("serves", "member", LOCAL_HOSTS, client=False)
+    certs.authority.revoke(certs.write("revoked", "member", LOCAL_HOSTS))
+    (certs.folder / "crl").write_bytes(certs.authority.build_crl())
     return [
         (settings(certs, "untrusted"), "unable to get local issuer certificate"),
         (settings(certs, "renamed"), "client certificate authentication failed"),
@@ -150,7 +152,9 @@ async def test_a_certificate_lets_a_visitor_send_large_messages(asks: bool, cert
 
 async def test_a_handshake_that_fails_leaves_nothing(certs: Site) -> None:
     """Port probes make failed handshakes common, and the garbage collector rarely runs."""
-    Authority.create("untrusted CA").issue("member", LOCAL).write(certs.folder, "untrusted")
+    CertificateAuthority.create("untrusted CA").issue("member", LOCAL_HOSTS).write(
+        certs.folder, "untrusted"
+    )
     one = Node(1, tls=settings(certs))
     stranger = dialing(settings(certs, "untrusted"))
     async with members(one):

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
 
-from cluster.tls.authority import Authority, Credential
+from cluster.tls.authority import CertificateAuthority, Credential
 from rusd.config import Config, load
 from rusd.runtime.log import SILENT, Logger
 from rusd.tls.config import Settings, client_settings, peer_settings
@@ -40,7 +40,7 @@ class Lines:
 class Site:
     """A directory of certificates from one CA, and TLS settings that use them."""
 
-    def __init__(self, folder: Path, authority: Authority) -> None:
+    def __init__(self, folder: Path, authority: CertificateAuthority) -> None:
         self.folder = folder
         self.authority = authority
         authority.credential.write(folder, "ca")

@@ -5,13 +5,13 @@ from pathlib import Path
 
 import pytest
 
-from cluster.tls.authority import Authority
+from cluster.tls.authority import CertificateAuthority
 from tests.unit.tls.certificates import Lines, Site
 
 
 @pytest.fixture
-def authority() -> Authority:
-    return Authority.create("test CA")
+def authority() -> CertificateAuthority:
+    return CertificateAuthority.create("test CA")
 
 
 @pytest.fixture
@@ -22,5 +22,5 @@ def logs(tmp_path: Path) -> Iterator[Lines]:
 
 
 @pytest.fixture
-def certs(tmp_path: Path, authority: Authority) -> Site:
+def certs(tmp_path: Path, authority: CertificateAuthority) -> Site:
     return Site(tmp_path, authority)

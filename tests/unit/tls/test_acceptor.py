@@ -331,7 +331,7 @@ async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
     certs: Site, logs: Lines, version: ssl.TLSVersion
 ) -> None:
     crl = Path(certs.path("crl"))
-    crl.write_bytes(certs.authority.revocations())
+    crl.write_bytes(certs.authority.build_crl())
     settings = certs.clients(
         f"--trusted-ca-file={certs.path('ca.crt')}", f"--client-crl-file={crl}"
     )
@@ -364,10 +364,10 @@ async def test_a_session_opens_no_door_that_its_certificate_opens_no_more(
         again = "resumed" if version is ssl.TLSVersion.TLSv1_2 else "served"
         assert [await outcome(listener) for _ in range(2)] == ["served", again]
         certs.authority.revoke(client)
-        crl.write_bytes(certs.authority.revocations())
+        crl.write_bytes(certs.authority.build_crl())
         assert await outcome(listener) == "refused"
-        certs.authority.revoked.clear()
-        crl.write_bytes(certs.authority.revocations())
+        certs.authority.revoked_serials.clear()
+        crl.write_bytes(certs.authority.build_crl())
         assert await outcome(listener) != "refused"
         other = type(certs.authority).create("the next CA")
         Path(certs.path("ca.crt")).write_bytes(other.credential.certificate_pem)

@@ -70,7 +70,7 @@ def test_revocations_are_read_as_pem_and_as_der(certs: Site, tmp_path: Path) -> 
     certs.authority.revoke(revoked)
     for encoding in (Encoding.PEM, Encoding.DER):
         path = tmp_path / "crl"
-        path.write_bytes(certs.authority.revocations(encoding))
+        path.write_bytes(certs.authority.build_crl(encoding))
         read = read_revocations(str(path))
         serial = revoked.certificate.serial_number
         assert read.get_revoked_certificate_by_serial_number(serial) is not None

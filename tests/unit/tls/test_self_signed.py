@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from cluster.tls.authority import Authority
+from cluster.tls.authority import CertificateAuthority
 from rusd.config import load
 from rusd.tls.config import client_settings, peer_settings
 from rusd.tls.errors import TlsError
@@ -32,7 +32,7 @@ def test_half_of_a_pair_is_made_anew(tmp_path: Path, logs: Lines) -> None:
 
 
 def test_one_that_has_expired_is_made_anew(
-    tmp_path: Path, logs: Lines, authority: Authority
+    tmp_path: Path, logs: Lines, authority: CertificateAuthority
 ) -> None:
     """Otherwise a member that is restarted after a year would fail to start."""
     empty = client_settings(load([], {}))

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 from cryptography import x509
 
-from cluster.tls.authority import Authority
+from cluster.tls.authority import CertificateAuthority
 from rusd.tls import verify
 from rusd.tls.verify import Admission, RefusedError, is_for
 from tests.unit.tls.certificates import Lines, Site
@@ -40,12 +40,12 @@ from tests.unit.tls.handshake import shaken_pair
     ],
 )
 def test_a_certificate_is_good_for_the_hosts_that_it_names(
-    authority: Authority, hosts: list[str], host: str, good: bool
+    authority: CertificateAuthority, hosts: list[str], host: str, good: bool
 ) -> None:
     assert is_for(authority.issue("cn.example", hosts).certificate, host) is good
 
 
-def test_an_address_written_as_a_name_is_no_address(authority: Authority) -> None:
+def test_an_address_written_as_a_name_is_no_address(authority: CertificateAuthority) -> None:
     key = authority.issue("x").key
     named = x509.SubjectAlternativeName([x509.DNSName("127.0.0.1")])
     issued = authority.issue("x").certificate
@@ -106,7 +106,7 @@ def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
     certs: Site, logs: Lines, tmp_path: Path
 ) -> None:
     path = tmp_path / "crl"
-    path.write_bytes(certs.authority.revocations())
+    path.write_bytes(certs.authority.build_crl())
     settings = certs.peers(f"--peer-crl-file={path}")
     checks = Admission(settings, logs.log)
     bad = certs.write("bad", "bad")
@@ -114,7 +114,7 @@ def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
     good, _ = shaken_pair(settings, certs.peers(*dialing(certs, "client")))
     checks.check(revoked)
     certs.authority.revoke(bad)
-    path.write_bytes(certs.authority.revocations())
+    path.write_bytes(certs.authority.build_crl())
     serial = f"{bad.certificate.serial_number:x}"
     with pytest.raises(RefusedError, match=f"transport: certificate serial {serial} revoked"):
         checks.check(revoked)
@@ -128,14 +128,14 @@ def test_who_was_revoked_is_refused_as_soon_as_the_list_says_so(
 def test_an_authority_between_that_was_revoked_is_found_too(
     certs: Site, logs: Lines, tmp_path: Path
 ) -> None:
-    middle = certs.authority.delegate("between")
+    middle = certs.authority.create_intermediate("between")
     issued = middle.issue("client of between")
     issued.write(certs.folder, "far")
     with Path(certs.path("far.crt")).open("ab") as file:
         file.write(middle.credential.certificate_pem)
     certs.authority.revoke(middle.credential)
     path = tmp_path / "crl"
-    path.write_bytes(certs.authority.revocations())
+    path.write_bytes(certs.authority.build_crl())
     settings = certs.peers(f"--peer-crl-file={path}")
     server, _ = shaken_pair(settings, certs.peers(*dialing(certs, "far")))
     with pytest.raises(RefusedError, match="revoked"):
@@ -157,7 +157,7 @@ def test_an_authority_between_that_was_revoked_is_found_too(
     ],
 )
 def test_a_certificate_with_names_is_good_from_there_alone(
-    authority: Authority, hosts: list[str], address: str, good: bool
+    authority: CertificateAuthority, hosts: list[str], address: str, good: bool
 ) -> None:
     certificate = authority.issue("x", hosts).certificate
     if good:
@@ -168,7 +168,7 @@ def test_a_certificate_with_names_is_good_from_there_alone(
 
 
 def test_a_certificate_that_expired_since_its_session_began_is_refused(
-    authority: Authority,
+    authority: CertificateAuthority,
 ) -> None:
     verify._check_time(authority.issue("x").certificate)
     with pytest.raises(RefusedError, match="certificate has expired"):
