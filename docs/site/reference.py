@@ -16,7 +16,7 @@ import rusd.client
 import rusd.testing
 from rusd.api.http.routes import ROUTES
 from rusd.cli.help_text import HELP_SECTIONS
-from rusd.config.flags import FLAGS, IGNORED, Flag
+from rusd.config.flags import FLAGS, IGNORED, ServerFlag
 
 PROTOS: Final = Path(__file__).parents[2] / "protos"
 _FORMS: Final = "How flags are given"
@@ -51,9 +51,9 @@ def flags() -> Iterator[str]:
     yield _flags(flag for flag in FLAGS.values() if flag.support is IGNORED)
 
 
-def _flags(shown: Iterable[Flag]) -> str:
+def _flags(shown: Iterable[ServerFlag]) -> str:
     rows = (
-        [code(f"--{flag.name} {flag.syntax.shown}"), code(flag.default), flag.help]
+        [code(f"--{flag.name} {flag.value_type.metavar}"), code(flag.default), flag.help]
         for flag in shown
     )
     return table("flag | default | meaning", rows)

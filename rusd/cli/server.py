@@ -11,8 +11,8 @@ from rusd.cli.lazy_group import LazyGroup
 from rusd.cli.start import exit_with_config_error, start_member
 from rusd.config import ConfigError
 from rusd.config.flag_types import BOOL
-from rusd.config.flags import FLAGS, IGNORED, Flag
-from rusd.config.loader import read_arguments
+from rusd.config.flags import FLAGS, IGNORED, ServerFlag
+from rusd.config.loader import parse_command_line
 
 
 class ServerCommand(LazyGroup):
@@ -29,7 +29,7 @@ class ServerCommand(LazyGroup):
                 ConfigError(f"'{args[0]}' is not a valid flag{self._suggest_command(args[0])}")
             )
         try:
-            flags = read_arguments(args)
+            flags = parse_command_line(args)
         except ConfigError as error:
             exit_with_config_error(error)
         if "help" in flags or "h" in flags:
@@ -92,22 +92,22 @@ class ServerCommand(LazyGroup):
         for flag in FLAGS.values():
             text = f"{flag.help} ({flag.default})" if flag.default else flag.help
             group = flag.support.value or flag.group
-            groups.setdefault(group, []).append((f"--{flag.name} {flag.syntax.shown}", text))
+            groups.setdefault(group, []).append((f"--{flag.name} {flag.value_type.metavar}", text))
         last = {IGNORED.value: groups.pop(IGNORED.value)}
         for group, rows in (groups | last | HELP_SECTIONS).items():
             with formatter.section(group):
                 formatter.write_dl(rows, col_max=44)
 
 
-def _completion_option(flag: Flag) -> click.Option:
+def _completion_option(flag: ServerFlag) -> click.Option:
     """Returns a click option that lets the shell complete a server flag."""
     param_type: click.ParamType[Any] | None = None
-    if "|" in flag.syntax.shown:
-        param_type = click.Choice(flag.syntax.shown.split("|"))
+    if "|" in flag.value_type.metavar:
+        param_type = click.Choice(flag.value_type.metavar.split("|"))
     elif flag.name.endswith(("-dir", "-file")):
         param_type = click.Path()
     return click.Option(
-        [f"--{flag.name}"], type=param_type, is_flag=flag.syntax is BOOL, help=flag.help
+        [f"--{flag.name}"], type=param_type, is_flag=flag.value_type is BOOL, help=flag.help
     )
 
 

@@ -8,12 +8,14 @@ INITIAL_CORRUPT_CHECK: Final = "InitialCorruptCheck"
 COMPACT_HASH_CHECK: Final = "CompactHashCheck"
 SET_MEMBER_LOCAL_ADDR: Final = "SetMemberLocalAddr"
 
-MEANINGFUL: Final = frozenset((INITIAL_CORRUPT_CHECK, COMPACT_HASH_CHECK, SET_MEMBER_LOCAL_ADDR))
+IMPLEMENTED_GATES: Final = frozenset(
+    (INITIAL_CORRUPT_CHECK, COMPACT_HASH_CHECK, SET_MEMBER_LOCAL_ADDR)
+)
 """The feature gates that rusd implements. The other known ones are accepted and ignored."""
 
-_ALL: Final = ("AllAlpha", "AllBeta")
-_KNOWN: Final = MEANINGFUL | {
-    *_ALL,
+_WILDCARD_GATES: Final = ("AllAlpha", "AllBeta")
+_KNOWN_GATES: Final = IMPLEMENTED_GATES | {
+    *_WILDCARD_GATES,
     "DistributedTracing",
     "FastLeaseKeepAlive",
     "LeaseCheckpoint",
@@ -29,18 +31,20 @@ def parse_feature_gates(text: str) -> frozenset[str]:
 
     The last value of a repeated name wins. AllAlpha enables `IMPLEMENTED_GATES`. Raises ValueError.
     """
-    given: dict[str, bool] = {}
+    values: dict[str, bool] = {}
     for pair in filter(None, (each.strip() for each in text.split(","))):
         name, equals, value = (part.strip() for part in pair.partition("="))
         if not equals:
             raise ValueError(f"missing bool value for feature gate {name}")
-        if name not in _KNOWN:
+        if name not in _KNOWN_GATES:
             raise ValueError(f"unrecognized feature gate: {name}")
         try:
-            given[name] = parse_bool(value)
+            values[name] = parse_bool(value)
         except ValueError:
             raise ValueError(f"invalid value of {name}: {value}") from None
-    on = {name for name, is_on in given.items() if is_on and name not in _ALL}
-    if given.get("AllAlpha"):
-        on |= {name for name in MEANINGFUL if given.get(name, True)}
-    return frozenset(on)
+    enabled = {
+        name for name, is_enabled in values.items() if is_enabled and name not in _WILDCARD_GATES
+    }
+    if values.get("AllAlpha"):
+        enabled |= {name for name in IMPLEMENTED_GATES if values.get(name, True)}
+    return frozenset(enabled)

@@ -9,25 +9,25 @@ from typing import Any, Final, NamedTuple
 
 from rusd.config import go_literals
 from rusd.config.feature_gates import parse_feature_gates
-from rusd.config.url import Url, in_order, parse_url, parse_urls
+from rusd.config.url import Url, parse_url, parse_urls, sort_urls
 from rusd.runtime.log.sinks import Rotation
 
 
-class Syntax(NamedTuple):
+class FlagType(NamedTuple):
     """The value type of a server flag. `parse` raises ValueError with etcd's message."""
 
-    shown: str
+    metavar: str
     """The type's name in `--help`."""
     parse: Callable[[str], object]
     from_yaml: Callable[[str], str] = str
     """Converts a YAML scalar to the flag's command-line syntax."""
-    show: Callable[[Any], object] = lambda value: value
+    format_for_log: Callable[[Any], object] = lambda value: value
     """Converts a parsed value to its form in the log."""
 
     @property
     def is_switch(self) -> bool:
         """Whether the flag is boolean, and so may be given without a value."""
-        return self.shown == "bool"
+        return self.metavar == "bool"
 
 
 class InitialMember(NamedTuple):
@@ -37,7 +37,7 @@ class InitialMember(NamedTuple):
     peer_urls: tuple[Url, ...]
 
 
-def choice(*choices: str) -> Syntax:
+def choice(*choices: str) -> FlagType:
     """Returns a flag type that accepts exactly the given values."""
 
     def parse(text: str) -> str:
@@ -45,10 +45,10 @@ def choice(*choices: str) -> Syntax:
             raise ValueError(f'invalid value "{text}", must be one of {", ".join(choices)}')
         return text
 
-    return Syntax("|".join(choices), parse)
+    return FlagType("|".join(choices), parse)
 
 
-def _literal(parse: Callable[[str], Any]) -> Callable[[str], Any]:
+def _with_go_flag_errors(parse: Callable[[str], Any]) -> Callable[[str], Any]:
     """Wraps a parser so that it fails with the two messages of Go's flag package: "parse error" and
     "value out of range".
     """
@@ -64,15 +64,15 @@ def _literal(parse: Callable[[str], Any]) -> Callable[[str], Any]:
     return parsed
 
 
-def _seconds(text: str) -> float:
-    return _not_negative(go_literals.parse_duration(text))
+def _parse_seconds(text: str) -> float:
+    return _require_non_negative(go_literals.parse_duration(text))
 
 
-def _days(text: str) -> float:
-    return _not_negative(go_literals.parse_days(text))
+def _parse_days(text: str) -> float:
+    return _require_non_negative(go_literals.parse_days(text))
 
 
-def _not_negative(seconds: float) -> float:
+def _require_non_negative(seconds: float) -> float:
     if seconds < 0:
         raise go_literals.OutOfRangeError
     return seconds
@@ -89,32 +89,34 @@ def parse_initial_cluster(text: str) -> tuple[InitialMember, ...]:
             urls.setdefault(name.strip(), []).append(parse_url(url))
         except ValueError as error:
             raise ValueError(f"error setting up initial cluster: {error}") from None
-    return tuple(InitialMember(name, in_order(urls[name])) for name in sorted(urls))
+    return tuple(InitialMember(name, sort_urls(urls[name])) for name in sorted(urls))
 
 
-def _show_initial_cluster(members: Sequence[InitialMember]) -> str:
+def _format_initial_cluster(members: Sequence[InitialMember]) -> str:
     return ",".join(f"{member.name}={url}" for member in members for url in member.peer_urls)
 
 
-def _rotation(text: str) -> Rotation:
+def _parse_rotation(text: str) -> Rotation:
     """Parses `--log-rotation-config-json`. Raises ValueError."""
     try:
-        given = json.loads(text)
+        document = json.loads(text)
     except ValueError as error:
         raise ValueError(f"improperly formatted log rotation config: {error}") from None
-    if not isinstance(given, dict):
+    if not isinstance(document, dict):
         raise ValueError("improperly formatted log rotation config: not a JSON object")
-    given = {name.lower(): value for name, value in given.items()}  # Go ignores the case of keys
-    known: dict[str, Any] = {}
+    document = {
+        name.lower(): value for name, value in document.items()
+    }  # Go ignores the case of keys
+    values: dict[str, Any] = {}
     for field in fields(Rotation):
-        value = known[field.name] = given.get(field.name, field.default)
+        value = values[field.name] = document.get(field.name, field.default)
         if type(value) is not field.type or (field.type is int and value < 0):
             raise ValueError(f"improperly formatted log rotation config: {field.name} is {value!r}")
-    known["maxsize"] = known["maxsize"] or 100
-    return Rotation(**known)
+    values["maxsize"] = values["maxsize"] or 100
+    return Rotation(**values)
 
 
-def switch_from_yaml(text: str) -> str:
+def bool_from_yaml(text: str) -> str:
     """Converts YAML's other boolean spellings (yes, no, on, off) to `true` and `false`."""
     word = text.lower()
     return "true" if word in ("y", "yes", "on") else "false" if word in ("n", "no", "off") else text
@@ -134,30 +136,42 @@ def _seconds_from_yaml(text: str) -> str:
     return f"{number}ns" if number.isdigit() else text
 
 
-_uint32: Final = _literal(lambda text: go_literals.parse_int(text, bits=32, signed=False))
+_parse_uint32: Final = _with_go_flag_errors(
+    lambda text: go_literals.parse_int(text, bits=32, signed=False)
+)
 
-TEXT: Final = Syntax("text", str)
-BOOL: Final = Syntax("bool", _literal(go_literals.parse_bool), switch_from_yaml)
-INT: Final = Syntax("n", _literal(go_literals.parse_int), _number_from_yaml)
-UINT: Final = Syntax(
-    "n", _literal(lambda text: go_literals.parse_int(text, signed=False)), _number_from_yaml
+TEXT: Final = FlagType("text", str)
+BOOL: Final = FlagType("bool", _with_go_flag_errors(go_literals.parse_bool), bool_from_yaml)
+INT: Final = FlagType("n", _with_go_flag_errors(go_literals.parse_int), _number_from_yaml)
+UINT: Final = FlagType(
+    "n",
+    _with_go_flag_errors(lambda text: go_literals.parse_int(text, signed=False)),
+    _number_from_yaml,
 )
-UINT32: Final = Syntax("n", _uint32, _number_from_yaml)
-MILLISECONDS: Final = Syntax(
-    "ms", lambda text: _uint32(text) / 1000, _number_from_yaml, go_literals.format_duration
+UINT32: Final = FlagType("n", _parse_uint32, _number_from_yaml)
+MILLISECONDS: Final = FlagType(
+    "ms", lambda text: _parse_uint32(text) / 1000, _number_from_yaml, go_literals.format_duration
 )
-SECONDS: Final = Syntax(
-    "duration", _literal(_seconds), _seconds_from_yaml, go_literals.format_duration
+SECONDS: Final = FlagType(
+    "duration",
+    _with_go_flag_errors(_parse_seconds),
+    _seconds_from_yaml,
+    go_literals.format_duration,
 )
-DAYS: Final = Syntax(
-    "days|duration", _literal(_days), _seconds_from_yaml, go_literals.format_duration
+DAYS: Final = FlagType(
+    "days|duration",
+    _with_go_flag_errors(_parse_days),
+    _seconds_from_yaml,
+    go_literals.format_duration,
 )
-URLS: Final = Syntax("urls", parse_urls)
-LIST: Final = Syntax("list", lambda text: tuple(text.split(",")) if text else ())
-ORIGINS: Final = Syntax(
+URLS: Final = FlagType("urls", parse_urls)
+LIST: Final = FlagType("list", lambda text: tuple(text.split(",")) if text else ())
+ORIGINS: Final = FlagType(
     "urls|*",
     lambda text: (text,) if text == "*" else tuple(url.text for url in parse_urls(text)),
 )
-INITIAL_CLUSTER: Final = Syntax("name=url,...", parse_initial_cluster, show=_show_initial_cluster)
-ROTATION: Final = Syntax("json", _rotation, show=asdict)
-GATES: Final = Syntax("name=bool,...", parse_feature_gates)
+INITIAL_CLUSTER: Final = FlagType(
+    "name=url,...", parse_initial_cluster, format_for_log=_format_initial_cluster
+)
+ROTATION: Final = FlagType("json", _parse_rotation, format_for_log=asdict)
+FEATURE_GATES: Final = FlagType("name=bool,...", parse_feature_gates)

@@ -13,7 +13,7 @@ from rusd.config.feature_gates import SET_MEMBER_LOCAL_ADDR
 from rusd.config.flag_types import (
     BOOL,
     DAYS,
-    GATES,
+    FEATURE_GATES,
     INITIAL_CLUSTER,
     INT,
     LIST,
@@ -25,15 +25,15 @@ from rusd.config.flag_types import (
     UINT,
     UINT32,
     URLS,
+    FlagType,
     InitialMember,
-    Syntax,
     choice,
 )
 from rusd.config.url import Url
 from rusd.runtime.log.sinks import Rotation
 
 
-class Support(Enum):
+class FlagSupport(Enum):
     """Whether rusd implements a flag or only accepts it. The values are section titles in
     `--help`.
     """
@@ -42,11 +42,11 @@ class Support(Enum):
     IGNORED = "Ignored flags (accepted so that existing etcd configurations keep working)"
 
 
-IGNORED = Support.IGNORED
-SECURITY = "Security"
+IGNORED = FlagSupport.IGNORED
+SECURITY_GROUP = "Security"
 
 
-class Flag(NamedTuple):
+class ServerFlag(NamedTuple):
     """A server flag, which is set as `--name`, ETCD_NAME, or `name` in the configuration file."""
 
     name: str
@@ -54,466 +54,480 @@ class Flag(NamedTuple):
     """The name of the `Config` field that holds the value."""
     group: str
     """The flag's section in `--help`."""
-    syntax: Syntax
+    value_type: FlagType
     default: str
     """The default as text; `load` replaces `${name}` and the like with other flags' values."""
     help: str
-    support: Support
+    support: FlagSupport
 
     @property
-    def variable(self) -> str:
+    def env_variable(self) -> str:
         """The name of the flag's environment variable."""
         return "ETCD_" + self.name.upper().replace("-", "_")
 
 
-def _unchecked(syntax: Syntax) -> Syntax:
+def _accept_any(value_type: FlagType) -> FlagType:
     """Returns a type that accepts any text, for an ignored flag. Valid values are logged as etcd
     logs them.
     """
 
     def show(text: str) -> object:
         try:
-            return syntax.show(syntax.parse(text))
+            return value_type.format_for_log(value_type.parse(text))
         except ValueError:
             return text
 
-    return Syntax(syntax.shown, str, syntax.from_yaml, show)
+    return FlagType(value_type.metavar, str, value_type.from_yaml, show)
 
 
-_declared: Final[list[tuple[str, Syntax, str, str, Support]]] = []
+_declarations: Final[list[tuple[str, FlagType, str, str, FlagSupport]]] = []
 """The group, type, default, help and support of each flag, in the order of the fields of
 `Config`.
 """
 
 
-def _flag(
-    group: str, syntax: Syntax, default: str, text: str, support: Support = Support.FULL
+def _declare_flag(
+    group: str,
+    value_type: FlagType,
+    default: str,
+    help_text: str,
+    support: FlagSupport = FlagSupport.FULL,
 ) -> Any:
     """Declares a `Config` field as a flag, and returns its parsed default. `group` is its section
     in `--help`.
     """
-    plain = default.replace("${name}", "default")
-    plain = plain.replace("${initial-advertise-peer-urls}", "http://localhost:2380")
+    expanded = default.replace("${name}", "default")
+    expanded = expanded.replace("${initial-advertise-peer-urls}", "http://localhost:2380")
     if support is IGNORED:
-        syntax = _unchecked(syntax)
-    _declared.append((group, syntax, default, text, support))
-    return syntax.parse(plain)
+        value_type = _accept_any(value_type)
+    _declarations.append((group, value_type, default, help_text, support))
+    return value_type.parse(expanded)
 
 
-_member = partial(_flag, "Member")
-_cluster = partial(_flag, "Clustering")
-_security = partial(_flag, SECURITY)
-_auth = partial(_flag, "Auth")
-_archive = partial(_flag, "Archive")
-_monitoring = partial(_flag, "Profiling and Monitoring")
-_logging = partial(_flag, "Logging")
-_tracing = partial(_flag, "Distributed tracing")
-_tuning = partial(_flag, "Checks and tuning")
-_unsafe = partial(_flag, "Unsafe")
+_member_flag = partial(_declare_flag, "Member")
+_cluster_flag = partial(_declare_flag, "Clustering")
+_security_flag = partial(_declare_flag, SECURITY_GROUP)
+_auth_flag = partial(_declare_flag, "Auth")
+_archive_flag = partial(_declare_flag, "Archive")
+_monitoring_flag = partial(_declare_flag, "Profiling and Monitoring")
+_logging_flag = partial(_declare_flag, "Logging")
+_tracing_flag = partial(_declare_flag, "Distributed tracing")
+_tuning_flag = partial(_declare_flag, "Checks and tuning")
+_unsafe_flag = partial(_declare_flag, "Unsafe")
 
 
 class Config(NamedTuple):
     """The configuration of one member. Durations are in seconds, and sizes in bytes."""
 
-    name: str = _member(TEXT, "default", "name of this member, as it appears in --initial-cluster")
-    data_dir: str = _member(TEXT, "${name}.etcd", "path of the data directory")
-    wal_dir: str = _member(
+    name: str = _member_flag(
+        TEXT, "default", "name of this member, as it appears in --initial-cluster"
+    )
+    data_dir: str = _member_flag(TEXT, "${name}.etcd", "path of the data directory")
+    wal_dir: str = _member_flag(
         TEXT, "", "directory for the write-ahead log (WAL), if it is not in --data-dir"
     )
-    snapshot_count: int = _member(
+    snapshot_count: int = _member_flag(
         UINT, "10000", "number of entries after which the Raft log on disk is truncated"
     )
-    heartbeat_interval: float = _member(
+    heartbeat_interval: float = _member_flag(
         MILLISECONDS, "100", "interval between the leader's heartbeats"
     )
-    election_timeout: float = _member(
+    election_timeout: float = _member_flag(
         MILLISECONDS,
         "1000",
         "how long a follower waits for the leader before it starts an election",
     )
-    initial_election_tick_advance: bool = _member(
+    initial_election_tick_advance: bool = _member_flag(
         BOOL, "true", "shorten the first election timeout after startup"
     )
-    listen_peer_urls: tuple[Url, ...] = _member(
+    listen_peer_urls: tuple[Url, ...] = _member_flag(
         URLS, "http://localhost:2380", "URLs to listen on for peer traffic"
     )
-    listen_client_urls: tuple[Url, ...] = _member(
+    listen_client_urls: tuple[Url, ...] = _member_flag(
         URLS, "http://localhost:2379", "URLs to listen on for client traffic"
     )
-    listen_client_http_urls: tuple[Url, ...] = _member(
+    listen_client_http_urls: tuple[Url, ...] = _member_flag(
         URLS,
         "",
         "URLs to listen on for client HTTP requests; --listen-client-urls then serve only gRPC",
     )
-    max_snapshots: str = _member(UINT, "5", "rusd keeps no snapshot files", IGNORED)
-    max_wals: str = _member(UINT, "5", "WAL files are deleted once no member needs them", IGNORED)
-    memory_mlock: str = _member(BOOL, "false", "the database is not memory-mapped", IGNORED)
-    quota_backend_bytes: int = _member(
+    max_snapshots: str = _member_flag(UINT, "5", "rusd keeps no snapshot files", IGNORED)
+    max_wals: str = _member_flag(
+        UINT, "5", "WAL files are deleted once no member needs them", IGNORED
+    )
+    memory_mlock: str = _member_flag(BOOL, "false", "the database is not memory-mapped", IGNORED)
+    quota_backend_bytes: int = _member_flag(
         INT,
         "0",
         "database size above which writes are rejected (NOSPACE alarm); 0 means 2 GiB, -1 no limit",
     )
-    backend_bbolt_freelist_type: str = _member(
+    backend_bbolt_freelist_type: str = _member_flag(
         TEXT, "map", "the database is RocksDB, not bbolt", IGNORED
     )
-    backend_batch_interval: str = _member(
+    backend_batch_interval: str = _member_flag(
         TEXT, "", "requests that arrive together are batched automatically", IGNORED
     )
-    backend_batch_limit: str = _member(
+    backend_batch_limit: str = _member_flag(
         INT, "0", "requests that arrive together are batched automatically", IGNORED
     )
-    reclaim_space: bool = _member(
+    reclaim_space: bool = _member_flag(
         BOOL,
         "true",
         "compact and defragment automatically near the quota, and clear the NOSPACE alarm once "
         "there is space; false leaves this to the operator, as in etcd",
     )
-    max_txn_ops: int = _member(UINT, "128", "maximum number of operations in a transaction")
-    max_request_bytes: int = _member(
+    max_txn_ops: int = _member_flag(UINT, "128", "maximum number of operations in a transaction")
+    max_request_bytes: int = _member_flag(
         UINT32, "1572864", "maximum size of a client request, in bytes"
     )
-    max_concurrent_streams: int = _member(
+    max_concurrent_streams: int = _member_flag(
         UINT32, "4294967295", "maximum number of open streams per client connection"
     )
-    grpc_keepalive_min_time: float = _member(
+    grpc_keepalive_min_time: float = _member_flag(
         SECONDS, "5s", "minimum interval between a client's keepalive pings"
     )
-    grpc_keepalive_interval: float = _member(
+    grpc_keepalive_interval: float = _member_flag(
         SECONDS, "2h", "idle time after which the server pings a client; 0 disables pings"
     )
-    grpc_keepalive_timeout: float = _member(
+    grpc_keepalive_timeout: float = _member_flag(
         SECONDS, "20s", "how long to wait for the response to a ping before closing the connection"
     )
-    socket_reuse_port: str = _member(
+    socket_reuse_port: str = _member_flag(
         BOOL, "false", "SO_REUSEPORT is never set: no two processes share a port", IGNORED
     )
-    socket_reuse_address: str = _member(BOOL, "false", "SO_REUSEADDR is always set", IGNORED)
-    enable_grpc_gateway: bool = _member(BOOL, "true", "serve the JSON gateway under /v3/")
-    enable_console: bool = _member(
+    socket_reuse_address: str = _member_flag(BOOL, "false", "SO_REUSEADDR is always set", IGNORED)
+    enable_grpc_gateway: bool = _member_flag(BOOL, "true", "serve the JSON gateway under /v3/")
+    enable_console: bool = _member_flag(
         BOOL, "true", "serve the web console at /console; requires the JSON gateway"
     )
-    upgrade_finalize: float = _member(
+    upgrade_finalize: float = _member_flag(
         SECONDS,
         "1h",
         "delay between the upgrade of the last member and automatic finalization, after which "
         "rollback is impossible; 0 disables automatic finalization",
     )
-    raft_read_timeout: float = _member(
+    raft_read_timeout: float = _member_flag(
         SECONDS, "5s", "close a peer connection that has sent nothing for this long"
     )
-    raft_write_timeout: float = _member(
+    raft_write_timeout: float = _member_flag(
         SECONDS, "5s", "close a peer connection that has accepted no data for this long"
     )
-    feature_gates: frozenset[str] = _member(
-        GATES,
+    feature_gates: frozenset[str] = _member_flag(
+        FEATURE_GATES,
         "",
         "etcd's feature gates: InitialCorruptCheck and CompactHashCheck compare the members' "
         "data; SetMemberLocalAddr dials peers from the first IP address in "
         "--initial-advertise-peer-urls",
     )
 
-    initial_advertise_peer_urls: tuple[Url, ...] = _cluster(
+    initial_advertise_peer_urls: tuple[Url, ...] = _cluster_flag(
         URLS, "http://localhost:2380", "peer URLs of this member to advertise to the cluster"
     )
-    initial_cluster: tuple[InitialMember, ...] = _cluster(
+    initial_cluster: tuple[InitialMember, ...] = _cluster_flag(
         INITIAL_CLUSTER,
         "${name}=${initial-advertise-peer-urls}",
         "names and peer URLs of all members of the cluster to bootstrap or join",
     )
-    initial_cluster_state: str = _cluster(
+    initial_cluster_state: str = _cluster_flag(
         choice("new", "existing"),
         "new",
         "whether to bootstrap a new cluster or to join an existing one",
     )
-    initial_cluster_token: str = _cluster(
+    initial_cluster_token: str = _cluster_flag(
         TEXT,
         "etcd-cluster",
         "unique token of a new cluster; members with different tokens never form one cluster",
     )
-    initial_cluster_bootstrap: str = _cluster(
+    initial_cluster_bootstrap: str = _cluster_flag(
         choice("all", "quorum"),
         "all",
         "how many initial members must report an empty data directory, or the same restored "
         "snapshot, before a new cluster starts; quorum is etcd's behavior, and can start an "
         "empty cluster while the only member with data is down",
     )
-    join: tuple[Url, ...] = _cluster(
+    join: tuple[Url, ...] = _cluster_flag(
         URLS,
         "",
         "URLs of running members whose cluster to join, instead of --initial-cluster; this "
         "member is added and promoted automatically, and its name and URLs have defaults",
     )
-    join_credentials_file: str = _cluster(
+    join_credentials_file: str = _cluster_flag(
         TEXT,
         "",
         "file with user:password of a root user, for --join to a cluster with authentication; "
         "defaults to ETCDCTL_USER and ETCDCTL_PASSWORD",
     )
-    auto_rejoin: bool = _cluster(
+    auto_rejoin: bool = _cluster_flag(
         BOOL,
         "true",
         "let any member that has lost its data rejoin with a new member ID at the same URLs; "
         "false requires an operator to replace it, as in etcd",
     )
-    advertise_client_urls: tuple[Url, ...] = _cluster(
+    advertise_client_urls: tuple[Url, ...] = _cluster_flag(
         URLS, "http://localhost:2379", "client URLs of this member to advertise to clients"
     )
-    discovery: str = _cluster(
+    discovery: str = _cluster_flag(
         TEXT, "", "there is no v2 discovery: use --discovery-token or --discovery-srv", IGNORED
     )
-    discovery_srv: str = _cluster(
+    discovery_srv: str = _cluster_flag(
         TEXT, "", "DNS domain whose SRV records list all members, instead of --initial-cluster"
     )
-    discovery_srv_name: str = _cluster(TEXT, "", "suffix of the service name in the SRV records")
-    discovery_token: str = _cluster(
+    discovery_srv_name: str = _cluster_flag(
+        TEXT, "", "suffix of the service name in the SRV records"
+    )
+    discovery_token: str = _cluster_flag(
         TEXT, "", "token of the cluster at a discovery service, instead of --initial-cluster"
     )
-    discovery_endpoints: tuple[str, ...] = _cluster(
+    discovery_endpoints: tuple[str, ...] = _cluster_flag(
         LIST, "", "endpoints of the discovery service, which is any etcd or rusd cluster"
     )
-    discovery_dial_timeout: float = _cluster(
+    discovery_dial_timeout: float = _cluster_flag(
         SECONDS, "2s", "timeout for connecting to the discovery service"
     )
-    discovery_request_timeout: float = _cluster(
+    discovery_request_timeout: float = _cluster_flag(
         SECONDS, "5s", "timeout for each request to the discovery service"
     )
-    discovery_keepalive_time: float = _cluster(
+    discovery_keepalive_time: float = _cluster_flag(
         SECONDS, "2s", "idle time after which the discovery service is probed"
     )
-    discovery_keepalive_timeout: float = _cluster(
+    discovery_keepalive_timeout: float = _cluster_flag(
         SECONDS, "6s", "timeout for a keepalive probe of the discovery service"
     )
-    discovery_insecure_transport: bool = _cluster(
+    discovery_insecure_transport: bool = _cluster_flag(
         BOOL,
         "true",
         "connect to the discovery service without TLS, unless its endpoint is an https URL",
     )
-    discovery_insecure_skip_tls_verify: bool = _cluster(
+    discovery_insecure_skip_tls_verify: bool = _cluster_flag(
         BOOL, "false", "do not verify the discovery service's certificate; for tests only"
     )
-    discovery_cert: str = _cluster(TEXT, "", "client certificate for the discovery service")
-    discovery_key: str = _cluster(TEXT, "", "private key of --discovery-cert")
-    discovery_cacert: str = _cluster(
+    discovery_cert: str = _cluster_flag(TEXT, "", "client certificate for the discovery service")
+    discovery_key: str = _cluster_flag(TEXT, "", "private key of --discovery-cert")
+    discovery_cacert: str = _cluster_flag(
         TEXT, "", "CA bundle that verifies the discovery service's certificate"
     )
-    discovery_user: str = _cluster(TEXT, "", "username[:password] for the discovery service")
-    discovery_password: str = _cluster(
+    discovery_user: str = _cluster_flag(TEXT, "", "username[:password] for the discovery service")
+    discovery_password: str = _cluster_flag(
         TEXT, "", "password for the discovery service, if --discovery-user has none"
     )
-    discovery_fallback: str = _cluster(
+    discovery_fallback: str = _cluster_flag(
         choice("exit"),
         "exit",
         "a member always exits if discovery fails: there is no v2 proxy",
         IGNORED,
     )
-    strict_reconfig_check: bool = _cluster(
+    strict_reconfig_check: bool = _cluster_flag(
         BOOL, "true", "reject membership changes that would cause quorum loss"
     )
-    pre_vote: bool = _cluster(
+    pre_vote: bool = _cluster_flag(
         BOOL, "true", "use Raft's pre-vote phase: start an election only if it can be won"
     )
-    auto_compaction_retention: str = _cluster(
+    auto_compaction_retention: str = _cluster_flag(
         TEXT,
         "0",
         "history that automatic compaction keeps: hours or a duration, or a number of "
         "revisions; 0 disables it",
     )
-    auto_compaction_mode: str = _cluster(
+    auto_compaction_mode: str = _cluster_flag(
         TEXT, "periodic", "unit of --auto-compaction-retention: periodic (time) or revision"
     )
-    v2_deprecation: str = _cluster(
+    v2_deprecation: str = _cluster_flag(
         choice("write-only", "write-only-drop-data", "gone"),
         "write-only",
         "there is no v2 store",
         IGNORED,
     )
 
-    cert_file: str = _security(TEXT, "", "server certificate for client connections")
-    key_file: str = _security(TEXT, "", "private key of --cert-file")
-    client_cert_auth: bool = _security(
+    cert_file: str = _security_flag(TEXT, "", "server certificate for client connections")
+    key_file: str = _security_flag(TEXT, "", "private key of --cert-file")
+    client_cert_auth: bool = _security_flag(
         BOOL, "false", "require a valid certificate from every client"
     )
-    client_cert_file: str = _security(
+    client_cert_file: str = _security_flag(
         TEXT, "", "validated but unused: a member does not connect to itself", IGNORED
     )
-    client_key_file: str = _security(TEXT, "", "private key of --client-cert-file", IGNORED)
-    client_crl_file: str = _security(
+    client_key_file: str = _security_flag(TEXT, "", "private key of --client-cert-file", IGNORED)
+    client_crl_file: str = _security_flag(
         TEXT, "", "certificate revocation list (CRL) for client certificates"
     )
-    client_cert_allowed_hostname: tuple[str, ...] = _security(
+    client_cert_allowed_hostname: tuple[str, ...] = _security_flag(
         LIST, "", "accept only client certificates that are valid for one of these host names"
     )
-    trusted_ca_file: str = _security(
+    trusted_ca_file: str = _security_flag(
         TEXT, "", "CA bundle that verifies client certificates; implies --client-cert-auth"
     )
-    auto_tls: bool = _security(
+    auto_tls: bool = _security_flag(
         BOOL, "false", "generate a self-signed certificate for client connections"
     )
-    peer_cert_file: str = _security(TEXT, "", "certificate for peer connections")
-    peer_key_file: str = _security(TEXT, "", "private key of --peer-cert-file")
-    peer_client_cert_auth: bool = _security(
+    peer_cert_file: str = _security_flag(TEXT, "", "certificate for peer connections")
+    peer_key_file: str = _security_flag(TEXT, "", "private key of --peer-cert-file")
+    peer_client_cert_auth: bool = _security_flag(
         BOOL, "false", "require a valid certificate from every peer"
     )
-    peer_client_cert_file: str = _security(
+    peer_client_cert_file: str = _security_flag(
         TEXT, "", "certificate for outgoing peer connections; defaults to --peer-cert-file"
     )
-    peer_client_key_file: str = _security(TEXT, "", "private key of --peer-client-cert-file")
-    peer_trusted_ca_file: str = _security(
+    peer_client_key_file: str = _security_flag(TEXT, "", "private key of --peer-client-cert-file")
+    peer_trusted_ca_file: str = _security_flag(
         TEXT, "", "CA bundle that verifies peer certificates; implies --peer-client-cert-auth"
     )
-    peer_cert_allowed_cn: tuple[str, ...] = _security(
+    peer_cert_allowed_cn: tuple[str, ...] = _security_flag(
         LIST, "", "accept only peer certificates with one of these common names"
     )
-    peer_cert_allowed_hostname: tuple[str, ...] = _security(
+    peer_cert_allowed_hostname: tuple[str, ...] = _security_flag(
         LIST, "", "accept only peer certificates that are valid for one of these host names"
     )
-    peer_auto_tls: bool = _security(
+    peer_auto_tls: bool = _security_flag(
         BOOL, "false", "generate a self-signed certificate for peer connections"
     )
-    self_signed_cert_validity: int = _security(
+    self_signed_cert_validity: int = _security_flag(
         UINT, "1", "validity, in years, of certificates generated by --auto-tls and --peer-auto-tls"
     )
-    peer_crl_file: str = _security(
+    peer_crl_file: str = _security_flag(
         TEXT, "", "certificate revocation list (CRL) for peer certificates"
     )
-    cipher_suites: tuple[str, ...] = _security(LIST, "", "allowed TLS 1.2 cipher suites")
-    cors: tuple[str, ...] = _security(
+    cipher_suites: tuple[str, ...] = _security_flag(LIST, "", "allowed TLS 1.2 cipher suites")
+    cors: tuple[str, ...] = _security_flag(
         ORIGINS, "", "origins allowed to make cross-origin (CORS) requests; * allows all"
     )
-    host_whitelist: tuple[str, ...] = _security(
+    host_whitelist: tuple[str, ...] = _security_flag(
         LIST, "*", "Host header values accepted in HTTP requests without TLS"
     )
-    tls_min_version: str = _security(TEXT, "TLS1.2", "minimum TLS version: TLS1.2 or TLS1.3")
-    tls_max_version: str = _security(
+    tls_min_version: str = _security_flag(TEXT, "TLS1.2", "minimum TLS version: TLS1.2 or TLS1.3")
+    tls_max_version: str = _security_flag(
         TEXT, "", "maximum TLS version: TLS1.2 or TLS1.3; empty means the newest"
     )
-    peer_skip_client_san_verification: bool = _security(
+    peer_skip_client_san_verification: bool = _security_flag(
         BOOL, "false", "do not check that a peer's address matches the SANs of its certificate"
     )
 
-    auth_token: str = _auth(
+    auth_token: str = _auth_flag(
         TEXT, "simple", "type of authentication tokens: simple, or jwt,sign-method=..."
     )
-    bcrypt_cost: int = _auth(
+    bcrypt_cost: int = _auth_flag(
         UINT, "10", "bcrypt cost for password hashes; each increment doubles the CPU time"
     )
-    auth_token_ttl: int = _auth(
+    auth_token_ttl: int = _auth_flag(
         UINT, "300", "idle time, in seconds, after which a simple token expires"
     )
 
-    archive_url: str = _archive(
+    archive_url: str = _archive_flag(
         TEXT,
         "",
         "destination of continuous backups, for point-in-time recovery: file:///..., s3://..., "
         "gs://... or az://...; members without it inherit the cluster's archive flags; `none` "
         "on all members disables archiving",
     )
-    archive_key_file: str = _archive(
+    archive_key_file: str = _archive_flag(
         TEXT, "", "key from age-keygen that encrypts and authenticates the archive; not inherited"
     )
-    archive_keep: float = _archive(
+    archive_keep: float = _archive_flag(
         DAYS, "30d", "retention of the archive, which is its recovery window; 0 keeps everything"
     )
-    archive_base_interval: float = _archive(DAYS, "1d", "interval between base backups")
-    archive_verify: bool = _archive(
+    archive_base_interval: float = _archive_flag(DAYS, "1d", "interval between base backups")
+    archive_verify: bool = _archive_flag(
         BOOL, "false", "test-restore the archive (`rusd archive verify`) before each base backup"
     )
-    archive_spool: int = _archive(
+    archive_spool: int = _archive_flag(
         INT, "1073741824", "maximum local buffer, in bytes, while the object store is unavailable"
     )
 
-    enable_pprof: str = _monitoring(
+    enable_pprof: str = _monitoring_flag(
         BOOL, "false", "use py-spy to profile a running member", IGNORED
     )
-    metrics: str = _monitoring(
+    metrics: str = _monitoring_flag(
         TEXT,
         "basic",
         "level of detail of the metrics: basic, or extensive to add gRPC latency histograms",
     )
-    listen_metrics_urls: tuple[Url, ...] = _monitoring(
+    listen_metrics_urls: tuple[Url, ...] = _monitoring_flag(
         URLS, "", "additional URLs that serve /metrics and /health"
     )
 
-    logger: str = _logging(TEXT, "zap", "only zap, etcd's logger name, is accepted")
-    log_outputs: tuple[str, ...] = _logging(
+    logger: str = _logging_flag(TEXT, "zap", "only zap, etcd's logger name, is accepted")
+    log_outputs: tuple[str, ...] = _logging_flag(
         LIST,
         "default",
         "log destinations: stderr (the default), stdout, systemd/journal, or file paths",
     )
-    log_level: str = _logging(
+    log_level: str = _logging_flag(
         choice("debug", "info", "warn", "error", "panic", "fatal"),
         "info",
         "minimum severity to log",
     )
-    log_format: str = _logging(choice("json", "console"), "json", "format of log lines")
-    enable_log_rotation: bool = _logging(
+    log_format: str = _logging_flag(choice("json", "console"), "json", "format of log lines")
+    enable_log_rotation: bool = _logging_flag(
         BOOL, "false", "rotate the log file when it reaches its maximum size"
     )
-    log_rotation_config_json: Rotation = _logging(
+    log_rotation_config_json: Rotation = _logging_flag(
         ROTATION,
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
         "log rotation: maximum file size (MiB), and retention of old files (days, count)",
     )
-    warning_unary_request_duration: float = _logging(
+    warning_unary_request_duration: float = _logging_flag(
         SECONDS, "300ms", "log a warning for requests that take longer than this"
     )
-    warning_apply_duration: float = _logging(
+    warning_apply_duration: float = _logging_flag(
         SECONDS, "100ms", "log a warning for entries that take longer than this to apply"
     )
 
-    enable_distributed_tracing: bool = _tracing(
+    enable_distributed_tracing: bool = _tracing_flag(
         BOOL,
         "false",
         "export an OpenTelemetry trace of each sampled request; requires rusd[tracing]",
     )
-    distributed_tracing_address: str = _tracing(
+    distributed_tracing_address: str = _tracing_flag(
         TEXT, "localhost:4317", "address of the collector (OTLP over gRPC, without TLS)"
     )
-    distributed_tracing_service_name: str = _tracing(
+    distributed_tracing_service_name: str = _tracing_flag(
         TEXT, "etcd", "service.name in traces, the same for all members"
     )
-    distributed_tracing_instance_id: str = _tracing(
+    distributed_tracing_instance_id: str = _tracing_flag(
         TEXT, "", "service.instance.id in traces, different for each member"
     )
-    distributed_tracing_sampling_rate: int = _tracing(
+    distributed_tracing_sampling_rate: int = _tracing_flag(
         INT, "0", "requests to trace per million, unless the caller has made a sampling decision"
     )
 
-    corrupt_check_time: float = _tuning(
+    corrupt_check_time: float = _tuning_flag(
         SECONDS,
         "0s",
         "interval between corruption checks, which compare all members' data; 0 disables them",
     )
-    compact_hash_check_time: float = _tuning(
+    compact_hash_check_time: float = _tuning_flag(
         SECONDS, "1m", "interval between the checks of the feature gate CompactHashCheck"
     )
-    scrub_interval: float = _tuning(
+    scrub_interval: float = _tuning_flag(
         SECONDS,
         "24h",
         "maximum interval between verifications of the database's checksums; 0 disables them",
     )
-    watch_progress_notify_interval: float = _tuning(
+    watch_progress_notify_interval: float = _tuning_flag(
         SECONDS, "10m", "interval between progress notifications to idle watchers"
     )
-    bootstrap_defrag_threshold_megabytes: str = _tuning(
+    bootstrap_defrag_threshold_megabytes: str = _tuning_flag(
         UINT, "0", "RocksDB reclaims space automatically", IGNORED
     )
-    max_learners: int = _tuning(UINT32, "1", "maximum number of learners in the cluster")
-    compaction_batch_limit: int = _tuning(
+    max_learners: int = _tuning_flag(UINT32, "1", "maximum number of learners in the cluster")
+    compaction_batch_limit: int = _tuning_flag(
         UINT32, "1000", "maximum number of revisions removed in each compaction batch"
     )
-    compaction_sleep_interval: float = _tuning(SECONDS, "10ms", "pause between compaction batches")
-    downgrade_check_time: str = _tuning(SECONDS, "5s", "rusd has no downgrade to monitor", IGNORED)
-    snapshot_catchup_entries: str = _tuning(
+    compaction_sleep_interval: float = _tuning_flag(
+        SECONDS, "10ms", "pause between compaction batches"
+    )
+    downgrade_check_time: str = _tuning_flag(
+        SECONDS, "5s", "rusd has no downgrade to monitor", IGNORED
+    )
+    snapshot_catchup_entries: str = _tuning_flag(
         UINT, "5000", "the Raft log keeps the entries that slow followers may need", IGNORED
     )
 
-    force_new_cluster: bool = _unsafe(
+    force_new_cluster: bool = _unsafe_flag(
         BOOL,
         "false",
         "start a one-member cluster from this member's data, removing all other members",
     )
-    unsafe_no_fsync: bool = _unsafe(
+    unsafe_no_fsync: bool = _unsafe_flag(
         BOOL, "false", "disable fsync; a power failure then loses acknowledged writes"
     )
 
@@ -532,12 +546,12 @@ class Config(NamedTuple):
         return bool(self.discovery_srv or self.discovery_token)
 
     @property
-    def urls_for_clients(self) -> tuple[Url, ...]:
+    def client_facing_urls(self) -> tuple[Url, ...]:
         """All listen URLs for clients and monitoring, which excludes the peer URLs."""
         return (*self.listen_client_urls, *self.listen_client_http_urls, *self.listen_metrics_urls)
 
     @property
-    def source(self) -> str:
+    def peer_source_address(self) -> str:
         """The local IP address for outgoing peer connections, or "" to let the system choose."""
         if SET_MEMBER_LOCAL_ADDR in self.feature_gates:
             for url in self.initial_advertise_peer_urls:
@@ -550,37 +564,37 @@ class Config(NamedTuple):
     @property
     def uses_tls(self) -> bool:
         """Whether any security flag is set, or any listen or peer URL uses TLS."""
-        urls = [*self.urls_for_clients, *self.listen_peer_urls]
+        urls = [*self.client_facing_urls, *self.listen_peer_urls]
         urls += [url for member in self.initial_cluster for url in member.peer_urls]
         return any(url.is_secure for url in urls) or any(
-            flag.group == SECURITY for flag in self.changed()
+            flag.group == SECURITY_GROUP for flag in self.non_default_flags()
         )
 
-    def settings(self) -> dict[str, object]:
+    def values_to_log(self) -> dict[str, object]:
         """Returns the flag values to log at startup, without credentials. The console log format
         gets only the values that differ from their defaults.
         """
-        flags = FLAGS.values() if self.log_format == "json" else self.changed()
+        flags = FLAGS.values() if self.log_format == "json" else self.non_default_flags()
         return {
-            flag.name: flag.syntax.show(getattr(self, flag.field))
+            flag.name: flag.value_type.format_for_log(getattr(self, flag.field))
             for flag in flags
-            if flag.name not in _SECRETS
+            if flag.name not in _SECRET_FLAGS
         }
 
-    def changed(self) -> Iterator[Flag]:
+    def non_default_flags(self) -> Iterator[ServerFlag]:
         """Yields the flags whose values differ from their defaults."""
         for flag in FLAGS.values():
             if getattr(self, flag.field) != getattr(DEFAULTS, flag.field):
                 yield flag
 
 
-_SECRETS: Final = ("discovery-user", "discovery-password")
+_SECRET_FLAGS: Final = ("discovery-user", "discovery-password")
 
 DEFAULTS: Final = Config()
 
 FLAGS: Final = {
-    name: Flag(name, field, *declared)
-    for field, declared in zip(Config._fields, _declared, strict=False)
+    name: ServerFlag(name, field, *declared)
+    for field, declared in zip(Config._fields, _declarations, strict=False)
     for name in (field.replace("_", "-"),)
 }
 """Every flag by name, in the order of `--help`."""

@@ -6,7 +6,7 @@ Invalid input raises ValueError with Go's message.
 import re
 from typing import Final
 
-_SECONDS: Final = {
+_SECONDS_PER_UNIT: Final = {
     "ns": 1e-9,
     "us": 1e-6,
     "\u00b5s": 1e-6,
@@ -16,12 +16,12 @@ _SECONDS: Final = {
     "m": 60.0,
     "h": 3600.0,
 }
-_UNIT: Final = "|".join(sorted(_SECONDS, key=len, reverse=True))
-_PART: Final = rf"([0-9]+\.?[0-9]*|\.[0-9]+)({_UNIT})"
-_WHOLE: Final = rf"[-+]?(?:(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:{_UNIT}))+"
+_UNIT_PATTERN: Final = "|".join(sorted(_SECONDS_PER_UNIT, key=len, reverse=True))
+_DURATION_PART_PATTERN: Final = rf"([0-9]+\.?[0-9]*|\.[0-9]+)({_UNIT_PATTERN})"
+_DURATION_PATTERN: Final = rf"[-+]?(?:(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:{_UNIT_PATTERN}))+"
 """A complete duration. Patterns are compiled on first use, because `rusd ctl` seldom needs them."""
 
-LONGEST_DURATION: Final = (2**63 - 1) / 1e9
+MAX_DURATION_S: Final = (2**63 - 1) / 1e9
 """The longest duration, in seconds, that etcd can hold (nanoseconds in 64 bits, 292 years)."""
 
 
@@ -29,10 +29,13 @@ def parse_duration(text: str) -> float:
     """Parses a duration such as `1h30m` into seconds, as Go's ParseDuration does."""
     if text in ("0", "+0", "-0"):
         return 0.0
-    if not re.fullmatch(_WHOLE, text):
+    if not re.fullmatch(_DURATION_PATTERN, text):
         raise ValueError(f"time: invalid duration {quote(text)}")
-    seconds = sum(float(number) * _SECONDS[unit] for number, unit in re.findall(_PART, text))
-    if seconds > LONGEST_DURATION:
+    seconds = sum(
+        float(number) * _SECONDS_PER_UNIT[unit]
+        for number, unit in re.findall(_DURATION_PART_PATTERN, text)
+    )
+    if seconds > MAX_DURATION_S:
         raise ValueError(f"time: invalid duration {quote(text)}")
     return -seconds if text[0] == "-" else seconds
 
@@ -51,16 +54,16 @@ def format_duration(seconds: float) -> str:
         return "0s"
     for unit, size in (("ns", 1), ("\u00b5s", 10**3), ("ms", 10**6)):
         if nanoseconds < size * 1000:
-            return f"{sign}{_decimal(nanoseconds, size)}{unit}"
+            return f"{sign}{_format_decimal(nanoseconds, size)}{unit}"
     minutes, rest = divmod(nanoseconds, 60 * 10**9)
-    text = f"{_decimal(rest, 10**9)}s"
+    text = f"{_format_decimal(rest, 10**9)}s"
     if minutes:
         hours, minutes = divmod(minutes, 60)
         text = f"{hours}h{minutes}m{text}" if hours else f"{minutes}m{text}"
     return sign + text
 
 
-def _decimal(count: int, size: int) -> str:
+def _format_decimal(count: int, size: int) -> str:
     """Formats `count / size` exactly, without trailing zeros. `size` is a power of ten."""
     whole, rest = divmod(count, size)
     if not rest:
@@ -73,8 +76,8 @@ class OutOfRangeError(ValueError):
     """A number is well-formed, but outside the range of its type."""
 
 
-_INTEGER: Final = r"[-+]?[0-9a-zA-Z_]+"
-_OCTAL: Final = r"[-+]?0[0-7_]+"
+_INTEGER_PATTERN: Final = r"[-+]?[0-9a-zA-Z_]+"
+_OCTAL_PATTERN: Final = r"[-+]?0[0-7_]+"
 
 
 def parse_int(text: str, base: int = 0, bits: int = 64, signed: bool = True) -> int:
@@ -84,11 +87,11 @@ def parse_int(text: str, base: int = 0, bits: int = 64, signed: bool = True) -> 
     function = "ParseInt" if signed else "ParseUint"
     try:
         # Unlike Go, `int` accepts spaces, non-ASCII digits, and a prefix with an explicit base.
-        if not re.fullmatch(_INTEGER, text) or (base and re.search("[_xX]", text)):
+        if not re.fullmatch(_INTEGER_PATTERN, text) or (base and re.search("[_xX]", text)):
             raise ValueError
         if not signed and text[0] in "+-":
             raise ValueError
-        number = int(text, 8 if base == 0 and re.fullmatch(_OCTAL, text) else base)
+        number = int(text, 8 if base == 0 and re.fullmatch(_OCTAL_PATTERN, text) else base)
     except ValueError:
         raise ValueError(f"strconv.{function}: parsing {quote(text)}: invalid syntax") from None
     low, high = (-(1 << bits - 1), (1 << bits - 1) - 1) if signed else (0, (1 << bits) - 1)
@@ -115,25 +118,27 @@ def format_bool(value: bool) -> str:
     return "true" if value else "false"
 
 
-_ESCAPES: Final = {
+_ESCAPE_BY_CHARACTER: Final = {
     "\a": "a", "\b": "b", "\f": "f", "\n": "n", "\r": "r", "\t": "t", "\v": "v",
     '"': '"', "\\": "\\",
 }  # fmt: skip
-_ESCAPED: Final = {letter: character for character, letter in _ESCAPES.items()}
-_ESCAPE: Final = r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|(.))"
+_CHARACTER_BY_ESCAPE: Final = {
+    letter: character for character, letter in _ESCAPE_BY_CHARACTER.items()
+}
+_ESCAPE_PATTERN: Final = r"\\(?:x([0-9a-fA-F]{2})|([0-7]{3})|u([0-9a-fA-F]{4})|(.))"
 
 
 def quote(text: str | bytes) -> str:
     """Returns `text` in double quotes with unprintable characters escaped, like Go's `%q`."""
     if isinstance(text, bytes):
         text = text.decode(errors="surrogateescape")
-    return f'"{"".join(map(_escaped, text))}"'
+    return f'"{"".join(map(_escape_character, text))}"'
 
 
-def _escaped(character: str) -> str:
+def _escape_character(character: str) -> str:
     code = ord(character)
-    if character in _ESCAPES:
-        return f"\\{_ESCAPES[character]}"
+    if character in _ESCAPE_BY_CHARACTER:
+        return f"\\{_ESCAPE_BY_CHARACTER[character]}"
     if 0xDC80 <= code <= 0xDCFF:  # a byte that is not valid UTF-8
         return f"\\x{code - 0xDC00:02x}"
     if character == " " or (character.isprintable() and not character.isspace()):
@@ -146,15 +151,15 @@ def _escaped(character: str) -> str:
 def unquote(text: str) -> bytes:
     """Decodes the content of a double-quoted Go string, given without its quotes."""
 
-    def meant(found: re.Match[str]) -> str:
-        hexadecimal, octal, point, letter = found.groups()
+    def decode_escape(match: re.Match[str]) -> str:
+        hexadecimal, octal, code_point, letter = match.groups()
         if hexadecimal or octal:
             byte = int(hexadecimal, 16) if hexadecimal else int(octal, 8)
             return bytes([byte]).decode(errors="surrogateescape")
-        if point:
-            return chr(int(point, 16))
-        if letter not in _ESCAPED:
+        if code_point:
+            return chr(int(code_point, 16))
+        if letter not in _CHARACTER_BY_ESCAPE:
             raise ValueError("invalid syntax")
-        return _ESCAPED[letter]
+        return _CHARACTER_BY_ESCAPE[letter]
 
-    return re.sub(_ESCAPE, meant, text).encode(errors="surrogateescape")
+    return re.sub(_ESCAPE_PATTERN, decode_escape, text).encode(errors="surrogateescape")

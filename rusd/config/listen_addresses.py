@@ -9,11 +9,11 @@ from typing import Final, NamedTuple
 from rusd.config.url import Url
 from rusd.wire.address import host_port
 
-_ANY: Final = ("0.0.0.0", "::")
+_WILDCARD_ADDRESSES: Final = ("0.0.0.0", "::")
 """Either wildcard address in a URL means both, as in Go."""
 
 
-class Place(NamedTuple):
+class ListenAddress(NamedTuple):
     """A socket address to listen on, with the schemes that it serves."""
 
     host: str
@@ -36,30 +36,30 @@ class Place(NamedTuple):
         return host_port(self.host, self.port)
 
 
-def places(urls: Iterable[Url]) -> list[Place]:
+def resolve_listen_addresses(urls: Iterable[Url]) -> list[ListenAddress]:
     """Returns the sockets to open for `urls`. Each address and port appears once."""
     schemes: dict[tuple[str, int], set[str]] = {}
     for url in urls:
-        for host in [url.host] if url.is_unix else _addresses(url.host):
+        for host in [url.host] if url.is_unix else _resolve_host(url.host):
             schemes.setdefault((host, url.port), set()).add("https" if url.is_secure else "http")
-    return [Place(host, port, frozenset(found)) for (host, port), found in schemes.items()]
+    return [ListenAddress(host, port, frozenset(found)) for (host, port), found in schemes.items()]
 
 
-def _addresses(host: str) -> list[str]:
+def _resolve_host(host: str) -> list[str]:
     if host == "localhost":
-        found = []
+        results = []
         with suppress(OSError):  # a container may not know the name
-            found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-        return _had(dict.fromkeys(str(address[0]) for *_, address in found)) or ["127.0.0.1"]
+            results = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
+        return _bindable(dict.fromkeys(str(address[0]) for *_, address in results)) or ["127.0.0.1"]
     address = ipaddress.ip_address(host)
     if isinstance(address, ipaddress.IPv6Address) and address.ipv4_mapped:
         address = address.ipv4_mapped
-    return _had(_ANY) if address.is_unspecified else [str(address)]
+    return _bindable(_WILDCARD_ADDRESSES) if address.is_unspecified else [str(address)]
 
 
-def _had(addresses: Iterable[str]) -> list[str]:
+def _bindable(addresses: Iterable[str]) -> list[str]:
     """Returns the addresses that this machine can bind. It may lack IPv4 or IPv6."""
-    had = []
+    bindable = []
     for address in addresses:
         family = socket.AF_INET6 if ":" in address else socket.AF_INET
         try:
@@ -67,5 +67,5 @@ def _had(addresses: Iterable[str]) -> list[str]:
                 probe.bind((address, 0))
         except OSError:
             continue
-        had.append(address)
-    return had
+        bindable.append(address)
+    return bindable

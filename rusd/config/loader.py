@@ -3,29 +3,29 @@
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Any, Final
 
-from rusd.config.deprecated import is_former, is_switch, modernize
+from rusd.config.deprecated import is_deprecated, is_deprecated_switch, migrate_deprecated_flags
 from rusd.config.errors import ConfigError
-from rusd.config.feature_gates import MEANINGFUL
-from rusd.config.flag_types import InitialMember, switch_from_yaml
-from rusd.config.flags import DEFAULTS, FLAGS, Config, Flag, Support
-from rusd.config.join_defaults import add_defaults
-from rusd.config.validate import check, retention
+from rusd.config.feature_gates import IMPLEMENTED_GATES
+from rusd.config.flag_types import InitialMember, bool_from_yaml
+from rusd.config.flags import DEFAULTS, FLAGS, Config, FlagSupport, ServerFlag
+from rusd.config.join_defaults import add_join_defaults
+from rusd.config.validate import parse_retention, validate_config
 
 # An empty value of these flags means the default.
-_NEVER_EMPTY: Final = (
+_DEFAULT_IF_EMPTY: Final = (
     "data-dir",
     "listen-peer-urls",
     "listen-client-urls",
     "initial-advertise-peer-urls",
     "advertise-client-urls",
 )
-_DISCOVERY: Final = ("discovery_srv", "discovery_token", "discovery_endpoints")
+_DISCOVERY_FIELDS: Final = ("discovery_srv", "discovery_token", "discovery_endpoints")
 # Flags that are not fields of `Config`, and whether each is boolean.
-_COMMANDS: Final = {"config-file": False, "version": True, "help": True, "h": True}
+_NON_CONFIG_FLAGS: Final = {"config-file": False, "version": True, "help": True, "h": True}
 # ETCD_* variables that do not correspond to a field of `Config`.
-_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH")
+_NON_FLAG_VARIABLES: Final = ("ETCD_CONFIG_FILE", "ETCD_UNSUPPORTED_ARCH")
 
-_DEPRECATED: Final = {
+_DEPRECATION_WARNINGS: Final = {
     "max-snapshots": "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8.",
     "v2-deprecation": "--v2-deprecation is deprecated and scheduled for removal in v3.8. "
     "The default value is enforced, ignoring user input.",
@@ -38,55 +38,65 @@ def load(args: Sequence[str], environ: Mapping[str, str]) -> Config:
 
     Raises ConfigError, also for a flag that is set both on the command line and in the environment.
     """
-    given = read_arguments(args)
-    path = given.pop("config-file", "") or environ.get("ETCD_CONFIG_FILE", "")
+    raw_values = parse_command_line(args)
+    path = raw_values.pop("config-file", "") or environ.get("ETCD_CONFIG_FILE", "")
     if path:
         values, notices = _read_file(path)
     else:
-        notices = modernize(given)
-        values = {name: _parse(FLAGS[name], text) for name, text in given.items() if name in FLAGS}
+        notices = migrate_deprecated_flags(raw_values)
+        values = {
+            name: _parse_flag_value(FLAGS[name], text)
+            for name, text in raw_values.items()
+            if name in FLAGS
+        }
         notices += _add_environment(values, environ)
         if "listen-client-urls" in values and "advertise-client-urls" not in values:
             raise ConfigError(
                 "--advertise-client-urls is required when --listen-client-urls is set explicitly"
             )
-    for name in _NEVER_EMPTY:
+    for name in _DEFAULT_IF_EMPTY:
         if name in values and not values[name]:
             del values[name]
     if values.get("join"):
-        add_defaults(values)
-    notices += [text for name, text in _DEPRECATED.items() if name in values]
+        add_join_defaults(values)
+    notices += [text for name, text in _DEPRECATION_WARNINGS.items() if name in values]
     values.pop("v2-deprecation", None)
     fields: dict[str, Any] = {FLAGS[name].field: value for name, value in values.items()}
     own_name = fields.get("name", DEFAULTS.name)
     fields.setdefault("data_dir", f"{own_name}.etcd")
     urls = fields.get("initial_advertise_peer_urls", DEFAULTS.initial_advertise_peer_urls)
-    alone = (InitialMember(own_name, urls),)
-    fields.setdefault("initial_cluster", () if any(map(fields.get, _DISCOVERY)) else alone)
-    for gate in sorted(fields.get("feature_gates", DEFAULTS.feature_gates) - MEANINGFUL):
+    single_member = (InitialMember(own_name, urls),)
+    fields.setdefault(
+        "initial_cluster", () if any(map(fields.get, _DISCOVERY_FIELDS)) else single_member
+    )
+    for gate in sorted(fields.get("feature_gates", DEFAULTS.feature_gates) - IMPLEMENTED_GATES):
         notices.append(f"the feature gate {gate} has no effect in rusd")
     config = Config(**fields, notices=tuple(notices))
-    check(config)
-    seconds, revisions = retention(config.auto_compaction_mode, config.auto_compaction_retention)
+    validate_config(config)
+    seconds, revisions = parse_retention(
+        config.auto_compaction_mode, config.auto_compaction_retention
+    )
     return config._replace(
         auto_compaction_period=seconds,
         auto_compaction_revisions=revisions,
-        ignored=tuple(flag.name for flag in config.changed() if flag.support is Support.IGNORED),
+        ignored=tuple(
+            flag.name for flag in config.non_default_flags() if flag.support is FlagSupport.IGNORED
+        ),
     )
 
 
-def read_arguments(args: Sequence[str]) -> dict[str, str]:
+def parse_command_line(args: Sequence[str]) -> dict[str, str]:
     """Parses a command line as Go's flag package does, into unparsed values by flag name.
 
     The last value of a repeated flag wins. The result may include `config-file`, `version`, `help`
     and `h`. Raises ConfigError.
     """
-    given: dict[str, str] = {}
-    rest = list(reversed(args))
-    while rest:
-        argument = rest.pop()
-        if argument == "--" and rest:
-            raise ConfigError(f"'{rest.pop()}' is not a valid flag")
+    raw_values: dict[str, str] = {}
+    remaining = list(reversed(args))
+    while remaining:
+        argument = remaining.pop()
+        if argument == "--" and remaining:
+            raise ConfigError(f"'{remaining.pop()}' is not a valid flag")
         if argument == "--":
             break
         if not argument.startswith("-") or argument == "-":
@@ -94,47 +104,47 @@ def read_arguments(args: Sequence[str]) -> dict[str, str]:
         name, equals, text = argument.removeprefix("-").removeprefix("-").partition("=")
         if not name or name.startswith("-"):
             raise ConfigError(f"bad flag syntax: {argument}", 2)
-        if name not in FLAGS and name not in _COMMANDS and not is_former(name):
-            raise ConfigError(f"flag provided but not defined: --{name}{_meant(name)}", 2)
+        if name not in FLAGS and name not in _NON_CONFIG_FLAGS and not is_deprecated(name):
+            raise ConfigError(f"flag provided but not defined: --{name}{_suggest_flag(name)}", 2)
         if not equals:
-            if _COMMANDS[name] if name in _COMMANDS else _is_switch(name):
+            if _NON_CONFIG_FLAGS[name] if name in _NON_CONFIG_FLAGS else _is_switch(name):
                 text = "true"
-            elif rest:
-                text = rest.pop()
+            elif remaining:
+                text = remaining.pop()
             else:
                 raise ConfigError(f"flag needs an argument: --{name}", 2)
-        given[name] = text
-    return given
+        raw_values[name] = text
+    return raw_values
 
 
 def _is_switch(name: str) -> bool:
-    return FLAGS[name].syntax.is_switch if name in FLAGS else is_switch(name)
+    return FLAGS[name].value_type.is_switch if name in FLAGS else is_deprecated_switch(name)
 
 
-def _meant(name: str) -> str:
+def _suggest_flag(name: str) -> str:
     """Returns a "did you mean" suffix with the flag most similar to `name`, or ""."""
     from difflib import get_close_matches  # only needed for an error
 
-    near = get_close_matches(name, FLAGS, 1)
-    return f"; did you mean --{near[0]}?" if near else ""
+    matches = get_close_matches(name, FLAGS, 1)
+    return f"; did you mean --{matches[0]}?" if matches else ""
 
 
-def _parse(flag: Flag, text: str) -> object:
+def _parse_flag_value(flag: ServerFlag, text: str) -> object:
     try:
-        return flag.syntax.parse(text)
+        return flag.value_type.parse(text)
     except ValueError as error:
         raise ConfigError(f'invalid value "{text}" for flag -{flag.name}: {error}', 2) from None
 
 
 def _add_environment(values: dict[str, object], environ: Mapping[str, str]) -> list[str]:
     """Adds the ETCD_* variables to `values`, and returns warnings. Raises ConfigError."""
-    given = {
+    raw_values = {
         variable.removeprefix("ETCD_").lower().replace("_", "-"): text
         for variable, text in sorted(environ.items())
-        if variable.startswith("ETCD_") and variable not in _VARIABLES
+        if variable.startswith("ETCD_") and variable not in _NON_FLAG_VARIABLES
     }
-    notices = modernize(given)
-    for name, text in given.items():
+    notices = migrate_deprecated_flags(raw_values)
+    for name, text in raw_values.items():
         variable = "ETCD_" + name.upper().replace("-", "_")
         flag = FLAGS.get(name)
         if flag is None:
@@ -148,7 +158,7 @@ def _add_environment(values: dict[str, object], environ: Mapping[str, str]) -> l
             )
         else:
             try:
-                values[flag.name] = flag.syntax.parse(text)
+                values[flag.name] = flag.value_type.parse(text)
             except ValueError as error:
                 raise ConfigError(f'invalid value "{text}" for {variable}: {error}') from None
     return notices
@@ -156,20 +166,20 @@ def _add_environment(values: dict[str, object], environ: Mapping[str, str]) -> l
 
 def _read_file(path: str) -> tuple[dict[str, object], list[str]]:
     """Returns the parsed flag values of a configuration file, and warnings. Raises ConfigError."""
-    given: dict[str, str] = {}
+    raw_values: dict[str, str] = {}
     notices = [f"loaded {path}; other flags and environment variables are not used"]
-    for key, name, text in _texts(path, _load_yaml(path)):
-        if name in FLAGS or is_former(name):
-            given[name] = switch_from_yaml(text) if _is_switch(name) else text
+    for key, name, text in _flatten_entries(path, _load_yaml(path)):
+        if name in FLAGS or is_deprecated(name):
+            raw_values[name] = bool_from_yaml(text) if _is_switch(name) else text
         else:
             notices.append(f"unrecognized key {key} in {path}: it has no effect")
-    notices += modernize(given)
+    notices += migrate_deprecated_flags(raw_values)
     values: dict[str, object] = {}
-    for name, text in given.items():
+    for name, text in raw_values.items():
         if text:
-            syntax = FLAGS[name].syntax
+            value_type = FLAGS[name].value_type
             try:
-                values[name] = syntax.parse(syntax.from_yaml(text))
+                values[name] = value_type.parse(value_type.from_yaml(text))
             except ValueError as error:
                 reason = f'invalid "{text}" for {name}: {error}'
                 raise ConfigError(f"--config-file: {path}: {reason}") from None
@@ -204,7 +214,7 @@ _TLS_KEYS: Final = (
     "trusted-ca-file",
     "auto-tls",
 )
-_SECTIONS: Final = {
+_FILE_SECTIONS: Final = {
     "client-transport-security": {
         **{key: key for key in _TLS_KEYS},
         "allowed-hostname": "client-cert-allowed-hostname",
@@ -226,32 +236,34 @@ _SECTIONS: Final = {
 """For each section of the configuration file, the flag that each of its keys sets."""
 
 
-def _texts(path: str, content: object, section: str = "") -> Iterator[tuple[str, str, str]]:
+def _flatten_entries(
+    path: str, content: object, section: str = ""
+) -> Iterator[tuple[str, str, str]]:
     """Yields (key, flag name, value) for each entry of the file. Unknown keys in a section have the
     flag name "".
     """
-    if content in _NULL:
+    if content in _YAML_NULLS:
         return
     if not isinstance(content, dict):
         raise ConfigError(f"--config-file: {path}{section and f': {section}'} is not a mapping")
     for key, value in content.items():
         name = str(key).lower()  # Go ignores the case of keys
         if section and isinstance(value, dict):  # discovery-config has subsections
-            yield from _texts(path, value, section)
+            yield from _flatten_entries(path, value, section)
         elif section:
-            yield f"{section}.{key}", _SECTIONS[section].get(name, ""), _text(value)
-        elif name in _SECTIONS:
-            yield from _texts(path, value, name)
+            yield f"{section}.{key}", _FILE_SECTIONS[section].get(name, ""), _to_flag_text(value)
+        elif name in _FILE_SECTIONS:
+            yield from _flatten_entries(path, value, name)
         elif name in FLAGS and isinstance(value, dict):
             raise ConfigError(f"--config-file: {path}: {key} must not be a mapping")
         else:
-            yield str(key), name, _text(value)
+            yield str(key), name, _to_flag_text(value)
 
 
-_NULL: Final = ("", "~", "null", "Null", "NULL", None)
+_YAML_NULLS: Final = ("", "~", "null", "Null", "NULL", None)
 
 
-def _text(value: object) -> str:
+def _to_flag_text(value: object) -> str:
     if isinstance(value, list):
-        return ",".join(map(_text, value))
-    return "" if value in _NULL else str(value)
+        return ",".join(map(_to_flag_text, value))
+    return "" if value in _YAML_NULLS else str(value)

@@ -2,10 +2,10 @@
 
 from typing import Final
 
-_SCHEMES: Final = (("-ssl", "https"), ("", "http"))
+_SUFFIXES_AND_SCHEMES: Final = (("-ssl", "https"), ("", "http"))
 
 
-def look_up(service: str, name: str, domain: str, seconds: float) -> tuple[str, ...]:
+def lookup_srv_urls(service: str, name: str, domain: str, timeout_s: float) -> tuple[str, ...]:
     """Returns the URLs in the SRV records of `service`, which is `etcd-server` or `etcd-client`.
 
     `name` is the optional suffix of the service name. URLs with TLS come first, and each kind is in
@@ -15,22 +15,22 @@ def look_up(service: str, name: str, domain: str, seconds: float) -> tuple[str, 
     from dns.rdtypes.IN.SRV import SRV
     from dns.resolver import resolve
 
-    found: list[str] = []
+    urls: list[str] = []
     errors: list[str] = []
-    kind = f"-{name}" if name else ""
-    for security, scheme in _SCHEMES:
-        full_name = f"_{service}{security}{kind}._tcp.{domain}"
+    name_suffix = f"-{name}" if name else ""
+    for tls_suffix, scheme in _SUFFIXES_AND_SCHEMES:
+        full_name = f"_{service}{tls_suffix}{name_suffix}._tcp.{domain}"
         try:
-            answer = resolve(full_name, "SRV", search=True, lifetime=seconds)
+            response = resolve(full_name, "SRV", search=True, lifetime=timeout_s)
         except DNSException as error:
             errors.append(f"lookup {full_name}: {error}")
             continue
-        assert answer.rrset is not None, full_name
-        for record in answer.rrset.processing_order():
+        assert response.rrset is not None, full_name
+        for record in response.rrset.processing_order():
             assert isinstance(record, SRV), record
             host = record.target.to_text(omit_final_dot=True)
             if host != ".":  # RFC 2782: "." means that the domain does not have the service
-                found.append(f"{scheme}://{host}:{record.port}")
-    if len(errors) == len(_SCHEMES):
+                urls.append(f"{scheme}://{host}:{record.port}")
+    if len(errors) == len(_SUFFIXES_AND_SCHEMES):
         raise LookupError(" and ".join(errors))
-    return tuple(found)
+    return tuple(urls)

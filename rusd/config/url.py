@@ -9,7 +9,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
-_LONGEST_PATH: Final = 103
+_MAX_SOCKET_PATH_BYTES: Final = 103
 """The longest Unix socket path that all supported systems allow."""
 
 
@@ -48,8 +48,10 @@ def parse_url(text: str) -> Url:
         raise ValueError(f"URL scheme must be http, https, unix, or unixs: {text}")
     if parts.scheme in ("unix", "unixs"):
         path = parts.netloc + parts.path
-        if not path or len(os.fsencode(path)) > _LONGEST_PATH:
-            raise ValueError(f"a Unix socket path must have 1 to {_LONGEST_PATH} bytes: {text}")
+        if not path or len(os.fsencode(path)) > _MAX_SOCKET_PATH_BYTES:
+            raise ValueError(
+                f"a Unix socket path must have 1 to {_MAX_SOCKET_PATH_BYTES} bytes: {text}"
+            )
         # Keep a relative path relative: the absolute path may be too long for a socket.
         host = path if "/" in path else f"./{path}"
         return Url(parts.scheme, host, 0, f"{parts.scheme}://{path}")
@@ -66,46 +68,48 @@ def parse_url(text: str) -> Url:
 
 def parse_urls(text: str) -> tuple[Url, ...]:
     """Parses comma-separated URLs, and returns them sorted. Raises ValueError."""
-    return in_order(map(parse_url, text.split(","))) if text else ()
+    return sort_urls(map(parse_url, text.split(","))) if text else ()
 
 
-def in_order(urls: Iterable[Url]) -> tuple[Url, ...]:
+def sort_urls(urls: Iterable[Url]) -> tuple[Url, ...]:
     """Sorts URLs by their text, as etcd does before it derives a member ID from them."""
     return tuple(sorted(urls, key=str))
 
 
-def same_urls(one: Sequence[str], other: Sequence[str]) -> bool:
+def same_urls(first: Sequence[str], second: Sequence[str]) -> bool:
     """Returns whether two lists of peer URLs are equal after resolving their hosts."""
-    if sorted(one) == sorted(other):
+    if sorted(first) == sorted(second):
         return True
     try:
-        return not difference([*map(parse_url, one)], [*map(parse_url, other)])
+        return not describe_url_mismatch([*map(parse_url, first)], [*map(parse_url, second)])
     except ValueError:
         return False
 
 
-def difference(one: Sequence[Url], other: Sequence[Url]) -> str:
+def describe_url_mismatch(first: Sequence[Url], second: Sequence[Url]) -> str:
     """Describes the first difference between two URL lists in etcd's words, after resolving their
     hosts. Returns "" if they are equal.
     """
-    if len(one) != len(other):
-        texts = (" ".join(f'"{url}"' for url in urls) for urls in (one, other))
+    if len(first) != len(second):
+        texts = (" ".join(f'"{url}"' for url in urls) for urls in (first, second))
         return " != ".join(f"len([{text}])" for text in texts)
-    if {url.text for url in one} == {url.text for url in other}:
+    if {url.text for url in first} == {url.text for url in second}:
         return ""
-    for left, right in zip(sorted(map(_resolved, one)), sorted(map(_resolved, other)), strict=True):
+    for left, right in zip(
+        sorted(map(_resolve_url, first)), sorted(map(_resolve_url, second)), strict=True
+    ):
         if left != right:
             return f'resolved urls: "{left}" != "{right}"'
     return ""
 
 
-def same_address(one: Url, other: Url) -> bool:
+def same_address(first: Url, second: Url) -> bool:
     """Returns whether two URLs resolve to the same host and port, whatever their schemes."""
-    places = (_resolved(url).partition("://")[2] for url in (one, other))
-    return next(places) == next(places)
+    addresses = (_resolve_url(url).partition("://")[2] for url in (first, second))
+    return next(addresses) == next(addresses)
 
 
-def _resolved(url: Url) -> str:
+def _resolve_url(url: Url) -> str:
     """Returns the URL with its host replaced by its IP address. As in etcd, `localhost` is not
     resolved.
     """

@@ -8,23 +8,23 @@ from typing import Final
 
 from rusd.config.errors import ConfigError
 from rusd.config.flag_types import URLS
-from rusd.config.flags import FLAGS, Config, Flag
-from rusd.config.go_literals import LONGEST_DURATION, parse_duration
-from rusd.config.url import Url, difference
+from rusd.config.flags import FLAGS, Config, ServerFlag
+from rusd.config.go_literals import MAX_DURATION_S, parse_duration
+from rusd.config.url import Url, describe_url_mismatch
 
 _TLS_VERSIONS: Final = ("TLS1.2", "TLS1.3")
 _LOG_STREAMS: Final = frozenset(("default", "stderr", "stdout", "systemd/journal"))
-_MILLION: Final = 1_000_000
+_MAX_SAMPLING_RATE: Final = 1_000_000
 
 
-def check(config: Config) -> None:
+def validate_config(config: Config) -> None:
     """Validates everything except the bootstrap flags (see `check_bootstrap`). Raises
     ConfigError.
     """
     _check_logging(config)
     _check_discovery(config)
     for flag in FLAGS.values():
-        if flag.syntax is URLS:
+        if flag.value_type is URLS:
             _check_urls(flag, getattr(config, flag.field))
     for member in config.initial_cluster:
         _check_urls(FLAGS["initial-cluster"], member.peer_urls)
@@ -59,7 +59,7 @@ def _check_discovery(config: Config) -> None:
         )
 
 
-def _check_urls(flag: Flag, urls: Iterable[Url]) -> None:
+def _check_urls(flag: ServerFlag, urls: Iterable[Url]) -> None:
     for url in urls:
         if flag.name.startswith("listen-") and url.host != "localhost" and not url.is_unix:
             try:
@@ -106,28 +106,28 @@ def _check_timing(config: Config) -> None:
 
 def _check_tracing(config: Config) -> None:
     rate = config.distributed_tracing_sampling_rate
-    if config.enable_distributed_tracing and not 0 <= rate <= _MILLION:
-        wrong = "positive" if rate < 0 else f"less than {_MILLION}"
+    if config.enable_distributed_tracing and not 0 <= rate <= _MAX_SAMPLING_RATE:
+        requirement = "positive" if rate < 0 else f"less than {_MAX_SAMPLING_RATE}"
         raise ConfigError(
-            f"--distributed-tracing-sampling-rate: tracing sampling rate must be {wrong}"
+            f"--distributed-tracing-sampling-rate: tracing sampling rate must be {requirement}"
         )
 
 
-def retention(mode: str, text: str) -> tuple[float, int]:
+def parse_retention(mode: str, text: str) -> tuple[float, int]:
     """Parses the auto-compaction flags into (seconds, revisions) of history to keep. At least one
     is 0. Raises ConfigError.
     """
     text = text or "0"
-    plain = int(text) if re.fullmatch(r"\+?[0-9]{1,18}", text) else None
+    number = int(text) if re.fullmatch(r"\+?[0-9]{1,18}", text) else None
     if mode == "revision":
-        if plain is None:
+        if number is None:
             raise ConfigError(f'--auto-compaction-retention: "{text}" is not a revision count')
-        return 0.0, plain
+        return 0.0, number
     if mode != "periodic":
         raise ConfigError(f'--auto-compaction-mode: unknown auto-compaction-mode "{mode}"')
     with suppress(ValueError):
-        seconds = plain * 3600.0 if plain is not None else parse_duration(text)
-        if 0.0 <= seconds <= LONGEST_DURATION:
+        seconds = number * 3600.0 if number is not None else parse_duration(text)
+        if 0.0 <= seconds <= MAX_DURATION_S:
             return seconds, 0
     raise ConfigError(
         f'--auto-compaction-retention: error parsing CompactionRetention: invalid duration "{text}"'
@@ -144,39 +144,41 @@ def check_bootstrap(config: Config) -> None:
             "--discovery-endpoints, or --discovery-srv"
         )
     members = {member.name: member.peer_urls for member in config.initial_cluster}
-    own = members.get(config.name)
-    if own is None:
+    own_urls = members.get(config.name)
+    if own_urls is None:
         raise ConfigError(
             f'--initial-cluster: couldn\'t find local name "{config.name}" '
             "in the initial cluster configuration"
         )
     all_urls = [url.text for urls in members.values() for url in urls]
     if len(set(all_urls)) < len(all_urls):
-        raise ConfigError(f"--initial-cluster: initial cluster {_shown(members)} has duplicate url")
+        raise ConfigError(
+            f"--initial-cluster: initial cluster {_format_members(members)} has duplicate url"
+        )
     if config.initial_cluster_state == "new":
         # A member that joins an existing cluster gets its identity from the cluster instead.
-        _check_advertised(config.name, own, config.initial_advertise_peer_urls)
+        _check_advertised(config.name, own_urls, config.initial_advertise_peer_urls)
 
 
-def _check_advertised(name: str, own: Sequence[Url], advertised: Sequence[Url]) -> None:
+def _check_advertised(name: str, own_urls: Sequence[Url], advertised: Sequence[Url]) -> None:
     """Raises ConfigError if the advertised peer URLs differ from the member's URLs in
     --initial-cluster.
     """
-    found = difference(advertised, own)
-    if not found:
+    mismatch = describe_url_mismatch(advertised, own_urls)
+    if not mismatch:
         return
-    missing = [url for url in own if url not in advertised]
+    missing = [url for url in own_urls if url not in advertised]
     if missing:
         raise ConfigError(
-            f"--initial-cluster has {_shown({name: missing})} but missing from "
-            f"--initial-advertise-peer-urls={','.join(map(str, advertised))} ({found})"
+            f"--initial-cluster has {_format_members({name: missing})} but missing from "
+            f"--initial-advertise-peer-urls={','.join(map(str, advertised))} ({mismatch})"
         )
-    missing = [url for url in advertised if url not in own]
+    missing = [url for url in advertised if url not in own_urls]
     raise ConfigError(
         f"--initial-advertise-peer-urls has {','.join(map(str, missing))} but missing from "
-        f"--initial-cluster={_shown({name: own})}"
+        f"--initial-cluster={_format_members({name: own_urls})}"
     )
 
 
-def _shown(members: Mapping[str, Sequence[Url]]) -> str:
+def _format_members(members: Mapping[str, Sequence[Url]]) -> str:
     return ",".join(f"{name}={url}" for name, urls in members.items() for url in urls)

@@ -17,8 +17,8 @@ from rusd.client.errors import AUTH_FAILED, ClientError
 from rusd.config import Config, ConfigError
 from rusd.config.flag_types import InitialMember, parse_initial_cluster
 from rusd.config.go_literals import parse_int
-from rusd.config.srv import look_up
-from rusd.config.url import in_order, parse_url, same_address
+from rusd.config.srv import lookup_srv_urls
+from rusd.config.url import parse_url, same_address, sort_urls
 from rusd.node.environment import silence_grpc
 from rusd.node.errors import BootstrapError
 from rusd.runtime.log import Logger
@@ -60,7 +60,7 @@ def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
     URLs until they start.
     """
     try:
-        found = look_up(
+        found = lookup_srv_urls(
             "etcd-server", config.discovery_srv_name, config.discovery_srv, _DNS_SECONDS
         )
     except LookupError as error:
@@ -78,7 +78,7 @@ def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
         raise _not_in_dns(f'cannot find local etcd member "{config.name}" in SRV records')
     others = (url for url in urls if url not in own and url.scheme not in mismatched)
     return (
-        InitialMember(config.name, in_order(local)),
+        InitialMember(config.name, sort_urls(local)),
         *(InitialMember(url.text, (url,)) for url in others),
     )
 

@@ -16,7 +16,7 @@ from rusd.api.interceptors import RejectedStreamHandler
 from rusd.api.method_permissions import ACCESS_LEVELS
 from rusd.auth.token_provider import TokenProviderFactory
 from rusd.config import Config, ConfigError
-from rusd.config.listen_addresses import Place, places
+from rusd.config.listen_addresses import ListenAddress, resolve_listen_addresses
 from rusd.maintenance.member_checks import check_certificates
 from rusd.membership.decision import Wait
 from rusd.peers.protocol import NOT_ACCEPTED
@@ -160,13 +160,13 @@ class Ports:
         """Opens the peer and metrics listeners. Raises OSError."""
         config, tls, descriptors, log = self._config, self._tls, self._descriptors, self._log
         await listen_to_members(config, tls, self._member.peers, descriptors.peers)
-        for place in places(config.listen_peer_urls):
+        for place in resolve_listen_addresses(config.listen_peer_urls):
             log.info("listening for peers", address=str(place))
-        for place in places(config.listen_metrics_urls):
+        for place in resolve_listen_addresses(config.listen_metrics_urls):
             await _serve_at(place, self._monitoring, tls, Protocols.HTTP, descriptors.monitoring)
             log.info("serving metrics", address=str(place))
 
-    async def listen_to_clients(self, sockets: Mapping[Place, socket]) -> None:
+    async def listen_to_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
         """Activates auth tokens and opens the client listeners. Raises OSError.
 
         `sockets` has the listening sockets that were bound during startup, by address.
@@ -218,7 +218,7 @@ async def listen_to_members(
     config: Config, tls: Tls, peers: Peers, share: Share | None = None
 ) -> None:
     """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
-    for place in places(config.listen_peer_urls):
+    for place in resolve_listen_addresses(config.listen_peer_urls):
         secure, plain = tls.for_peers(place, NOT_ACCEPTED), place.is_plain
         await peers.listen(place.host, place.port, secure, plain=plain, share=share)
 
@@ -233,7 +233,7 @@ class StartupPorts:
 
     def __init__(self, config: Config, tls: Tls, log: Logger) -> None:
         self._config, self._tls, self._log = config, tls, log
-        self.sockets: dict[Place, socket] = {}
+        self.sockets: dict[ListenAddress, socket] = {}
         """The listening client sockets, to be passed to `Listeners.listen_for_clients`."""
         self._wait = Wait("")
         self._servers: list[Server] = []
@@ -242,7 +242,7 @@ class StartupPorts:
     async def serve_monitoring(self) -> None:
         """Serves `--listen-metrics-urls`. Raises OSError."""
         server = self._server()
-        for place in places(self._config.listen_metrics_urls):
+        for place in resolve_listen_addresses(self._config.listen_metrics_urls):
             await _serve_at(place, server, self._tls, Protocols.HTTP, Share())
 
     async def waiting(self, wait: Wait) -> None:
@@ -346,23 +346,28 @@ def tracing_for(config: Config, log: Logger) -> "Tracing | None":
     )
 
 
-def _client_places(config: Config) -> list[tuple[Place, Protocols]]:
+def _client_places(config: Config) -> list[tuple[ListenAddress, Protocols]]:
     """Returns the client listen addresses, each with the protocols that it accepts."""
     if not config.listen_client_http_urls:
-        return [(place, Protocols.ALL) for place in places(config.listen_client_urls)]
+        return [
+            (place, Protocols.ALL) for place in resolve_listen_addresses(config.listen_client_urls)
+        ]
     return [
-        *((place, Protocols.GRPC) for place in places(config.listen_client_urls)),
-        *((place, Protocols.HTTP) for place in places(config.listen_client_http_urls)),
+        *((place, Protocols.GRPC) for place in resolve_listen_addresses(config.listen_client_urls)),
+        *(
+            (place, Protocols.HTTP)
+            for place in resolve_listen_addresses(config.listen_client_http_urls)
+        ),
     ]
 
 
 async def _serve_at(
-    place: Place,
+    place: ListenAddress,
     server: Server,
     tls: Tls,
     protocols: Protocols,
     share: Share,
-    sockets: Mapping[Place, socket] | None = None,
+    sockets: Mapping[ListenAddress, socket] | None = None,
 ) -> None:
     secure, plain = tls.for_clients(place), place.is_plain
     await server.listen(

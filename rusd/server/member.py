@@ -680,7 +680,7 @@ class Member:
             on_connect=self._find,
             on_end=replica.member_ended,
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
-            source=config.source,
+            source=config.peer_source_address,
             level=self._environment.level,
             history=replica.raw,
             limits=PeerLimits(
@@ -774,7 +774,7 @@ def _dialing(environment: Environment, config: Config, dial: "Dialing | None") -
     return replace(
         environment,
         peers=partial(environment.peers, secure=dial),
-        ask=partial(environment.ask, secure=dial, source=config.source),
+        ask=partial(environment.ask, secure=dial, source=config.peer_source_address),
     )
 
 

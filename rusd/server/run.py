@@ -242,7 +242,7 @@ def _log_start(config: Config, log: Logger) -> None:
             "rusd-version": rusd.__version__,
             "etcd-version": rusd.ETCD_VERSION,
             "compiled": rusd.is_compiled(),
-            **config.settings(),
+            **config.values_to_log(),
         },
     )
     if not rusd.is_compiled():

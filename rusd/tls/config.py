@@ -77,7 +77,7 @@ def check(config: Config) -> None:
     clients, peers = client_settings(config), peer_settings(config)
     for settings in (clients, peers):
         _check(settings)
-    urls = secure_urls(config.urls_for_clients)
+    urls = secure_urls(config.client_facing_urls)
     if urls and clients.is_empty and not config.auto_tls:
         if urls[0] in config.listen_metrics_urls:
             raise TlsError(

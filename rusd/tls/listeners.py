@@ -6,7 +6,7 @@ from functools import partial
 from typing import TYPE_CHECKING, NamedTuple
 
 from rusd.config import Config
-from rusd.config.listen_addresses import Place
+from rusd.config.listen_addresses import ListenAddress
 from rusd.runtime.log import Logger
 from rusd.wire.listener import Wrap
 
@@ -26,11 +26,11 @@ class Tls(NamedTuple):
     dial: "Dialing | None" = None
     expiry: "Expiry | None" = None
 
-    def for_clients(self, place: Place) -> Wrap | None:
+    def for_clients(self, place: ListenAddress) -> Wrap | None:
         """Returns the TLS wrapper for a client listener, or None if `address` is plaintext."""
         return _wrap(self.clients, place)
 
-    def for_peers(self, place: Place, refusal: bytes) -> Wrap | None:
+    def for_peers(self, place: ListenAddress, refusal: bytes) -> Wrap | None:
         """Returns the TLS wrapper for a peer listener, or None if `address` is plaintext.
 
         `rejection` is sent to peers whose certificate is not accepted.
@@ -44,7 +44,9 @@ class Tls(NamedTuple):
                 handshakes.stop()
 
 
-def _wrap(handshakes: "Handshakes | None", place: Place, refusal: bytes = b"") -> Wrap | None:
+def _wrap(
+    handshakes: "Handshakes | None", place: ListenAddress, refusal: bytes = b""
+) -> Wrap | None:
     if not place.is_secure:
         return None
     assert handshakes is not None, f"{place} would be served in plain text"

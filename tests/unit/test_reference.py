@@ -37,7 +37,8 @@ def cells(row: str) -> list[str]:
 def test_each_flag_is_there_once_with_its_default_and_help(pages: Pages) -> None:
     shown = [row for row in pages["flags"] if len(row) == 3]
     assert sorted(shown) == sorted(
-        [f"--{name} {flag.syntax.shown}", flag.default, flag.help] for name, flag in FLAGS.items()
+        [f"--{name} {flag.value_type.metavar}", flag.default, flag.help]
+        for name, flag in FLAGS.items()
     )
 
 

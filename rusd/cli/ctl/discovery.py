@@ -2,7 +2,7 @@
 
 from rusd.cli.ctl.errors import CommandError
 from rusd.cli.ctl.global_flags import GlobalFlags
-from rusd.config.srv import look_up
+from rusd.config.srv import lookup_srv_urls
 
 
 def discover_endpoints(settings: GlobalFlags) -> tuple[str, ...]:
@@ -11,7 +11,7 @@ def discover_endpoints(settings: GlobalFlags) -> tuple[str, ...]:
     """
     domain, name = settings.discovery_srv, settings.discovery_srv_name
     try:
-        urls = look_up("etcd-client", name, domain, settings.command_timeout)
+        urls = lookup_srv_urls("etcd-client", name, domain, settings.command_timeout)
     except LookupError as error:
         raise CommandError(f"dns lookup errors: {error}") from None
     if not settings.insecure_discovery:

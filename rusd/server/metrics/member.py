@@ -4,7 +4,7 @@ from collections.abc import Collection
 from typing import Final
 
 import rusd
-from rusd.config.feature_gates import MEANINGFUL
+from rusd.config.feature_gates import IMPLEMENTED_GATES
 from rusd.maintenance.quota import DEFAULT
 from rusd.membership.conflicts import Verdict
 from rusd.membership.monitor import HistoryMonitor
@@ -97,7 +97,7 @@ def member_families(
         gauge(
             "etcd_server_feature_enabled",
             "Whether a feature gate is enabled (1) or not (0).",
-            lambda: {(name, _STAGE): name in features for name in MEANINGFUL},
+            lambda: {(name, _STAGE): name in features for name in IMPLEMENTED_GATES},
             ("name", "stage"),
         ),
         *_proposals(pipeline, entry_applier, replica, applier),

@@ -51,5 +51,5 @@ def test_a_gate_that_does_nothing_here_is_said_so() -> None:
 def test_members_are_dialed_from_the_first_advertised_address_that_others_can_reach() -> None:
     urls = "http://0.0.0.0:1,http://127.0.0.1:1,http://192.0.2.7:1,http://192.0.2.8:1,http://a:1"
     flags = f"--initial-advertise-peer-urls={urls}", "--feature-gates=SetMemberLocalAddr=true"
-    assert config(*flags).source == "192.0.2.7"
-    assert config(flags[0]).source == config(flags[1]).source == ""
+    assert config(*flags).peer_source_address == "192.0.2.7"
+    assert config(flags[0]).peer_source_address == config(flags[1]).peer_source_address == ""

@@ -58,19 +58,19 @@ def test_the_log_says_which_flags_etcd_will_drop() -> None:
     snapshots, v2 = made.notices
     assert "--max-snapshots is deprecated in 3.6 and will be decommissioned in 3.8" in snapshots
     assert "The default value is enforced, ignoring user input" in v2
-    assert made.settings()["v2-deprecation"] == "write-only"
+    assert made.values_to_log()["v2-deprecation"] == "write-only"
 
 
 def test_the_log_has_all_settings_but_passwords() -> None:
     flags = ("--snapshot-catchup-entries=1000", "--discovery-user=me:secret")
-    made = config(*flags, "--discovery-password=secret").settings()
+    made = config(*flags, "--discovery-password=secret").values_to_log()
     assert (made["snapshot-catchup-entries"], made["heartbeat-interval"]) == (1000, "100ms")
     assert made["initial-cluster"] == "default=http://localhost:2380"
     assert "secret" not in str(made)
 
 
 def test_a_log_for_people_has_only_the_settings_that_are_not_the_default() -> None:
-    made = config("--log-format=console", "--max-txn-ops=9").settings()
+    made = config("--log-format=console", "--max-txn-ops=9").values_to_log()
     assert made == {"max-txn-ops": 9, "log-format": "console"}
 
 

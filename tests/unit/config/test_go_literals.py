@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.config.go_literals import (
-    LONGEST_DURATION,
+    MAX_DURATION_S,
     format_duration,
     parse_bool,
     parse_duration,
@@ -25,7 +25,7 @@ from rusd.config.go_literals import (
 )  # fmt: skip
 def test_durations_are_read(text: str, seconds: float) -> None:
     assert parse_duration(text) == pytest.approx(seconds)
-    assert seconds < LONGEST_DURATION
+    assert seconds < MAX_DURATION_S
 
 
 @pytest.mark.parametrize(

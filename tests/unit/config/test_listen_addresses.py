@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from rusd.config.listen_addresses import places
+from rusd.config.listen_addresses import resolve_listen_addresses
 from rusd.config.url import parse_urls
 
 
@@ -20,7 +20,10 @@ def has_ipv6() -> bool:
 
 def shown(urls: str) -> dict[str, str]:
     """Returns the schemes served at each socket address."""
-    return {str(place): " ".join(sorted(place.schemes)) for place in places(parse_urls(urls))}
+    return {
+        str(place): " ".join(sorted(place.schemes))
+        for place in resolve_listen_addresses(parse_urls(urls))
+    }
 
 
 @pytest.mark.skipif(not has_ipv6(), reason="there is no IPv6")

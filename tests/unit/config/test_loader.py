@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 
 from rusd.config import Config, ConfigError, load
 from rusd.config.flags import DEFAULTS
-from rusd.config.loader import read_arguments
+from rusd.config.loader import parse_command_line
 from tests.unit.config.loading import config, refusal
 from tests.unit.config.spellings import SPELLINGS, WITHOUT_EFFECT
 
@@ -43,7 +43,7 @@ def test_flags_are_read_as_go_reads_them(args: str) -> None:
 @given(st.lists(st.text(max_size=8) | st.sampled_from(["--", "-", "--name", "--pre-vote=t"])))
 def test_any_arguments_are_read_or_refused(args: list[str]) -> None:
     try:
-        given_flags = read_arguments(args)
+        given_flags = parse_command_line(args)
     except ConfigError:
         return
     assert len(given_flags) <= len(args)
