@@ -19,10 +19,10 @@ from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 
-_SERVICE: Final = "/rusd.Insight/"
+_SERVICE_PATH: Final = "/rusd.Insight/"
 
 
-class PastService:
+class ArchiveQueryService:
     """Checks permissions for queries of the continuous backup, and runs them in a worker
     process.
     """
@@ -41,8 +41,8 @@ class PastService:
     def methods(self) -> list[UnaryMethod]:
         """Returns the gRPC methods of this service."""
         return [
-            UnaryMethod(_SERVICE + "KeysAt", self.keys_at),
-            UnaryMethod(_SERVICE + "ArchivedHistory", self.history),
+            UnaryMethod(_SERVICE_PATH + "KeysAt", self.keys_at),
+            UnaryMethod(_SERVICE_PATH + "ArchivedHistory", self.history),
         ]
 
     def stop(self) -> None:
@@ -54,7 +54,7 @@ class PastService:
     def keys_at(self, calls: list[Call]) -> None:
         """Handles Insight.KeysAt, which returns a key range as of a past time or revision."""
         for caller, tag, message, request in parse_calls(calls, pb.KeysAtRequest.FromString):
-            self._begin(
+            self._start_query(
                 caller, tag, QUERY_KEYS_AT, message, key_range(request.key, request.range_end)
             )
 
@@ -66,29 +66,31 @@ class PastService:
             calls, pb.ArchivedHistoryRequest.FromString
         ):
             if request.key:
-                self._begin(caller, tag, QUERY_HISTORY, message, key_range(request.key))
+                self._start_query(caller, tag, QUERY_HISTORY, message, key_range(request.key))
             else:
                 caller.fail(tag, errors.EMPTY_KEY)
 
-    def _may_read(self, identity: AuthIdentity | None, keys: KeyRange) -> None:
+    def _check_read_permission(self, identity: AuthIdentity | None, keys: KeyRange) -> None:
         """Raises AuthError unless `identity` may read `keys`.
 
         Current permissions apply, as they do to any read of an old revision.
         """
         self._auth.check(identity, READ, keys.start, keys.range_end)
 
-    def _begin(self, caller: Client, tag: int, kind: int, message: bytes, keys: KeyRange) -> None:
+    def _start_query(
+        self, caller: Client, tag: int, kind: int, message: bytes, keys: KeyRange
+    ) -> None:
         try:
-            self._may_read(identity_of(caller), keys)
+            self._check_read_permission(identity_of(caller), keys)
         except AuthError as error:
             caller.fail(tag, errors.status_of(error))
             return
         if not self._queries.has_archive:
             caller.fail(tag, errors.NO_ARCHIVE)
             return
-        self._tasks.start(self._answer(caller, tag, kind, message, keys))
+        self._tasks.start(self._run_query(caller, tag, kind, message, keys))
 
-    async def _answer(
+    async def _run_query(
         self,
         caller: Client,
         tag: int,
@@ -98,12 +100,12 @@ class PastService:
     ) -> None:
         identity = identity_of(caller)
         try:
-            answer = await self._queries.query(kind, message, self._keyspace.revision)
+            payload = await self._queries.query(kind, message, self._keyspace.revision)
             # The query may have taken minutes, during which the user's permissions may have
             # changed.
             if identity is not None:
                 identity = self._auth.identity(identity.user)
-            self._may_read(identity, keys)
+            self._check_read_permission(identity, keys)
         except QueryError as error:
             caller.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
             return
@@ -111,8 +113,8 @@ class PastService:
             caller.fail(tag, errors.status_of(error))
             return
         if kind == QUERY_HISTORY and self._auth.enabled and not self._auth.is_root(identity):
-            found = pb.HistoryResponse.FromString(answer)
-            for revision in found.revisions:
+            response = pb.HistoryResponse.FromString(payload)
+            for revision in response.revisions:
                 revision.ClearField("user")
-            answer = found.SerializeToString()
-        caller.reply(tag, self._headers.at(self._keyspace.revision) + answer)
+            payload = response.SerializeToString()
+        caller.reply(tag, self._headers.at(self._keyspace.revision) + payload)

@@ -11,7 +11,7 @@ from rusd.api.decode import parse_calls
 from rusd.api.maintenance import MaintenanceService
 from rusd.api.snapshot import SnapshotService
 from rusd.backup.archive.archiver import Archiver
-from rusd.console.upgrade_status import newest, steps
+from rusd.console.upgrade_status import newest_version, upgrade_steps
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
 from rusd.membership.upgrade_finalizer import Finalization, FinalizationError
 from rusd.node.remediation_log import Acts
@@ -27,11 +27,11 @@ from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
 
-_SECONDS: Final = 1.0
+_PEER_TIMEOUT_S: Final = 1.0
 """How long to wait for a peer's status."""
 
 
-class Overview:
+class ClusterStatusService:
     """Collects the status of all members for clients, and reports this member's status to peers."""
 
     def __init__(
@@ -40,9 +40,9 @@ class Overview:
         membership: Membership,
         peers: Peers,
         headers: Headers,
-        finalization: Finalization,
+        finalizer: Finalization,
         level: Level,
-        acts: Acts,
+        remediations: Acts,
         diagnostics: Sequence[Source],
         backup: SnapshotService,
         archiver: Archiver,
@@ -53,8 +53,8 @@ class Overview:
         findings.
         """
         self._archiver = archiver
-        self._acts, self._diagnostics, self._backup = acts, diagnostics, backup
-        self._finalization, self._level = finalization, level
+        self._remediations, self._diagnostics, self._backup = remediations, diagnostics, backup
+        self._finalizer, self._feature_level = finalizer, level
         self._maintenance, self._membership = maintenance, membership
         self._peers, self._headers = peers, headers
         self._tasks = Tasks()
@@ -73,7 +73,7 @@ class Overview:
             (client, tag) for client, tag, _, _ in parse_calls(calls, pb.MembersRequest.FromString)
         ]
         if callers:
-            self._tasks.start(self._answer(callers))
+            self._tasks.start(self._respond_with_members(callers))
 
     def finalize(self, calls: list[Call]) -> None:
         """Handles Overview.Finalize, which finalizes an upgrade and so rules out a rollback."""
@@ -82,35 +82,35 @@ class Overview:
 
     async def _finalize(self, client: Client, tag: int) -> None:
         try:
-            level = await self._finalization.finalize()
+            level = await self._finalizer.finalize()
         except FinalizationError as error:
             client.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
         else:
             header = self._headers.at(self._maintenance.revision)
             client.reply(tag, header + pb.FinalizeResponse(level=level).SerializeToString())
 
-    async def _answer(self, callers: list[tuple[Client, int]]) -> None:
+    async def _respond_with_members(self, callers: list[tuple[Client, int]]) -> None:
         members = sorted(self._membership.members.values(), key=lambda member: member.ID)
-        states = await asyncio.gather(*map(self._ask, members))
+        states = await asyncio.gather(*map(self._fetch_member_state, members))
         alarms = AlarmResponse.FromString(self._maintenance.encode_alarms()).alarms
-        level = self._level.number
-        release = newest([rusd.__version__, *[each.rusd_version for each in states]])
-        step = next(steps(states, level, release), "")
+        level = self._feature_level.number
+        release = newest_version([rusd.__version__, *[state.rusd_version for state in states]])
+        step = next(upgrade_steps(states, level, release), "")
         response = pb.MembersResponse(members=states, alarms=alarms, level=level, next_step=step)
         header = self._headers.at(self._maintenance.revision)
-        answer = header + response.SerializeToString()
+        payload = header + response.SerializeToString()
         for client, tag in callers:
-            client.reply(tag, answer)
+            client.reply(tag, payload)
 
-    async def _ask(self, member: Member) -> pb.MemberState:
+    async def _fetch_member_state(self, member: Member) -> pb.MemberState:
         """Returns a member's status, or a state with `error` set if the member is unreachable."""
         try:
             if self._membership.local_id == member.ID:
-                body = self._state()
+                body = self._encode_local_status()
             else:
-                body = await self._peers.call(member.ID, Method.STATUS, b"", _SECONDS)
+                body = await self._peers.call(member.ID, Method.STATUS, b"", _PEER_TIMEOUT_S)
         except TimeoutError:
-            return pb.MemberState(member=member, error=f"no response within {_SECONDS:g} s")
+            return pb.MemberState(member=member, error=f"no response within {_PEER_TIMEOUT_S:g} s")
         except (PeerCallError, PeerUnreachableError) as error:
             return pb.MemberState(member=member, error=str(error))
         status, report = StatusResponse.FromString(body), pb.Report.FromString(body)
@@ -118,17 +118,17 @@ class Overview:
         return pb.MemberState(member=member, status=status, rusd_version=version, report=report)
 
     async def _serve_status(self, _member: int, _body: bytes) -> bytes:
-        return self._state()
+        return self._encode_local_status()
 
-    def _state(self) -> bytes:
+    def _encode_local_status(self) -> bytes:
         """Returns this member's StatusResponse and Report, serialized and concatenated."""
         local_id = self._membership.local_id
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
         report = pb.Report(
             rusd_version=rusd.__version__,
-            level=self._finalization.known,
-            finalizes_in=math.ceil(self._finalization.left or 0),
-            acts=[pb.Act(time=each.time, text=each.text) for each in self._acts.recent],
+            level=self._finalizer.known,
+            finalizes_in=math.ceil(self._finalizer.left or 0),
+            acts=[pb.Act(time=each.time, text=each.text) for each in self._remediations.recent],
             findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
             checks=[each.value for each in Check if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),

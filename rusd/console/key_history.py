@@ -23,60 +23,62 @@ from rusd.mvcc.state import Content
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
 
-_MOST_BYTES: Final = 2 << 20
+_MAX_PAGE_BYTES: Final = 2 << 20
 """A page ends with the first item that takes it over this size."""
-_SLICE: Final = 20
+_EVENTS_PER_YIELD: Final = 20
 """The number of events to read between two yields: 1 to 2 ms if they are not cached."""
 
 
-_LIVE: Final = 0
+_NOT_REPLACED: Final = 0
 """The "replaced at" revision of a key's current event, which nothing has replaced."""
 
 
-class Page(NamedTuple):
+class KeyHistoryPage(NamedTuple):
     """A page of a key's serialized events, newest first. `more` is set if older events exist."""
 
     events: list[bytes]
     more: bool
 
 
-def history(keyspace: Keyspace, key: bytes, before: int, most: int) -> Generator[None, None, Page]:
+def read_key_history(
+    keyspace: Keyspace, key: bytes, before: int, limit: int
+) -> Generator[None, None, KeyHistoryPage]:
     """Returns up to `limit` events of `key` with revisions below `before`, newest first.
 
     The generator yields between batches of reads. Compacted revisions are omitted.
     """
     content = keyspace.content
-    tables, now, compacted = content.tables, content.revision, content.compacted
+    tables, current_revision, compacted = content.tables, content.revision, content.compacted
     # Both read a snapshot, so writes and compactions between the yields do not affect them.
     events, start = tables.events.snapshot(), escape(key)
     replaced = backwards(tables.history, start, start + U64.pack(before - 1))
     live = content.index.get(key)
-    newest = [] if live is None else [(live[: REVISION.size], _LIVE)]
-    deleted = yield from _deleted_together(content, key)
-    found: list[bytes] = []
-    size = following = 0
-    for row, until in merge(newest, _places(replaced), deleted, reverse=True):
+    newest = [] if live is None else [(live[: REVISION.size], _NOT_REPLACED)]
+    deleted = yield from _range_deleted_event_rows(content, key)
+    page: list[bytes] = []
+    size = newer_revision = 0
+    for row, replaced_at in merge(newest, _replaced_event_rows(replaced), deleted, reverse=True):
         main = REVISION.unpack(row)[0]
         # A large range delete in progress may have written rows for a future revision.
-        if main >= before or until > now:
+        if main >= before or replaced_at > current_revision:
             continue
-        if until != _LIVE and until <= compacted:
+        if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
             break
-        parts = [row_in(events, row)[REVISION.size :]]
-        if until != _LIVE and until != following and until < before:
-            parts.insert(0, delete_event(key, until))
-        following = main
-        for part in parts:
-            if len(found) == most or size > _MOST_BYTES:
-                return Page(found, more=True)
-            found.append(part)
-            size += len(part)
-        if len(found) % _SLICE == 0:
+        row_events = [row_in(events, row)[REVISION.size :]]
+        if replaced_at != _NOT_REPLACED and replaced_at != newer_revision and replaced_at < before:
+            row_events.insert(0, delete_event(key, replaced_at))
+        newer_revision = main
+        for event in row_events:
+            if len(page) == limit or size > _MAX_PAGE_BYTES:
+                return KeyHistoryPage(page, more=True)
+            page.append(event)
+            size += len(event)
+        if len(page) % _EVENTS_PER_YIELD == 0:
             yield
-    return Page(found, more=False)
+    return KeyHistoryPage(page, more=False)
 
 
-def _places(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
+def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, int]]:
     """Maps rows of the history table to (row key in the events table, revision that replaced the
     event).
     """
@@ -84,28 +86,28 @@ def _places(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tuple[bytes, in
         yield row[-8:] + value[8:], U64.unpack_from(value)[0]
 
 
-def _deleted_together(
+def _range_deleted_event_rows(
     content: Content, key: bytes
 ) -> Generator[None, None, list[tuple[bytes, int]]]:
     """Returns (event row key, delete revision) for each large range delete that removed `key`,
     newest first.
     """
-    found = []
+    rows = []
     events = content.tables.events
-    for place in reversed(content.packs):
-        if place.first <= key <= place.last:
-            row = get(events, place.row)
+    for block in reversed(content.packs):
+        if block.first <= key <= block.last:
+            row = get(events, block.row)
             keys, metas = (
                 tombstone_blocks.unpack(row) if row is not None else ([], b"")
             )  # just removed by a compaction
-            at = bisect_left(keys, key)
-            if keys[at : at + 1] == [key]:
-                found.append((metas[at * META_SIZE :][: REVISION.size], place.main))
+            index = bisect_left(keys, key)
+            if keys[index : index + 1] == [key]:
+                rows.append((metas[index * META_SIZE :][: REVISION.size], block.main))
             yield
-    return found
+    return rows
 
 
-class Difference(NamedTuple):
+class KeyDiff(NamedTuple):
     """A key's KeyValue at two revisions; None where the key did not exist."""
 
     key: bytes
@@ -113,9 +115,9 @@ class Difference(NamedTuple):
     after: KeyValue | None
 
 
-def differences(
-    keyspace: Keyspace, prefix: bytes, after: bytes, revisions: tuple[int, int], most: int
-) -> Generator[None, None, tuple[list[Difference], bool]]:
+def diff_revisions(
+    keyspace: Keyspace, prefix: bytes, after: bytes, revisions: tuple[int, int], limit: int
+) -> Generator[None, None, tuple[list[KeyDiff], bool]]:
     """Returns the keys under `prefix` whose value or lease differs between two revisions.
 
     The result has up to `limit` keys greater than `after`, and a flag that is set if there are
@@ -127,33 +129,39 @@ def differences(
     start = max(start, after and after + b"\0")
     tables = keyspace.tables
     latest, events = tables.latest.snapshot(), tables.events.snapshot()
-    since_newer = dict(zip(*(yield from _changed(keyspace, start, end, newer)), strict=True))
-    since_older = dict(zip(*(yield from _changed(keyspace, start, end, older)), strict=True))
-    found: list[Difference] = []
+    since_newer = dict(
+        zip(*(yield from _keys_changed_since(keyspace, start, end, newer)), strict=True)
+    )
+    since_older = dict(
+        zip(*(yield from _keys_changed_since(keyspace, start, end, older)), strict=True)
+    )
+    diffs: list[KeyDiff] = []
     size = 0
     # A key that existed neither at a revision nor now may be absent from that revision's changes.
-    for number, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
-        if number % _SLICE == _SLICE - 1:
+    for index, key in enumerate(sorted(since_older.keys() | since_newer.keys())):
+        if index % _EVENTS_PER_YIELD == _EVENTS_PER_YIELD - 1:
             yield
-        row = since_older.get(key, NO_REVISION)
+        older_row = since_older.get(key, NO_REVISION)
         # For keys unchanged since the newer revision, the snapshot has the row.
-        other = since_newer.get(key) or (row_if_any(latest, key) or NO_REVISION)[: REVISION.size]
-        if row == other:
+        newer_row = (
+            since_newer.get(key) or (row_if_any(latest, key) or NO_REVISION)[: REVISION.size]
+        )
+        if older_row == newer_row:
             continue
         items = [
             None if each == NO_REVISION else parse(row_in(events, each)[REVISION.size :])
-            for each in (row, other)
+            for each in (older_row, newer_row)
         ]
-        if _alike(*items):
+        if _same_value_and_lease(*items):
             continue
-        if len(found) == most or size > _MOST_BYTES:
-            return found, True
+        if len(diffs) == limit or size > _MAX_PAGE_BYTES:
+            return diffs, True
         size += sum(len(each.value) for each in items if each is not None)
-        found.append(Difference(key, *(items if revisions[0] == older else reversed(items))))
-    return found, False
+        diffs.append(KeyDiff(key, *(items if revisions[0] == older else reversed(items))))
+    return diffs, False
 
 
-def _changed(
+def _keys_changed_since(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
 ) -> Generator[None, None, Changed]:
     """Returns the keys in [start, end) that were modified after `revision`."""
@@ -163,7 +171,7 @@ def _changed(
     return (yield from past(keyspace, start, end, revision)).changed
 
 
-def _alike(one: KeyValue | None, other: KeyValue | None) -> bool:
-    if one is None or other is None:
-        return one is other
-    return one.value == other.value and one.lease == other.lease
+def _same_value_and_lease(left: KeyValue | None, right: KeyValue | None) -> bool:
+    if left is None or right is None:
+        return left is right
+    return left.value == right.value and left.lease == right.lease

@@ -19,23 +19,23 @@ from rusd.mvcc.errors import TooManyGroupsError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.ranges import prefix_end, prefix_range
 
-_CHUNK: Final = 1000
+_ROWS_PER_CHUNK: Final = 1000
 """The number of keys or rows between two yields: about half a millisecond."""
-_SAMPLED_KEYS: Final = 10_000
+_MAX_SAMPLED_KEYS: Final = 10_000
 """The maximum number of live keys whose values are read to estimate sizes."""
-_SAMPLED_AT_FIRST: Final = 20
+_HISTORY_STRIDE_DIVISOR: Final = 20
 """The sampling stride for old revisions is the number of rows scanned so far, divided by this."""
-_MOST_APART: Final = 500
+_MAX_HISTORY_STRIDE: Final = 500
 """At least one in this many old revisions is read for its size."""
-_READ: Final = 20
+_READS_PER_YIELD: Final = 20
 """The number of rows to read between two yields: up to 2 ms if they are not cached."""
-_PACKED: Final = 100
+_TOMBSTONE_STRIDE: Final = 100
 """One in this many keys of a tombstone block is read for its size."""
-_MOST_GROUPS: Final = 100_000
+_MAX_GROUPS: Final = 100_000
 
 
-class Grouping(NamedTuple):
-    """Groups keys by their prefix up to `depth` delimiters below `prefix`. See `Grouping` in
+class PrefixGrouping(NamedTuple):
+    """Groups keys by their prefix up to `depth` delimiters below `prefix`. See `PrefixGrouping` in
     insight.proto.
     """
 
@@ -43,7 +43,7 @@ class Grouping(NamedTuple):
     depth: int = 1
     delimiter: bytes = b"/"
 
-    def group(self, key: bytes) -> tuple[bytes, int]:
+    def group_of(self, key: bytes) -> tuple[bytes, int]:
         """Returns a key's group prefix, and the offset from which to search for a further
         delimiter.
 
@@ -53,13 +53,13 @@ class Grouping(NamedTuple):
         find, delimiter = key.find, self.delimiter
         end, start = len(self.prefix), len(self.prefix) + 1
         for _ in range(self.depth):
-            found = find(delimiter, start)
-            if found < 0:
+            index = find(delimiter, start)
+            if index < 0:
                 return key[:end], start
-            start = end = found + len(delimiter)
+            start = end = index + len(delimiter)
         return key[:end], -1
 
-    def runs(
+    def split_runs(
         self, keys: Sequence[bytes], key_of: Callable[[bytes], bytes] = bytes
     ) -> Iterator[tuple[bytes, int, int]]:
         """Splits sorted keys into runs of one group, and yields (group prefix, start index, end
@@ -68,19 +68,19 @@ class Grouping(NamedTuple):
         The end index is exclusive. `keys` may also be rows in key order, from which `key_of`
         extracts the key.
         """
-        first, number = 0, len(keys)
-        while first < number:
-            group, start = self.group(key_of(keys[first]))
+        first, count = 0, len(keys)
+        while first < count:
+            group, start = self.group_of(key_of(keys[first]))
             last = first + 1
             if start < 0:
                 end = range_end(prefix_end(group))
                 if end is None or key_of(keys[-1]) < end:
-                    last = number
+                    last = count
                 else:
                     last = bisect_left(keys, end, last, key=key_of)
             else:
                 while (
-                    last < number
+                    last < count
                     and (key := key_of(keys[last])).startswith(group)
                     and key.find(self.delimiter, start) < 0
                 ):
@@ -90,7 +90,7 @@ class Grouping(NamedTuple):
 
 
 @dataclass(slots=True)
-class Usage:
+class PrefixUsage:
     """The number and total bytes of a group's live keys and of its old revisions."""
 
     keys: int = 0
@@ -99,70 +99,83 @@ class Usage:
     old_size: float = 0
 
 
-def usage(
+def compute_usage(
     keyspace: Keyspace,
-    grouping: Grouping,
+    grouping: PrefixGrouping,
     *,
     keys_only: bool = False,
-    draw: Callable[[int], int] = randrange,
-) -> Generator[None, None, dict[bytes, Usage]]:
+    random_below: Callable[[int], int] = randrange,
+) -> Generator[None, None, dict[bytes, PrefixUsage]]:
     """Returns the usage of each group under the grouping's prefix. Concurrent writes may be missed.
 
     With `keys_only`, only live keys are counted and the disk is not read. `random_below(n)` picks
     the offset of the first sample in a chunk. Raises TooManyGroupsError and DamagedTableError.
     """
     start, end = prefix_range(grouping.prefix)
-    found: defaultdict[bytes, Usage] = defaultdict(Usage)
-    tables, deleted = keyspace.tables, list(keyspace.content.packs)
+    by_prefix: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
+    tables, blocks = keyspace.tables, list(keyspace.content.packs)
     # The iterator reads a snapshot of the history table.
     history = rows(tables.history, *history_range(start, end))
-    step = -(-keyspace.content.count(start, end) // _SAMPLED_KEYS)
-    while chunk := list(islice(keyspace.live(start, end), _CHUNK)):
+    step = -(-keyspace.content.count(start, end) // _MAX_SAMPLED_KEYS)
+    while chunk := list(islice(keyspace.live(start, end), _ROWS_PER_CHUNK)):
         start = chunk[-1] + b"\0"
-        at = draw(min(step, len(chunk)))
-        sizes = [] if keys_only else (yield from _live_sizes(tables, chunk[at::step]))
-        for group, first, last in grouping.runs(chunk):
-            each = found[group]
-            each.keys += last - first
-            each.size += _estimate(sizes, step, first - at, last - at)
-        yield from _pause(found)
+        offset = random_below(min(step, len(chunk)))
+        sizes = [] if keys_only else (yield from _live_sizes(tables, chunk[offset::step]))
+        for group, first, last in grouping.split_runs(chunk):
+            totals = by_prefix[group]
+            totals.keys += last - first
+            totals.size += _estimate_bytes(sizes, step, first - offset, last - offset)
+        yield from _check_limit_and_yield(by_prefix)
     if keys_only:
-        return found
-    number = 0
-    while replaced := list(islice(history, _CHUNK)):
-        number += len(replaced)
-        step = max(1, min(_MOST_APART, number // _SAMPLED_AT_FIRST))
-        at = draw(min(step, len(replaced)))
-        events = [row[-8:] + value[8:] for row, value in replaced[at::step]]
+        return by_prefix
+    scanned = 0
+    while replaced := list(islice(history, _ROWS_PER_CHUNK)):
+        scanned += len(replaced)
+        step = max(1, min(_MAX_HISTORY_STRIDE, scanned // _HISTORY_STRIDE_DIVISOR))
+        offset = random_below(min(step, len(replaced)))
+        events = [row[-8:] + value[8:] for row, value in replaced[offset::step]]
         sizes = yield from _event_sizes(tables, events)
-        for group, first, last in grouping.runs([row for row, _ in replaced], unescape):
-            _add_old(found[group], last - first, _estimate(sizes, step, first - at, last - at))
-        yield from _pause(found)
-    for place in deleted:
-        if place.last < grouping.prefix or (end is not None and place.first >= end):
+        for group, first, last in grouping.split_runs([row for row, _ in replaced], unescape):
+            _add_old_revisions(
+                by_prefix[group],
+                last - first,
+                _estimate_bytes(sizes, step, first - offset, last - offset),
+            )
+        yield from _check_limit_and_yield(by_prefix)
+    for block in blocks:
+        if block.last < grouping.prefix or (end is not None and block.first >= end):
             continue
-        pack = get(tables.events, place.row)
-        if pack is None:
+        encoded_block = get(tables.events, block.row)
+        if encoded_block is None:
             continue  # just removed by a compaction
-        keys, metas = tombstone_blocks.unpack(pack)
+        keys, metas = tombstone_blocks.unpack(encoded_block)
         first = bisect_left(keys, grouping.prefix)
         keys = keys[first : None if end is None else bisect_left(keys, end)]
-        places = [first * META_SIZE + META_SIZE * at for at in range(0, len(keys), _PACKED)]
-        sizes = yield from _event_sizes(tables, [metas[at : at + REVISION.size] for at in places])
-        for group, first, last in grouping.runs(keys):
-            _add_old(found[group], last - first, _estimate(sizes, _PACKED, first, last))
-        yield from _pause(found)
-    return found
+        meta_offsets = [
+            first * META_SIZE + META_SIZE * offset
+            for offset in range(0, len(keys), _TOMBSTONE_STRIDE)
+        ]
+        sizes = yield from _event_sizes(
+            tables, [metas[offset : offset + REVISION.size] for offset in meta_offsets]
+        )
+        for group, first, last in grouping.split_runs(keys):
+            _add_old_revisions(
+                by_prefix[group],
+                last - first,
+                _estimate_bytes(sizes, _TOMBSTONE_STRIDE, first, last),
+            )
+        yield from _check_limit_and_yield(by_prefix)
+    return by_prefix
 
 
-def _add_old(each: Usage, number: int, size: float) -> None:
-    each.old_revisions += number
-    each.old_size += size
+def _add_old_revisions(totals: PrefixUsage, count: int, size: float) -> None:
+    totals.old_revisions += count
+    totals.old_size += size
 
 
-def _pause(found: Sized) -> Generator[None, None, None]:
+def _check_limit_and_yield(groups: Sized) -> Generator[None, None, None]:
     """Yields to the event loop. Raises TooManyGroupsError if there are too many groups."""
-    if len(found) > _MOST_GROUPS:
+    if len(groups) > _MAX_GROUPS:
         raise TooManyGroupsError
     yield
 
@@ -170,8 +183,10 @@ def _pause(found: Sized) -> Generator[None, None, None]:
 def _live_sizes(tables: Tables, keys: list[bytes]) -> Generator[None, None, list[int]]:
     """Returns the size in bytes of each live key's encoded KeyValue."""
     sizes: list[int] = []
-    for first in range(0, len(keys), _READ):
-        metas = [row or b"" for row in get_all(tables.latest, keys[first : first + _READ])]
+    for first in range(0, len(keys), _READS_PER_YIELD):
+        metas = [
+            row or b"" for row in get_all(tables.latest, keys[first : first + _READS_PER_YIELD])
+        ]
         large = [row[: REVISION.size] for row in metas if len(row) == META_SIZE]
         events = iter((yield from _event_sizes(tables, large)))
         sizes += [
@@ -186,14 +201,14 @@ def _event_sizes(tables: Tables, events: list[bytes]) -> Generator[None, None, l
     it.
     """
     sizes: list[int] = []
-    for first in range(0, len(events), _READ):
-        found = get_all(tables.events, events[first : first + _READ])
-        sizes += [len(event or NO_REVISION) - REVISION.size for event in found]
+    for first in range(0, len(events), _READS_PER_YIELD):
+        values = get_all(tables.events, events[first : first + _READS_PER_YIELD])
+        sizes += [len(event or NO_REVISION) - REVISION.size for event in values]
         yield
     return sizes
 
 
-def _estimate(sizes: list[int], step: int, first: int, last: int) -> float:
+def _estimate_bytes(sizes: list[int], step: int, first: int, last: int) -> float:
     """Estimates the total bytes of a chunk's rows [first, last), indexed from its first sampled
     row.
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from rusd.wire.http import HeaderFields, HttpExchange, HttpRequest, HttpResponse
 
-_TYPES: Final = {
+_CONTENT_TYPES: Final = {
     "html": "text/html; charset=utf-8",
     "css": "text/css; charset=utf-8",
     "js": "text/javascript; charset=utf-8",
@@ -17,10 +17,10 @@ _TYPES: Final = {
 _STATIC_FILES: Final = {
     path.name: path.read_bytes()
     for path in Path(__file__).with_name("static").iterdir()
-    if path.suffix[1:] in _TYPES
+    if path.suffix[1:] in _CONTENT_TYPES
 }
 """Read at import, because an upgrade may replace the files."""
-_SECURITY: Final[HeaderFields] = (
+_SECURITY_HEADERS: Final[HeaderFields] = (
     (
         "Content-Security-Policy",
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; "
@@ -28,32 +28,34 @@ _SECURITY: Final[HeaderFields] = (
     ),
     ("Referrer-Policy", "same-origin"),
 )
-_OPENER: Final = ("Cross-Origin-Opener-Policy", "same-origin-allow-popups")
+_OPENER_POLICY: Final = ("Cross-Origin-Opener-Policy", "same-origin-allow-popups")
 """Lets the page open another member's console and hand the login over to it."""
 _NOT_FOUND: Final = HttpResponse(404, b"404 page not found\n")
 
 
 @dataclass(frozen=True, slots=True)
-class _File:
+class _StaticFile:
     """A static file with its gzip-compressed form and its ETag."""
 
     content: bytes
-    packed: bytes
+    gzipped: bytes
     content_type: str
-    tag: str
+    etag: str
 
 
-class Console:
+class ConsoleHandler:
     """Handles the HTTP requests for /console and the files below it."""
 
     def __init__(self) -> None:
-        self._files = {name: _file(name, content) for name, content in _STATIC_FILES.items()}
+        self._files = {
+            name: _prepare_file(name, content) for name, content in _STATIC_FILES.items()
+        }
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Responds with a file, or with 304 if the request's If-None-Match has its ETag."""
         if request.path == "/console/":
-            to = (("Location", "../console"),)
-            exchange.respond(HttpResponse(308, b"", headers=to))
+            location = (("Location", "../console"),)
+            exchange.respond(HttpResponse(308, b"", headers=location))
             return
         path = request.path
         name = "index.html" if path == "/console" else path.removeprefix("/console/")
@@ -66,22 +68,24 @@ class Console:
             exchange.respond(HttpResponse(405, b"Method Not Allowed\n", headers=allow))
             return
         headers = [
-            ("ETag", file.tag),
+            ("ETag", file.etag),
             ("Cache-Control", "no-cache"),
             ("Vary", "Accept-Encoding"),
-            *_SECURITY,
+            *_SECURITY_HEADERS,
         ]
         if request.query != "arrival":  # the login handoff needs `window.opener`
-            headers.append(_OPENER)
-        if file.tag in request.headers.get("if-none-match", ""):
+            headers.append(_OPENER_POLICY)
+        if file.etag in request.headers.get("if-none-match", ""):
             exchange.respond(HttpResponse(304, b"", "", headers))
         elif "gzip" in request.headers.get("accept-encoding", ""):
             headers.append(("Content-Encoding", "gzip"))
-            exchange.respond(HttpResponse(200, file.packed, file.content_type, headers))
+            exchange.respond(HttpResponse(200, file.gzipped, file.content_type, headers))
         else:
             exchange.respond(HttpResponse(200, file.content, file.content_type, headers))
 
 
-def _file(name: str, content: bytes) -> _File:
-    tag = hashlib.sha256(content).hexdigest()[:16]
-    return _File(content, gzip.compress(content), _TYPES[name.rpartition(".")[2]], f'W/"{tag}"')
+def _prepare_file(name: str, content: bytes) -> _StaticFile:
+    digest = hashlib.sha256(content).hexdigest()[:16]
+    return _StaticFile(
+        content, gzip.compress(content), _CONTENT_TYPES[name.rpartition(".")[2]], f'W/"{digest}"'
+    )

@@ -11,71 +11,73 @@ class UnsafeVersionError(Exception):
     """A rolling restart cannot reach the target version. The message says why, and what to do."""
 
 
-def newest(versions: Sequence[str]) -> str:
+def newest_version(versions: Sequence[str]) -> str:
     """Returns the highest version in numeric order, so "0.10.0" is above "0.9.1"."""
-    return max(versions, key=_numbers)
+    return max(versions, key=_parse_version)
 
 
-def check_target(members: Sequence[MemberState], level: int, target: str) -> None:
+def check_target_version(members: Sequence[MemberState], level: int, target: str) -> None:
     """Raises UnsafeVersionError unless a rolling restart can move the members to `target`.
 
     `target` is a version such as "0.2.0", and `level` is the cluster's feature level. A release
     interoperates with the previous and the next minor release only.
     """
-    series = _series(target)
-    if series < _series(RELEASES[1]):
+    series = _major_minor(target)
+    if series < _major_minor(RELEASES[1]):
         raise UnsafeVersionError(f"there is no rusd {target}: the first release is {RELEASES[1]}")
     # For a level that is newer than this program, the members' versions are the only bound known.
-    reported = [_version_of(each) for each in members if each.HasField("status")]
-    oldest = RELEASES.get(level) or min(reported, key=_numbers)
-    if series < _series(oldest):
+    reported = [_version_of(member) for member in members if member.HasField("status")]
+    oldest = RELEASES.get(level) or min(reported, key=_parse_version)
+    if series < _major_minor(oldest):
         raise UnsafeVersionError(
             f"cannot roll back to rusd {target}: the cluster is finalized at rusd {oldest}, so"
             f" {target} cannot open the data and no member would start. To run {target}, restore"
             " a snapshot into a new cluster"
         )
-    for each in members:
-        responds = each.HasField("status")
-        version = _version_of(each) if responds else oldest
-        major, minor = _series(version)
+    for member in members:
+        responds = member.HasField("status")
+        version = _version_of(member) if responds else oldest
+        major, minor = _major_minor(version)
         if series[0] != major or abs(series[1] - minor) > 1:
             runs = "runs" if responds else "does not respond and may run"
             between = minor + 1 if series > (major, minor) else minor - 1
             raise UnsafeVersionError(
-                f"rusd {target} skips a release: {_name_of(each)} {runs} rusd {version}, which"
+                f"rusd {target} skips a release: {_name_of(member)} {runs} rusd {version}, which"
                 " interoperates only with the previous and the next minor release. Move all"
                 f" members to rusd {major}.{between} first"
             )
 
 
-def steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[str]:
+def upgrade_steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[str]:
     """Yields the operator's remaining steps until all members run `release` and the upgrade is
     finalized.
 
     `level` is the cluster's feature level.
     """
-    left = max((each.report.finalizes_in for each in members), default=0)
-    needs_finalization = level not in RELEASES or _series(release) > _series(RELEASES[level])
-    if left and not needs_finalization:
+    finalizes_in_s = max((member.report.finalizes_in for member in members), default=0)
+    needs_finalization = level not in RELEASES or _major_minor(release) > _major_minor(
+        RELEASES[level]
+    )
+    if finalizes_in_s and not needs_finalization:
         yield (
-            f"Begin the rollback within {_minutes(left)}. Then the upgrade is finalized "
+            f"Begin the rollback within {_format_duration(finalizes_in_s)}. Then the upgrade is finalized "
             "automatically, and a rollback is no longer possible."
         )
-    responding = [each for each in members if each.HasField("status")]
-    for each in members:
-        if not each.HasField("status"):
-            yield f"Start {_name_of(each)}, which does not respond ({each.error})."
-    others = [each for each in responding if _version_of(each) != release]
+    responding = [member for member in members if member.HasField("status")]
+    for member in members:
+        if not member.HasField("status"):
+            yield f"Start {_name_of(member)}, which does not respond ({member.error})."
+    outdated = [member for member in responding if _version_of(member) != release]
     # Restart the leader last, so that leadership is transferred only once.
-    for each in sorted(others, key=lambda each: each.status.leader == each.member.ID):
-        name, version = _name_of(each), _version_of(each)
+    for member in sorted(outdated, key=lambda member: member.status.leader == member.member.ID):
+        name, version = _name_of(member), _version_of(member)
         yield f"Restart {name}, which runs rusd {version}, with rusd {release}."
-    known = min((each.report.level or 1 for each in members), default=1)
-    if not needs_finalization or (not others and known <= level):
+    supported_level = min((member.report.level or 1 for member in members), default=1)
+    if not needs_finalization or (not outdated and supported_level <= level):
         return
     when = (
-        f"in {_minutes(left)}"
-        if left and not others
+        f"in {_format_duration(finalizes_in_s)}"
+        if finalizes_in_s and not outdated
         else "once all members have run the new release for the time in --upgrade-finalize "
         "(1h by default; 0 disables this)"
     )
@@ -85,13 +87,13 @@ def steps(members: Sequence[MemberState], level: int, release: str) -> Iterator[
     )
 
 
-def _numbers(version: str) -> list[int]:
+def _parse_version(version: str) -> list[int]:
     return [int(part) for part in re.findall(r"[0-9]+", version)]
 
 
-def _series(version: str) -> tuple[int, int]:
+def _major_minor(version: str) -> tuple[int, int]:
     """Returns the major and minor version. Patch releases of one series share their formats."""
-    major, minor, *_ = _numbers(version)
+    major, minor, *_ = _parse_version(version)
     return major, minor
 
 
@@ -104,5 +106,5 @@ def _name_of(member: MemberState) -> str:
     return member.member.name or f"{member.member.ID:x}"
 
 
-def _minutes(seconds: int) -> str:
+def _format_duration(seconds: int) -> str:
     return f"{-(-seconds // 60)} min" if seconds > 60 else f"{seconds} s"

@@ -288,9 +288,9 @@ def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
     """Returns the console's routes. Its files are loaded on the first request."""
 
     def load() -> Callable[[], HttpHandler]:
-        from rusd.console.pages import Console
+        from rusd.console.pages import ConsoleHandler
 
-        console = Console()
+        console = ConsoleHandler()
         return lambda: console.handle
 
     def failed(error: Exception) -> None:

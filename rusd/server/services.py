@@ -26,11 +26,11 @@ from rusd.auth.password_hasher import (
 from rusd.backup.archive.query_client import QueryClient
 from rusd.backup.producer import BackupProducer
 from rusd.config import Config
-from rusd.console.archive_service import PastService
-from rusd.console.cluster_status import Overview
-from rusd.console.insight_service import Insight
-from rusd.console.request_sampler import Sampler
-from rusd.console.yaml_service import Objects
+from rusd.console.archive_service import ArchiveQueryService
+from rusd.console.cluster_status import ClusterStatusService
+from rusd.console.insight_service import InsightService
+from rusd.console.request_sampler import RequestSampler
+from rusd.console.yaml_service import YamlService
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
@@ -108,16 +108,16 @@ class Services:
             headers,
             config.quota_backend_bytes,
         )
-        sampler = Sampler(dispatcher, member.entry_applier.after_entry, keyspace)
-        self.insight = Insight(
+        sampler = RequestSampler(dispatcher, member.entry_applier.after_entry, keyspace)
+        self.insight = InsightService(
             sampler, replica, keyspace, reads, member.times, self.watch, headers, identities
         )
         self.backup = SnapshotService(
             BackupProducer(member.engine), Path(config.data_dir, "member", "last-backup"), log
         )
-        self._objects = Objects()
+        self._objects = YamlService()
         queries = QueryClient(member.archiver, config.archive_key_file)
-        self._past = PastService(queries, keyspace, headers, identities)
+        self._past = ArchiveQueryService(queries, keyspace, headers, identities)
         self.passwords = PasswordHasher(_bcrypt_cost(config, log))
         self._locks, self._elections = LockService(self.loopback), ElectionService(self.loopback)
         self._health = HealthService()
@@ -143,7 +143,7 @@ class Services:
             *self.insight.methods(),
             *self._objects.methods(),
             *self._past.methods(),
-            *Overview(
+            *ClusterStatusService(
                 self.maintenance,
                 membership,
                 member.peers,

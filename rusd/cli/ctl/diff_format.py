@@ -8,7 +8,7 @@ from zlib import crc32
 import click
 
 from rusd.config.go_literals import quote
-from rusd.console.kubernetes import as_yaml, decoded
+from rusd.console.kubernetes import decode_object, dump_yaml
 from rusd.pb import kv_pb2 as kv
 
 _MAX_QUOTED_BYTES: Final = 200
@@ -28,9 +28,9 @@ def value_lines(value: bytes) -> list[str]:
     """Returns a value as lines: JSON and Kubernetes objects as YAML, text as it is, and binary data
     quoted.
     """
-    data = decoded(value)
+    data = decode_object(value)
     try:
-        text_lines = (as_yaml(data) if data is not None else value.decode()).splitlines()
+        text_lines = (dump_yaml(data) if data is not None else value.decode()).splitlines()
     except UnicodeDecodeError:
         return [_format_binary(value)]
     return (

@@ -179,14 +179,14 @@ class YamlPrinter(Printer):
         """Prints a Kubernetes object without the fields that are specific to its original
         cluster.
         """
-        from rusd.console.kubernetes import as_yaml, decoded
-        from rusd.console.kubernetes.manifests import manifest
+        from rusd.console.kubernetes import decode_object, dump_yaml
+        from rusd.console.kubernetes.manifests import to_manifest
 
-        value = decoded(key_value.value)
+        value = decode_object(key_value.value)
         if not (isinstance(value, dict) and {"apiVersion", "kind"} <= value.keys()):
             self._print_document(key_value, "")
-        elif (cleaned := manifest(value)) is not None:
-            click.echo(f"---\n{as_yaml(cleaned)}", nl=False)
+        elif (cleaned := to_manifest(value)) is not None:
+            click.echo(f"---\n{dump_yaml(cleaned)}", nl=False)
 
     def _print_document(self, key_value: kv.KeyValue, event: str) -> None:
         """Prints a value as a document. The key goes into a comment, so that programs see only the
@@ -199,9 +199,9 @@ class YamlPrinter(Printer):
         self._print_yaml(key_value.value)
 
     def _print_yaml(self, data: Any) -> None:
-        from rusd.console.kubernetes import as_yaml
+        from rusd.console.kubernetes import dump_yaml
 
-        click.echo(as_yaml(self._decode_values(data)), nl=False)
+        click.echo(dump_yaml(self._decode_values(data)), nl=False)
 
     def _decode_values(self, data: Any) -> Any:
         """Recursively decodes bytes into objects or text where possible. The rest become YAML
@@ -215,9 +215,9 @@ class YamlPrinter(Printer):
             return data
         if self.hexadecimal:
             return self.format_bytes(data).decode()
-        from rusd.console.kubernetes import decoded
+        from rusd.console.kubernetes import decode_object
 
-        value = decoded(data)
+        value = decode_object(data)
         if value is not None:
             return value
         with suppress(UnicodeDecodeError):

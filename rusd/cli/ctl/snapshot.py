@@ -276,9 +276,9 @@ def _format_status(status: "SnapshotStatus", output_format: str) -> str:
     if output_format == "json":
         return encode_go_json(document)
     if output_format == "yaml":
-        from rusd.console.kubernetes import as_yaml
+        from rusd.console.kubernetes import dump_yaml
 
-        return as_yaml(document)
+        return dump_yaml(document)
     if output_format == "fields":
         names = ("Hash", "Revision", "Keys", "Size", "Version")
         values = map(json.dumps, document.values())

@@ -9,7 +9,12 @@ from rusd.cli.ctl.errors import CommandError, bad_arguments_error
 from rusd.cli.ctl.session import CommandSession
 from rusd.cli.table import TextTable
 from rusd.client.methods import Method
-from rusd.console.upgrade_status import UnsafeVersionError, check_target, newest, steps
+from rusd.console.upgrade_status import (
+    UnsafeVersionError,
+    check_target_version,
+    newest_version,
+    upgrade_steps,
+)
 from rusd.pb import overview_pb2 as pb
 from rusd.runtime.feature_levels import RELEASES
 
@@ -25,7 +30,7 @@ def _format_status(response: pb.MembersResponse, release: str) -> str:
         role = "leader" if is_leader else "learner" if each.member.isLearner else "follower"
         role = role if each.HasField("status") else "unreachable"
         table.rows.append((each.member.name, role, each.rusd_version))
-    remaining = list(steps(response.members, response.level or 1, release))
+    remaining = list(upgrade_steps(response.members, response.level or 1, release))
     lines = [f"{number}. {step}" for number, step in enumerate(remaining, 1)]
     finished_text = f"All members run rusd {release}, and the upgrade is finalized."
     return table.render_boxed() + "\n".join(lines or [finished_text]) + "\n"
@@ -36,7 +41,7 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG
     """Show each member's version, and the steps that remain until the upgrade is finalized."""
     response = session.call(MEMBERS, pb.MembersRequest())
     versions = [each.rusd_version for each in response.members if each.rusd_version]
-    release = newest(versions or [RELEASES[1]])
+    release = newest_version(versions or [RELEASES[1]])
     session.printer.print_response(response, lambda: _format_status(response, release))
 
 
@@ -53,7 +58,7 @@ def plan(session: CommandSession, args: tuple[str, ...]) -> None:
         )
     response = session.call(MEMBERS, pb.MembersRequest())
     try:
-        check_target(response.members, response.level or 1, release)
+        check_target_version(response.members, response.level or 1, release)
     except UnsafeVersionError as error:
         raise CommandError(str(error)) from None
     session.printer.print_response(response, lambda: _format_status(response, release))

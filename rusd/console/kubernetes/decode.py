@@ -13,210 +13,216 @@ from google.protobuf.empty_pb2 import Empty
 from google.protobuf.message import DecodeError
 from google.protobuf.unknown_fields import UnknownFieldSet
 
-MOST_LINES: Final = 100_000
+MAX_YAML_LINES: Final = 100_000
 """The maximum number of YAML lines of an object. Formatting this many takes one or two seconds."""
-MOST_LEVELS: Final = 100
+MAX_NESTING_DEPTH: Final = 100
 
 _FIELDS_JSON: Final = Path(__file__).with_name("fields.json").read_bytes()
 """Read at import, because an upgrade may replace the file. It is parsed on first use."""
-_MAGIC: Final = b"k8s\0"
+_PROTOBUF_MAGIC: Final = b"k8s\0"
 _VARINT, _BYTES, _GROUP = 0, 2, 3  # protobuf's wire types
-_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
-_UNKNOWN_KIND: Final = {"1": "metadata ObjectMeta"}
+_UNIX_EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
+_UNKNOWN_KIND_SCHEMA: Final = {"1": "metadata ObjectMeta"}
 
 
-def decoded(value: bytes) -> dict[str, Any] | list[Any] | None:
+def decode_object(value: bytes) -> dict[str, Any] | list[Any] | None:
     """Decodes a Kubernetes object or other JSON. Returns None for any other, corrupt or oversized
     value.
 
     A corrupt field of an otherwise valid object is returned as text or in base64.
     """
-    with suppress(DecodeError, ValueError, RecursionError, _LimitError):
-        if value.startswith(_MAGIC):
-            return _Reader().stored(value[len(_MAGIC) :])
+    with suppress(DecodeError, ValueError, RecursionError, _ObjectTooLargeError):
+        if value.startswith(_PROTOBUF_MAGIC):
+            return _ObjectDecoder().decode_envelope(value[len(_PROTOBUF_MAGIC) :])
         if value.startswith((b"{", b"[")):
-            found: dict[str, Any] | list[Any] = json.loads(value)
-            _Reader().count(found, 0)
-            return found
+            document: dict[str, Any] | list[Any] = json.loads(value)
+            _ObjectDecoder().count_lines(document, 0)
+            return document
     return None
 
 
-class _LimitError(Exception):
+class _ObjectTooLargeError(Exception):
     """The object has too many lines or is nested too deeply."""
 
 
-class _Reader:
+class _ObjectDecoder:
     """Decodes the protobuf messages of one object. Raises _ObjectTooLargeError if it exceeds the
     limits.
     """
 
     def __init__(self) -> None:
-        self._lines = 0
+        self._line_count = 0
 
-    def stored(self, data: bytes) -> dict[str, Any]:
+    def decode_envelope(self, data: bytes) -> dict[str, Any]:
         """Decodes the object inside Kubernetes' `runtime.Unknown` envelope."""
-        envelope = _strings(data)
-        names = _strings(envelope.get(1, b""))
-        version, kind = _text(names.get(1, b"")), _text(names.get(2, b""))
+        envelope = _bytes_fields(data)
+        names = _bytes_fields(envelope.get(1, b""))
+        version, kind = _decode_utf8(names.get(1, b"")), _decode_utf8(names.get(2, b""))
         if not (version and kind):
             raise ValueError("the envelope has no apiVersion or kind")
-        table = _table()
-        fields = table["messages"].get(table["kinds"].get(f"{version} {kind}"), _UNKNOWN_KIND)
-        content = self._message(_split(envelope.get(2, b"")), fields, 1)
+        schema = _load_schema()
+        fields = schema["messages"].get(
+            schema["kinds"].get(f"{version} {kind}"), _UNKNOWN_KIND_SCHEMA
+        )
+        content = self._decode_message(_raw_fields(envelope.get(2, b"")), fields, 1)
         return {"apiVersion": version, "kind": kind, **content}
 
-    def count(self, value: Any, level: int) -> None:
+    def count_lines(self, value: Any, depth: int) -> None:
         """Adds a value's lines to the total. Raises ValueError for a string that is not valid
         Unicode.
         """
-        self._lines += 1 + (value.encode().count(b"\n") if isinstance(value, str) else 0)
-        if self._lines > MOST_LINES or level > MOST_LEVELS:
-            raise _LimitError
+        self._line_count += 1 + (value.encode().count(b"\n") if isinstance(value, str) else 0)
+        if self._line_count > MAX_YAML_LINES or depth > MAX_NESTING_DEPTH:
+            raise _ObjectTooLargeError
         if isinstance(value, dict):
             for name, each in value.items():
                 name.encode()
-                self.count(each, level + 1)
+                self.count_lines(each, depth + 1)
         elif isinstance(value, list):
             for each in value:
-                self.count(each, level + 1)
+                self.count_lines(each, depth + 1)
 
-    def _message(self, parts: Iterable[Any], fields: dict[str, str], level: int) -> Any:
+    def _decode_message(self, raw_fields: Iterable[Any], fields: dict[str, str], depth: int) -> Any:
         """Decodes a message to a dict, or to a list if the message only wraps one."""
-        shown: dict[str, Any] = {}
-        others: dict[str, list[Any]] = {}
-        for part in parts:
-            number = str(part.field_number)
-            name, _, form = fields.get(number, "").partition(" ")
-            kind, mark = form.rstrip("[]{}?"), form[-1:]
+        result: dict[str, Any] = {}
+        unknown: dict[str, list[Any]] = {}
+        for field in raw_fields:
+            number = str(field.field_number)
+            name, _, field_type = fields.get(number, "").partition(" ")
+            kind, modifier = field_type.rstrip("[]{}?"), field_type[-1:]
             try:
-                if mark == "}":
+                if modifier == "}":
                     entry = {"1": "key string", "2": f"value {kind}"}
-                    pair = self._message(_split(_bytes(part)), entry, level)
-                    shown.setdefault(name, {})[pair.get("key", "")] = pair.get("value")
+                    pair = self._decode_message(_raw_fields(_decode_bytes(field)), entry, depth)
+                    result.setdefault(name, {})[pair.get("key", "")] = pair.get("value")
                     continue
-                value = self._value(part, kind, level)
+                value = self._decode_field(field, kind, depth)
             except (DecodeError, ValueError, OverflowError):
-                others.setdefault(number, []).append(self._guessed(part, level))
+                unknown.setdefault(number, []).append(self._decode_unknown_field(field, depth))
                 continue
-            if mark == "]":
-                shown.setdefault(name, []).append(value)
+            if modifier == "]":
+                result.setdefault(name, []).append(value)
             elif not name:
-                shown.update(value)
-            elif value or mark != "?":
-                shown[name] = value
-        shown |= {each: many if many[1:] else many[0] for each, many in others.items()}
-        return shown.get("", shown)
+                result.update(value)
+            elif value or modifier != "?":
+                result[name] = value
+        result |= {each: values if values[1:] else values[0] for each, values in unknown.items()}
+        return result.get("", result)
 
-    def _value(self, part: Any, kind: str, level: int) -> Any:
+    def _decode_field(self, field: Any, kind: str, depth: int) -> Any:
         """Decodes a field of the type `kind`. Raises ValueError or DecodeError if that is unknown
         or does not match.
         """
-        if kind in _FORMS:
-            value = _FORMS[kind](part)
-            self.count(value, level)
+        if kind in _SCALAR_DECODERS:
+            value = _SCALAR_DECODERS[kind](field)
+            self.count_lines(value, depth)
             return value
         if not kind:
             raise ValueError("unknown field")
-        self.count(None, level)
-        return self._message(_split(_bytes(part)), _table()["messages"][kind], level + 1)
+        self.count_lines(None, depth)
+        return self._decode_message(
+            _raw_fields(_decode_bytes(field)), _load_schema()["messages"][kind], depth + 1
+        )
 
-    def _guessed(self, part: Any, level: int) -> Any:
+    def _decode_unknown_field(self, field: Any, depth: int) -> Any:
         """Decodes a field without a schema, as a number, a string, a message, or bytes in
         base64.
         """
-        self.count(None, level)
-        if part.wire_type == _GROUP:
-            return self._message(part.data, {}, level + 1)
-        if part.wire_type != _BYTES:
-            return part.data
-        text = _text(part.data)
+        self.count_lines(None, depth)
+        if field.wire_type == _GROUP:
+            return self._decode_message(field.data, {}, depth + 1)
+        if field.wire_type != _BYTES:
+            return field.data
+        text = _decode_utf8(field.data)
         if text.isprintable() and "\ufffd" not in text:
             return text
         with suppress(DecodeError):
-            return self._message(_split(part.data), {}, level + 1)
+            return self._decode_message(_raw_fields(field.data), {}, depth + 1)
         if "".join(text.split()).isprintable() and "\ufffd" not in text:
-            self.count(text, level)
+            self.count_lines(text, depth)
             return text
-        return _base64(part)
+        return _to_base64(field)
 
 
-def _bytes(part: Any) -> bytes:
-    if part.wire_type != _BYTES:
+def _decode_bytes(field: Any) -> bytes:
+    if field.wire_type != _BYTES:
         raise ValueError("expected a length-delimited field")
-    return part.data  # type: ignore[no-any-return]
+    return field.data  # type: ignore[no-any-return]
 
 
-def _int(part: Any) -> int:
-    if part.wire_type != _VARINT:
+def _decode_int(field: Any) -> int:
+    if field.wire_type != _VARINT:
         raise ValueError("expected a varint field")
-    return _signed(part.data)
+    return _to_int64(field.data)
 
 
-def _signed(number: int) -> int:
+def _to_int64(number: int) -> int:
     return number - (number >> 63 << 64)
 
 
-def _text(data: bytes) -> str:
+def _decode_utf8(data: bytes) -> str:
     return data.decode(errors="replace")
 
 
-def _base64(part: Any) -> str:
-    return b64encode(_bytes(part)).decode()
+def _to_base64(field: Any) -> str:
+    return b64encode(_decode_bytes(field)).decode()
 
 
-def _split(data: bytes) -> Any:
+def _raw_fields(data: bytes) -> Any:
     """Returns the raw fields of a protobuf message, without a schema. Raises DecodeError."""
     return UnknownFieldSet(Empty.FromString(data))
 
 
-def _strings(data: bytes) -> dict[int, bytes]:
-    return {each.field_number: each.data for each in _split(data) if each.wire_type == _BYTES}
+def _bytes_fields(data: bytes) -> dict[int, bytes]:
+    return {each.field_number: each.data for each in _raw_fields(data) if each.wire_type == _BYTES}
 
 
-def _numbers(data: bytes) -> dict[int, int]:
+def _varint_fields(data: bytes) -> dict[int, int]:
     return {
-        each.field_number: _signed(each.data) for each in _split(data) if each.wire_type == _VARINT
+        each.field_number: _to_int64(each.data)
+        for each in _raw_fields(data)
+        if each.wire_type == _VARINT
     }
 
 
-def _json(part: Any) -> Any:
-    return json.loads(_strings(_bytes(part)).get(1, b"null"))
+def _decode_json(field: Any) -> Any:
+    return json.loads(_bytes_fields(_decode_bytes(field)).get(1, b"null"))
 
 
-def _quantity(part: Any) -> str:
-    return _text(_strings(_bytes(part)).get(1, b"0"))
+def _decode_quantity(field: Any) -> str:
+    return _decode_utf8(_bytes_fields(_decode_bytes(field)).get(1, b"0"))
 
 
-def _int_or_string(part: Any) -> int | str:
-    numbers = _numbers(_bytes(part))
+def _decode_int_or_string(field: Any) -> int | str:
+    numbers = _varint_fields(_decode_bytes(field))
     is_text = numbers.get(1, 0) == 1
-    return _text(_strings(part.data).get(3, b"")) if is_text else numbers.get(2, 0)
+    return _decode_utf8(_bytes_fields(field.data).get(3, b"")) if is_text else numbers.get(2, 0)
 
 
-def _time(part: Any, timespec: str = "seconds") -> str | None:
+def _decode_time(field: Any, timespec: str = "seconds") -> str | None:
     """Formats a Kubernetes timestamp as RFC 3339. Go's zero time has no fields, and
     becomes None.
     """
-    numbers = _numbers(_bytes(part))
+    numbers = _varint_fields(_decode_bytes(field))
     if not numbers:
         return None
-    passed = timedelta(seconds=numbers.get(1, 0), microseconds=numbers.get(2, 0) // 1000)
-    return (_EPOCH + passed).isoformat(timespec=timespec).replace("+00:00", "Z")
+    since_epoch = timedelta(seconds=numbers.get(1, 0), microseconds=numbers.get(2, 0) // 1000)
+    return (_UNIX_EPOCH + since_epoch).isoformat(timespec=timespec).replace("+00:00", "Z")
 
 
-_FORMS: Final[dict[str, Callable[[Any], Any]]] = {
-    "bool": lambda part: _int(part) != 0,
-    "bytes": _base64,
-    "int": _int,
-    "intorstring": _int_or_string,
-    "json": _json,
-    "microtime": lambda part: _time(part, "microseconds"),
-    "quantity": _quantity,
-    "string": lambda part: _text(_bytes(part)),
-    "time": _time,
+_SCALAR_DECODERS: Final[dict[str, Callable[[Any], Any]]] = {
+    "bool": lambda field: _decode_int(field) != 0,
+    "bytes": _to_base64,
+    "int": _decode_int,
+    "intorstring": _decode_int_or_string,
+    "json": _decode_json,
+    "microtime": lambda field: _decode_time(field, "microseconds"),
+    "quantity": _decode_quantity,
+    "string": lambda field: _decode_utf8(_decode_bytes(field)),
+    "time": _decode_time,
 }
 
 
 @cache
-def _table() -> Any:
+def _load_schema() -> Any:
     return json.loads(_FIELDS_JSON)

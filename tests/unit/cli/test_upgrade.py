@@ -6,7 +6,7 @@ import pytest
 
 import rusd
 from rusd.cli.ctl.upgrade import upgrade
-from rusd.console.upgrade_status import UnsafeVersionError, check_target, steps
+from rusd.console.upgrade_status import UnsafeVersionError, check_target_version, upgrade_steps
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.overview_pb2 import MemberState, Report
 from tests.cli_runner import run_line
@@ -85,21 +85,21 @@ def test_target_is_checked_against_every_member_and_the_feature_level(
     versions: tuple[str | None, ...], level: int, target: str, refusal: str | None
 ) -> None:
     if refusal is None:
-        check_target(states(*versions), level, target)
+        check_target_version(states(*versions), level, target)
     else:
         with pytest.raises(UnsafeVersionError, match=refusal):
-            check_target(states(*versions), level, target)
+            check_target_version(states(*versions), level, target)
 
 
 def test_steps_give_the_time_until_automatic_finalization() -> None:
     members = states("0.2.0", "0.2.0", finalizes_in=600)
-    (step,) = steps(members, 1, "0.2.0")
+    (step,) = upgrade_steps(members, 1, "0.2.0")
     assert "finalized automatically in 10 min" in step
-    deadline, *restarts = steps(members, 1, "0.1.0")
+    deadline, *restarts = upgrade_steps(members, 1, "0.1.0")
     assert "rollback within 10 min" in deadline
     assert [step.split(",")[0] for step in restarts] == ["Restart m2", "Restart m1"]
 
 
 def test_rollback_restarts_only_upgraded_members_and_is_not_finalized() -> None:
-    (step,) = steps(states("", "0.2.0"), 1, "0.1.0")
+    (step,) = upgrade_steps(states("", "0.2.0"), 1, "0.1.0")
     assert step.startswith("Restart m2")

@@ -9,7 +9,7 @@ import pytest
 from google.protobuf.message import Message
 
 from rusd.api import errors
-from rusd.console.key_search import search
+from rusd.console.key_search import search_keys
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import prefix_end
 from rusd.pb.rpc_pb2 import PutRequest, RangeRequest
@@ -95,7 +95,7 @@ async def test_changes_are_shown_since_before_the_first_one(tmp_path: Path) -> N
         response = pb.DiffResponse.FromString(found)
         assert [each.after.key for each in response.changes] == [b"a", b"b"]
         assert isinstance(await answer(pb.DiffRequest(after=early)), Status)
-        member.services.insight._times.restart()  # as after installing a snapshot
+        member.services.insight._revision_times.restart()  # as after installing a snapshot
         assert isinstance(await answer(pb.DiffRequest(before=early)), Status)
 
 
@@ -123,7 +123,7 @@ async def test_a_search_pauses_and_goes_on(tmp_path: Path) -> None:
         assert await found(b"pods", b"2999") == [[keys[2999]]]
         assert await found(b"none") == [[]]
         assert await found(b"-29", limit=60) == [keys[2900:2960], keys[2960:]]
-        part = search(member.keyspace, b"\0", None, [b"xx"], 100, 1000)
+        part = search_keys(member.keyspace, b"\0", None, [b"xx"], 100, 1000)
         with pytest.raises(StopIteration) as paused:
             next(part)
         assert paused.value.value == ([], keys[999] + b"\0")
@@ -135,7 +135,7 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
         insight, turn, client = member.services.insight, sampled(member), Recorder()
         applied = member.entry_applier.after_entry.callbacks.copy()
         caller, began = Recorder(), monotonic()
-        insight.sampler.begin()
+        insight.sampler.acquire()
         puts = [
             PutRequest(key=b"/%d/x" % (number % 4 == 0), value=b"v" * 90) for number in range(50)
         ]
@@ -144,7 +144,9 @@ async def test_many_requests_are_estimated_from_few(tmp_path: Path) -> None:
             await make(turn, client, PUT, puts)
             await make(turn, client, RANGE, reads)
         assert len(insight.sampler.samples) <= 1000
-        insight._counted(caller, 1, pb.TopRequest(), began)  # as `top` does after its interval
+        insight._finish_sampling(
+            caller, 1, pb.TopRequest(), began
+        )  # as `top` does after its interval
         answer = await caller.answer()
         assert isinstance(answer, bytes)
         found = pb.TopResponse.FromString(answer)

@@ -5,17 +5,17 @@ import re
 
 import pytest
 
-from rusd.console.pages import Console
+from rusd.console.pages import ConsoleHandler
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.unit.api.http.test_gateway import Exchange
 
 
 @pytest.fixture(scope="module")
-def console() -> Console:
-    return Console()
+def console() -> ConsoleHandler:
+    return ConsoleHandler()
 
 
-def ask(console: Console, path: str, method: str = "GET", **headers: str) -> HttpResponse:
+def ask(console: ConsoleHandler, path: str, method: str = "GET", **headers: str) -> HttpResponse:
     exchange = Exchange()
     named = {name.replace("_", "-"): text for name, text in headers.items()}
     console.handle(HttpRequest(method, path, headers=named), exchange)
@@ -23,7 +23,7 @@ def ask(console: Console, path: str, method: str = "GET", **headers: str) -> Htt
     return exchange.response
 
 
-def test_the_page_names_only_files_that_are_there(console: Console) -> None:
+def test_the_page_names_only_files_that_are_there(console: ConsoleHandler) -> None:
     page = ask(console, "/console").body.decode()
     names = set(re.findall(r'(?:href|src)="([^"#]+)"', page))
     scripts = {name for name in names if name.endswith(".js")}
@@ -35,7 +35,7 @@ def test_the_page_names_only_files_that_are_there(console: Console) -> None:
         assert ask(console, f"/{name}").status == 200, name
 
 
-def test_a_file_is_sent_once(console: Console) -> None:
+def test_a_file_is_sent_once(console: ConsoleHandler) -> None:
     first = ask(console, "/console/app.js")
     tag = dict(first.headers)["ETag"]
     again = ask(console, "/console/app.js", if_none_match=tag)
@@ -47,13 +47,13 @@ def test_a_file_is_sent_once(console: Console) -> None:
 
 
 @pytest.mark.parametrize("name", ["", "app.js", "style.css"])
-def test_nothing_from_elsewhere_is_run(console: Console, name: str) -> None:
+def test_nothing_from_elsewhere_is_run(console: ConsoleHandler, name: str) -> None:
     policy = dict(ask(console, f"/console/{name}".removesuffix("/")).headers)
     assert "default-src 'none'; script-src 'self';" in policy["Content-Security-Policy"]
     assert "unsafe" not in policy["Content-Security-Policy"]
 
 
-def test_other_requests_are_refused(console: Console) -> None:
+def test_other_requests_are_refused(console: ConsoleHandler) -> None:
     assert ask(console, "/console/none").status == 404
     assert ask(console, "/console/../pages.py").status == 404
     assert ask(console, "/console", "POST").status == 405

@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from rusd.api import errors
-from rusd.console.yaml_service import Objects
+from rusd.console.yaml_service import YamlService
 from rusd.pb.insight_pb2 import YamlRequest, YamlResponse
 from tests.unit.running import Recorder, call
 
@@ -14,13 +14,13 @@ LEASE = Path(__file__).parent / "kubernetes" / "objects" / "lease"
 
 
 @pytest.fixture
-def objects() -> Iterator[Objects]:
-    objects = Objects()
+def objects() -> Iterator[YamlService]:
+    objects = YamlService()
     yield objects
     objects.stop()
 
 
-async def test_each_value_has_its_text(objects: Objects) -> None:
+async def test_each_value_has_its_text(objects: YamlService) -> None:
     caller = Recorder()
     objects.yaml([call(caller, 1, YamlRequest(values=[b"none", LEASE.read_bytes()]))])
     answer = await caller.answer()
@@ -30,7 +30,7 @@ async def test_each_value_has_its_text(objects: Objects) -> None:
     assert lease == LEASE.with_suffix(".yaml").read_text()
 
 
-async def test_what_takes_long_is_refused(objects: Objects) -> None:
+async def test_what_takes_long_is_refused(objects: YamlService) -> None:
     caller = Recorder()
     objects.yaml([call(caller, 0, YamlRequest(values=[bytes(300_000)]))])
     assert caller.answers[0] == errors.TOO_LARGE_FOR_YAML

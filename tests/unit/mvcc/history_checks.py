@@ -3,8 +3,8 @@
 from collections import defaultdict
 from collections.abc import Iterator
 
-from rusd.console.key_history import differences, history
-from rusd.console.key_usage import Grouping, Usage, usage
+from rusd.console.key_history import diff_revisions, read_key_history
+from rusd.console.key_usage import PrefixGrouping, PrefixUsage, compute_usage
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
@@ -20,7 +20,11 @@ def check_past(keyspace: Keyspace, model: Model) -> None:
     for revision in range(first, now + 1):
         for pair in ((revision, now), (now, revision), (first, revision)):
             check_differences(keyspace, model, pair)
-    for grouping in (Grouping(b"", 1, b"\0"), Grouping(b"", 2, b"\0"), Grouping(b"a", 1, b"\xff")):
+    for grouping in (
+        PrefixGrouping(b"", 1, b"\0"),
+        PrefixGrouping(b"", 2, b"\0"),
+        PrefixGrouping(b"a", 1, b"\xff"),
+    ):
         check_usage(keyspace, model, grouping)
 
 
@@ -43,7 +47,7 @@ def check_history(keyspace: Keyspace, model: Model, key: bytes) -> None:
         found: list[Event] = []
         before, more = keyspace.revision + 1, True
         while more:
-            events, more = finished(history(keyspace, key, before, most))
+            events, more = finished(read_key_history(keyspace, key, before, most))
             assert len(events) == most or not more
             found += map(Event.FromString, events)
             before = found[-1].kv.mod_revision if found else 0
@@ -62,15 +66,15 @@ def check_differences(keyspace: Keyspace, model: Model, revisions: tuple[int, in
             for key in sorted(sides[0].keys() | sides[1].keys())
             if key.startswith(prefix) and seen(sides[0], key) != seen(sides[1], key)
         ]
-        found, more = finished(differences(keyspace, prefix, b"", revisions, 3))
+        found, more = finished(diff_revisions(keyspace, prefix, b"", revisions, 3))
         while more:
-            rest, more = finished(differences(keyspace, prefix, found[-1].key, revisions, 3))
+            rest, more = finished(diff_revisions(keyspace, prefix, found[-1].key, revisions, 3))
             found += rest
         assert found == expected
 
 
-def check_usage(keyspace: Keyspace, model: Model, grouping: Grouping) -> None:
-    expected: defaultdict[bytes, Usage] = defaultdict(Usage)
+def check_usage(keyspace: Keyspace, model: Model, grouping: PrefixGrouping) -> None:
+    expected: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
     for event, is_live in kept(model):
         key = event.kv.key
         if event.type != Event.PUT or not key.startswith(grouping.prefix):
@@ -86,8 +90,8 @@ def check_usage(keyspace: Keyspace, model: Model, grouping: Grouping) -> None:
         else:
             each.old_revisions += 1
             each.old_size += size
-    assert finished(usage(keyspace, grouping)) == expected
-    counted = finished(usage(keyspace, grouping, keys_only=True))
+    assert finished(compute_usage(keyspace, grouping)) == expected
+    counted = finished(compute_usage(keyspace, grouping, keys_only=True))
     assert {group: each.keys for group, each in counted.items()} == {
         group: each.keys for group, each in expected.items() if each.keys
     }

@@ -10,8 +10,8 @@ from typing import Final
 
 import pytest
 
-from rusd.console.kubernetes import as_yaml, decoded, to_yaml
-from rusd.console.kubernetes.decode import MOST_LINES
+from rusd.console.kubernetes import decode_object, dump_yaml, to_yaml
+from rusd.console.kubernetes.decode import MAX_YAML_LINES
 
 OBJECTS: Final = Path(__file__).with_name("objects")
 
@@ -40,7 +40,7 @@ def test_unknown_kinds_and_fields_are_shown_by_their_numbers() -> None:
     """The metadata of an unknown kind is still decoded by name."""
     inner = field(1, b"inner") + b"\x10\x05"
     content = field(1, field(1, b"one") + field(15, b"new")) + field(2, inner) + field(3, b"\xff")
-    assert decoded(stored(b"example.com/v1", b"Other", content + field(3, b"a\nb"))) == {
+    assert decode_object(stored(b"example.com/v1", b"Other", content + field(3, b"a\nb"))) == {
         "apiVersion": "example.com/v1",
         "kind": "Other",
         "metadata": {"name": "one", "15": "new"},
@@ -70,24 +70,24 @@ def test_damage_raises_nothing(name: str) -> None:
 def test_a_time_after_the_last_year_is_shown_by_its_numbers() -> None:
     """The timestamp is beyond the range of `datetime`."""
     created = b"\x08" + b"\xff" * 8 + b"\x7f"
-    found = decoded(stored(b"v1", b"Pod", field(1, field(8, created))))
+    found = decode_object(stored(b"v1", b"Pod", field(1, field(8, created))))
     assert found == {"apiVersion": "v1", "kind": "Pod", "metadata": {"8": {"1": 2**63 - 1}}}
 
 
 def test_an_object_that_would_be_shown_for_minutes_is_not() -> None:
     """Objects with too many lines or too much nesting would take minutes to format."""
-    deep, wide = b"[" * 101 + b"]" * 101, b"[" + b"1," * MOST_LINES + b"1]"
-    for content in (deep, wide, b'"' + b"\\n" * MOST_LINES + b'"', b"[" * 500_000):
-        assert decoded(b'{"apiVersion": "v1", "kind": "A", "data": ' + content + b"}") is None
+    deep, wide = b"[" * 101 + b"]" * 101, b"[" + b"1," * MAX_YAML_LINES + b"1]"
+    for content in (deep, wide, b'"' + b"\\n" * MAX_YAML_LINES + b'"', b"[" * 500_000):
+        assert decode_object(b'{"apiVersion": "v1", "kind": "A", "data": ' + content + b"}") is None
     message = b""
     for _ in range(101):
         message = field(9, message)
-    for content in (message, b"\x50\x01" * (MOST_LINES + 1), field(9, b"a\n" * MOST_LINES)):
-        assert decoded(stored(b"v1", b"Pod", content)) is None
+    for content in (message, b"\x50\x01" * (MAX_YAML_LINES + 1), field(9, b"a\n" * MAX_YAML_LINES)):
+        assert decode_object(stored(b"v1", b"Pod", content)) is None
 
 
 def test_text_that_kubectl_would_read_as_another_type_is_quoted() -> None:
     """Kubectl accepts the scalars of both YAML 1.1 and YAML 1.2."""
     for text in ("", "y", "on", "null", "1", "1.5", "1e3", "08", "0o7", "0x1", "1:30", "~"):
-        assert as_yaml(text).startswith(f'"{text}"\n')
-    assert as_yaml(["1.2.3", "1Gi", "e3"]) == "- 1.2.3\n- 1Gi\n- e3\n"
+        assert dump_yaml(text).startswith(f'"{text}"\n')
+    assert dump_yaml(["1.2.3", "1Gi", "e3"]) == "- 1.2.3\n- 1Gi\n- e3\n"

@@ -4,7 +4,7 @@ from typing import Any
 
 import pytest
 
-from rusd.console.kubernetes.manifests import manifest
+from rusd.console.kubernetes.manifests import to_manifest
 
 OWNED = {
     "apiVersion": "apps/v1",
@@ -65,7 +65,7 @@ def stored(kind: str, spec: dict[str, Any] | None = None, **metadata: Any) -> di
     ids=lambda each: str(each)[:30],
 )
 def test_a_manifest(before: dict[str, Any], after: dict[str, Any] | None) -> None:
-    made = manifest(before)
+    made = to_manifest(before)
     if after is None:
         assert made is None
         return
