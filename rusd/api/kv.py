@@ -475,7 +475,7 @@ class _PhysicalCompactionWaiter:
         self.identity = identity_of(caller)
 
     def reply(self, tag: int, message: bytes, /) -> None:
-        self._compactor.when_swept(
+        self._compactor.call_when_finished(
             lambda: self._caller.reply(tag, message), lambda _: self.fail(tag, errors.CORRUPT)
         )
 

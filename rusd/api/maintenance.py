@@ -11,8 +11,8 @@ from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.api.read_scheduler import run_incremental_read
 from rusd.maintenance.compactor import Compactor
-from rusd.maintenance.defrag import Defragmentation
-from rusd.maintenance.quota import DEFAULT
+from rusd.maintenance.defrag import Defragmenter
+from rusd.maintenance.quota import DEFAULT_QUOTA_BYTES
 from rusd.mvcc.backend import DamagedTableError
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
@@ -48,7 +48,7 @@ class MaintenanceService:
         alarms: Alarms,
         engine: Engine,
         compactor: Compactor,
-        defragmentation: Defragmentation,
+        defragmentation: Defragmenter,
         transfer: Transfer,
         headers: Headers,
         quota: int,
@@ -58,7 +58,7 @@ class MaintenanceService:
         self._keyspace, self._membership, self._alarms = keyspace, membership, alarms
         self._engine, self._compactor = engine, compactor
         self._defragmenter, self._headers = defragmentation, headers
-        self._quota = quota or DEFAULT
+        self._quota = quota or DEFAULT_QUOTA_BYTES
         self._transfer = transfer
         self._transfer_tasks = Tasks()
         self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
@@ -150,7 +150,7 @@ class MaintenanceService:
             run = self._hash_runner(
                 hash_steps, connection, stream, _hash_response, self.hash_durations
             )
-            self._compactor.when_swept(run, partial(_fail_corrupt, connection, stream))
+            self._compactor.call_when_finished(run, partial(_fail_corrupt, connection, stream))
 
     def hash_kv(self, calls: list[Call]) -> None:
         """Serves HashKV calls: hashes all keys at a revision. Compaction does not change the

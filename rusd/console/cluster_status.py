@@ -12,7 +12,7 @@ from rusd.api.maintenance import MaintenanceService
 from rusd.api.snapshot import SnapshotService
 from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest_version, upgrade_steps
-from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Source, display_name
+from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, FindingSource, display_name
 from rusd.membership.upgrade_finalizer import Finalization, FinalizationError
 from rusd.node.remediation_log import Acts
 from rusd.node.response_header import Headers
@@ -43,7 +43,7 @@ class ClusterStatusService:
         finalizer: Finalization,
         level: Level,
         remediations: Acts,
-        diagnostics: Sequence[Source],
+        diagnostics: Sequence[FindingSource],
         backup: SnapshotService,
         archiver: Archiver,
     ) -> None:
@@ -130,7 +130,7 @@ class ClusterStatusService:
             finalizes_in=math.ceil(self._finalizer.left or 0),
             acts=[pb.Act(time=each.time, text=each.text) for each in self._remediations.recent],
             findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
-            checks=[each.value for each in Check if each not in CLUSTER_CHECKS],
+            checks=[each.value for each in DoctorCheck if each not in CLUSTER_CHECKS],
             time=int(1000 * time.time()),
             last_backup=self._backup.last_backup_time,
             interpreted=not rusd.is_compiled(),

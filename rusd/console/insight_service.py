@@ -22,7 +22,7 @@ from rusd.console.key_history import diff_revisions, read_key_history
 from rusd.console.key_search import search_keys
 from rusd.console.key_usage import PrefixGrouping, PrefixUsage, compute_usage
 from rusd.console.request_sampler import LoadSample, RequestSampler, SampleKind
-from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.linearizable_read import Reads
@@ -73,7 +73,7 @@ class InsightService:
         replica: Replica,
         keyspace: Keyspace,
         reads: Reads,
-        times: RevisionTimes,
+        times: RevisionTimeIndex,
         watch: WatchService,
         headers: Headers,
         identities: Authenticator,

@@ -34,10 +34,10 @@ def describe_recovery_point(age_s: float) -> str:
     """Describes the age of the newest restorable point, for messages. `age_s` may be inf."""
     if age_s == inf:
         return "no restorable point is known"
-    return f"the newest restorable point is {format_span(age_s)} old"
+    return f"the newest restorable point is {format_time_span(age_s)} old"
 
 
-def format_span(seconds: float) -> str:
+def format_time_span(seconds: float) -> str:
     """Formats a duration in days, hours, minutes or seconds, whichever fits best."""
     for unit, size in (("days", 86400), ("hours", 3600), ("minutes", 60)):
         if seconds >= 2 * size:

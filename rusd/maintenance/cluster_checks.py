@@ -13,17 +13,25 @@ from rusd.maintenance.archive_status import (
     describe_recovery_point,
     recovery_point_age,
 )
-from rusd.maintenance.corruption_check import UNKNOWN, corrupt
-from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity, display_name
+from rusd.maintenance.corruption_check import UNKNOWN_MEMBER_ID, find_corrupt_members
+from rusd.maintenance.diagnostics import (
+    CLUSTER_CHECKS,
+    DoctorCheck,
+    Finding,
+    Severity,
+    display_name,
+)
 from rusd.pb.overview_pb2 import MembersResponse, MemberState
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, HashKVResponse
 
 _MAX_CLOCK_SKEW_S: Final = 1.0
 _MAX_BACKUP_AGE_S: Final = 24 * 3600
-_KEEP_DATA: Final = "Do not delete any data directory: it may hold the only copy of some writes"
+_KEEP_DATA_ADVICE: Final = (
+    "Do not delete any data directory: it may hold the only copy of some writes"
+)
 
 
-class Outcome(StrEnum):
+class CheckOutcome(StrEnum):
     """The result of one `rusd doctor` check."""
 
     OK = "ok"
@@ -37,19 +45,19 @@ class Diagnosis:
 
     findings: Sequence[Finding]
     """The problems found, the most urgent first."""
-    incomplete: Mapping[Check, str]
+    incomplete: Mapping[DoctorCheck, str]
     """The checks that lacked evidence, each with the reason."""
 
-    def outcome(self, check: Check) -> Outcome:
+    def outcome(self, check: DoctorCheck) -> CheckOutcome:
         """Returns whether a check passed, found a problem, or lacked evidence."""
         if any(each.check is check for each in self.findings):
-            return Outcome.PROBLEM
-        return Outcome.NOT_CHECKED if check in self.incomplete else Outcome.OK
+            return CheckOutcome.PROBLEM
+        return CheckOutcome.NOT_CHECKED if check in self.incomplete else CheckOutcome.OK
 
 
 def best_view(views: Sequence[MembersResponse]) -> MembersResponse:
     """Returns the response that reaches the most members, preferring one that reaches a leader."""
-    return max(views, key=lambda view: (_has_leader(view), len(_responding(view))))
+    return max(views, key=lambda view: (_has_leader(view), len(_responding_members(view))))
 
 
 def diagnose(
@@ -63,7 +71,7 @@ def diagnose(
     """
     findings = [
         Finding(
-            Check.ENDPOINTS,
+            DoctorCheck.ENDPOINTS,
             Severity.CRITICAL,
             f"the request to {endpoint} failed: {error}",
             "Check the endpoint, your credentials and that member's log",
@@ -73,43 +81,45 @@ def diagnose(
     ]
     views = {endpoint: each for endpoint, each in responses.items() if not isinstance(each, str)}
     if not views:
-        unchecked = (each for each in Check if each is not Check.ENDPOINTS)
+        unchecked = (each for each in DoctorCheck if each is not DoctorCheck.ENDPOINTS)
         return Diagnosis(findings, dict.fromkeys(unchecked, "no endpoint returned a report"))
     view = best_view(list(views.values()))
-    states = _states(view, list(views.values()))
+    states = _all_member_states(view, list(views.values()))
     incomplete = _missing_evidence(view, states)
     if len(views) < len(responses):
-        incomplete.setdefault(Check.HISTORY, "not every endpoint returned a report")
+        incomplete.setdefault(DoctorCheck.HISTORY, "not every endpoint returned a report")
     findings += _check_identity(views)
     findings += [Finding.from_proto(each) for state in states for each in state.report.findings]
-    conflicting = {each.member for each in findings if each.check is Check.HISTORY}
-    is_one_history = not conflicting and Check.HISTORY not in incomplete
+    conflicting = {each.member for each in findings if each.check is DoctorCheck.HISTORY}
+    is_one_history = not conflicting and DoctorCheck.HISTORY not in incomplete
     findings += _check_alarms(list(views.values()), is_one_history)
     findings += _check_members(view, conflicting)
     if reason := _why_hashes_are_incomplete(view, hashes):
-        incomplete[Check.HASHES] = reason
+        incomplete[DoctorCheck.HASHES] = reason
     findings += _check_hashes(view, hashes)
     if now_ms := _own_state(view).report.time:
         findings += _check_clocks(view, now_ms)
-        if Check.BACKUP not in incomplete:
+        if DoctorCheck.BACKUP not in incomplete:
             findings += _check_backup(view, now_ms / 1000)
-    if view.next_step and Check.UPGRADE not in incomplete:
+    if view.next_step and DoctorCheck.UPGRADE not in incomplete:
         step = view.next_step.removesuffix(".")
-        findings.append(Finding(Check.UPGRADE, Severity.WARNING, "an upgrade is in progress", step))
+        findings.append(
+            Finding(DoctorCheck.UPGRADE, Severity.WARNING, "an upgrade is in progress", step)
+        )
     # The leader and a diverged member report the same finding.
     ordered = sorted(
         dict.fromkeys(findings),
-        key=lambda each: (list(Severity).index(each.severity), list(Check).index(each.check)),
+        key=lambda each: (list(Severity).index(each.severity), list(DoctorCheck).index(each.check)),
     )
     return Diagnosis(ordered, incomplete)
 
 
-def _responding(view: MembersResponse) -> list[MemberState]:
+def _responding_members(view: MembersResponse) -> list[MemberState]:
     return [each for each in view.members if each.HasField("status")]
 
 
 def _has_leader(view: MembersResponse) -> bool:
-    return any(each.status.leader == each.member.ID for each in _responding(view))
+    return any(each.status.leader == each.member.ID for each in _responding_members(view))
 
 
 def _own_state(view: MembersResponse) -> MemberState:
@@ -118,26 +128,31 @@ def _own_state(view: MembersResponse) -> MemberState:
     return next(own, MemberState())
 
 
-def _identity(view: MembersResponse) -> tuple[int, frozenset[int]]:
+def _cluster_identity(view: MembersResponse) -> tuple[int, frozenset[int]]:
     return view.header.cluster_id, frozenset(each.member.ID for each in view.members)
 
 
-def _states(best: MembersResponse, views: Sequence[MembersResponse]) -> list[MemberState]:
+def _all_member_states(
+    best: MembersResponse, views: Sequence[MembersResponse]
+) -> list[MemberState]:
     """Returns the states in `best`, and those of the endpoints that it does not cover."""
-    states = _responding(best)
+    states = _responding_members(best)
     covered = {each.member.ID for each in states}
     return states + [
         _own_state(view)
         for view in views
-        if _identity(view) != _identity(best) or view.header.member_id not in covered
+        if _cluster_identity(view) != _cluster_identity(best)
+        or view.header.member_id not in covered
     ]
 
 
-def _missing_evidence(view: MembersResponse, states: Sequence[MemberState]) -> dict[Check, str]:
+def _missing_evidence(
+    view: MembersResponse, states: Sequence[MemberState]
+) -> dict[DoctorCheck, str]:
     """Returns the checks that cannot pass because a member has not run them, with the reason."""
     reports = {each.member.ID: each.report for each in reversed(states)}
-    missing: dict[Check, str] = {}
-    for check in set(Check) - CLUSTER_CHECKS:
+    missing: dict[DoctorCheck, str] = {}
+    for check in set(DoctorCheck) - CLUSTER_CHECKS:
         reasons = [
             f"{display_name(each.member)} "
             + ("runs an older version" if each.member.ID in reports else "does not respond")
@@ -150,21 +165,21 @@ def _missing_evidence(view: MembersResponse, states: Sequence[MemberState]) -> d
         display_name(each.member) for each in view.members if not each.HasField("status")
     ]:
         reason = ", ".join(f"{name} does not respond" for name in silent)
-        for check in (Check.CLOCKS, Check.BACKUP, Check.UPGRADE):
+        for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, reason)
     if not _has_leader(view):
         # Only a leader detects conflicting logs and writes the archive.
-        for check in (Check.HISTORY, Check.BACKUP):
+        for check in (DoctorCheck.HISTORY, DoctorCheck.BACKUP):
             missing.setdefault(check, "there is no leader")
     if not _own_state(view).report.time:
-        for check in (Check.CLOCKS, Check.BACKUP, Check.UPGRADE):
+        for check in (DoctorCheck.CLOCKS, DoctorCheck.BACKUP, DoctorCheck.UPGRADE):
             missing.setdefault(check, "the endpoint does not report its own state")
     return missing
 
 
 def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
     """Reports endpoints that disagree about the cluster ID or the member list."""
-    if len({_identity(each) for each in views.values()}) == 1:
+    if len({_cluster_identity(each) for each in views.values()}) == 1:
         return
     described = "; ".join(
         f"{endpoint} is in cluster {view.header.cluster_id:x} with "
@@ -172,11 +187,11 @@ def _check_identity(views: Mapping[str, MembersResponse]) -> Iterator[Finding]:
         for endpoint, view in views.items()
     )
     yield Finding(
-        Check.HISTORY,
+        DoctorCheck.HISTORY,
         Severity.CRITICAL,
         f"the endpoints report different cluster IDs or member lists: {described}",
         "Check --endpoints, and repeat the command if the membership has just changed. Otherwise "
-        f"the cluster has split: stop client writes, and run `rusd conflict show`. {_KEEP_DATA}",
+        f"the cluster has split: stop client writes, and run `rusd conflict show`. {_KEEP_DATA_ADVICE}",
     )
 
 
@@ -198,12 +213,12 @@ def _check_alarms(views: Sequence[MembersResponse], is_one_history: bool) -> Ite
                 # conflict is ruled out and a quorum agrees on the good copy.
                 remedy = (
                     "Move this member's data elsewhere and start it with an empty data directory"
-                    if is_one_history and alarm.memberID != UNKNOWN
-                    else _KEEP_DATA
+                    if is_one_history and alarm.memberID != UNKNOWN_MEMBER_ID
+                    else _KEEP_DATA_ADVICE
                 )
             else:
                 continue
-            yield Finding(Check.ALARMS, Severity.CRITICAL, message, remedy, name)
+            yield Finding(DoctorCheck.ALARMS, Severity.CRITICAL, message, remedy, name)
 
 
 def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Finding]:
@@ -219,13 +234,15 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
         if not each.HasField("status"):
             remedy = "Start it and check its log, or remove it with `etcdctl member remove`"
             message = f"does not respond ({each.error})"
-            yield Finding(Check.MEMBERS, Severity.WARNING, message, remedy, name)
+            yield Finding(DoctorCheck.MEMBERS, Severity.WARNING, message, remedy, name)
         elif name in conflicting:
             remedy = "Resolve the history conflict"
-            yield Finding(Check.MEMBERS, Severity.WARNING, "does not serve clients", remedy, name)
+            yield Finding(
+                DoctorCheck.MEMBERS, Severity.WARNING, "does not serve clients", remedy, name
+            )
         elif has_leader and not each.status.leader:
             remedy = "Check its log and its connection to the leader"
-            yield Finding(Check.MEMBERS, Severity.WARNING, "has no leader", remedy, name)
+            yield Finding(DoctorCheck.MEMBERS, Severity.WARNING, "has no leader", remedy, name)
         elif not each.member.isLearner:
             available += 1
     quorum = len(voters) // 2 + 1
@@ -233,16 +250,18 @@ def _check_members(view: MembersResponse, conflicting: set[str]) -> Iterator[Fin
     remedy = "Restore the unavailable members"
     if available < quorum:
         message = f"quorum is lost, so writes fail: {count} and {quorum} are required"
-        yield Finding(Check.QUORUM, Severity.CRITICAL, message, remedy)
+        yield Finding(DoctorCheck.QUORUM, Severity.CRITICAL, message, remedy)
     elif not has_leader:
         remedy = "If this lasts more than a few seconds, check the members' logs"
-        yield Finding(Check.QUORUM, Severity.CRITICAL, "there is no leader, so writes fail", remedy)
+        yield Finding(
+            DoctorCheck.QUORUM, Severity.CRITICAL, "there is no leader, so writes fail", remedy
+        )
     elif available == quorum < len(voters):
         message = f"one more failure loses quorum: {count}"
-        yield Finding(Check.QUORUM, Severity.WARNING, message, remedy)
+        yield Finding(DoctorCheck.QUORUM, Severity.WARNING, message, remedy)
     if len(voters) % 2 == 0:
         yield Finding(
-            Check.VOTERS,
+            DoctorCheck.VOTERS,
             Severity.WARNING,
             f"{len(voters)} voters tolerate no more failures than {len(voters) - 1}",
             "Add or remove a member to get an odd number of voters",
@@ -274,25 +293,25 @@ def _check_hashes(
             by_range.setdefault(each.compact_revision, {})[member] = each.hash
     for comparable in by_range.values():
         listed = ", ".join(f"{names[member]} {value}" for member, value in comparable.items())
-        for member in corrupt(comparable, len(hashes)):
+        for member in find_corrupt_members(comparable, len(hashes)):
             yield Finding(
-                Check.HASHES,
+                DoctorCheck.HASHES,
                 Severity.CRITICAL,
                 f"the members have different data at the same revision (hashes: {listed})",
-                f"{_KEEP_DATA}. Save a snapshot of each member, then compare their keys",
+                f"{_KEEP_DATA_ADVICE}. Save a snapshot of each member, then compare their keys",
                 names.get(member, ""),
             )
 
 
 def _check_clocks(view: MembersResponse, now_ms: int) -> Iterator[Finding]:
     reference = display_name(_own_state(view).member)
-    for each in _responding(view):
+    for each in _responding_members(view):
         skew = abs(each.report.time - now_ms) / 1000
         if each.report.time and skew > _MAX_CLOCK_SKEW_S:
             message = f"its clock differs from that of {reference} by {skew:.0f} s"
             remedy = "Synchronize the clocks with NTP"
             yield Finding(
-                Check.CLOCKS, Severity.WARNING, message, remedy, display_name(each.member)
+                DoctorCheck.CLOCKS, Severity.WARNING, message, remedy, display_name(each.member)
             )
 
 
@@ -302,7 +321,7 @@ def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
             age = describe_recovery_point(recovery_point_age(archive))
             message = f"archiving is failing: {archive.failure} ({age})"
             remedy = "Run `rusd archive status`, and check the leader's log and the object store"
-            yield Finding(Check.BACKUP, Severity.CRITICAL, message, remedy)
+            yield Finding(DoctorCheck.BACKUP, Severity.CRITICAL, message, remedy)
         return
     latest = max(each.report.last_backup for each in view.members)
     if latest >= now - _MAX_BACKUP_AGE_S:
@@ -312,4 +331,4 @@ def _check_backup(view: MembersResponse, now: float) -> Iterator[Finding]:
     else:
         message = "no backup of this cluster is known"
     remedy = "Set --archive-url for continuous backups, or run `rusd snapshot save FILE` daily"
-    yield Finding(Check.BACKUP, Severity.WARNING, message, remedy)
+    yield Finding(DoctorCheck.BACKUP, Severity.WARNING, message, remedy)

@@ -24,10 +24,10 @@ class Compactor:
     def __init__(
         self,
         keyspace: Keyspace,
-        pause: float,
+        pause_s: float,
         log: Logger,
         on_failure: Callable[[Exception], None],
-        most: int = SLICE,
+        batch_limit: int = SLICE,
         environment: Environment = REAL,
     ) -> None:
         """`pause_s` is the pause per `batch_limit` events; a smaller batch pauses proportionally
@@ -36,34 +36,34 @@ class Compactor:
         `on_failure` is called when the backend cannot be written. The member must then stop.
         """
         self._on_failure, self._environment = on_failure, environment
-        self._most = max(1, min(most, SLICE))
+        self._batch_limit = max(1, min(batch_limit, SLICE))
         self._keyspace, self._log = keyspace, log
-        self._pause = pause / max(1, most)
+        self._pause_per_event_s = pause_s / max(1, batch_limit)
         """Pause per swept event, in seconds."""
         self._loop = asyncio.get_running_loop()
         self._sweep: Iterator[int] | None = None
-        self._waiting: list[tuple[Callable[[], None], Callable[[DamagedTableError], None]]] = []
-        self._corruption: str | None = None
+        self._waiters: list[tuple[Callable[[], None], Callable[[DamagedTableError], None]]] = []
+        self._corruption_error: str | None = None
         """The text of the error that suspended sweeping."""
-        self.on_swept: list[Callable[[], None]] = []
+        self.on_finished: list[Callable[[], None]] = []
         """Called when a physical compaction has finished and no other is pending."""
         self._is_stopped = False
-        self._began = 0.0
+        self._started_at = 0.0
         self.finished_at = 0.0
         """When the last physical compaction finished, in Unix seconds; 0 if none has."""
         self.durations = Histogram(exponential(100, 2, 14))
         """Durations of physical compactions in milliseconds, including pauses."""
-        self.slices = Histogram(exponential(1, 2, 13))
+        self.batch_durations = Histogram(exponential(1, 2, 13))
         """Milliseconds for which each batch blocked the event loop."""
 
     def start(self) -> None:
         """Starts a sweep, unless one is in progress or nothing is left to sweep."""
-        if self._corruption is not None or self._is_stopped:
+        if self._corruption_error is not None or self._is_stopped:
             return
         if self._sweep is None and self._keyspace.swept < self._keyspace.compacted:
-            self._began = self._loop.time()
-            self._sweep = sweep(self._keyspace, self._most)
-            self._loop.call_soon(self._step, self._sweep)
+            self._started_at = self._loop.time()
+            self._sweep = sweep(self._keyspace, self._batch_limit)
+            self._loop.call_soon(self._sweep_batch, self._sweep)
 
     def stop(self) -> None:
         """Abandons the sweep in progress and starts no other. The member's next run resumes it."""
@@ -73,63 +73,65 @@ class Compactor:
         """Abandons the current sweep and starts over, after a snapshot has replaced the
         keyspace.
         """
-        self._sweep = self._corruption = None
+        self._sweep = self._corruption_error = None
         self.start()
         if self._sweep is None:
-            self._tell()
+            self._notify_waiters()
 
-    def when_swept(
-        self, call: Callable[[], None], fail: Callable[[DamagedTableError], None]
+    def call_when_finished(
+        self, on_done: Callable[[], None], on_corrupt: Callable[[DamagedTableError], None]
     ) -> None:
         """Calls `on_done` when nothing is left to sweep, or `on_corrupt` when corruption has
         suspended sweeping. Either may be called synchronously.
         """
         if self._keyspace.swept == self._keyspace.compacted:
-            call()
-        elif self._corruption is not None:
-            fail(DamagedTableError(self._corruption))
+            on_done()
+        elif self._corruption_error is not None:
+            on_corrupt(DamagedTableError(self._corruption_error))
         else:
-            self._waiting.append((call, fail))
+            self._waiters.append((on_done, on_corrupt))
 
-    def _step(self, under_way: Iterator[int]) -> None:
-        if under_way is not self._sweep:
+    def _sweep_batch(self, current_sweep: Iterator[int]) -> None:
+        if current_sweep is not self._sweep:
             return
-        began = self._environment.now()
+        started_at = self._environment.now()
         try:
-            events = next(under_way, 0)
+            events = next(current_sweep, 0)
         except DamagedTableError as error:
-            self._sweep, self._corruption = None, str(error)
+            self._sweep, self._corruption_error = None, str(error)
             self._log.warn("suspended compaction: the data is corrupt", error=str(error))
             self._keyspace.on_damage(error)
-            self._tell()
+            self._notify_waiters()
             return
         except Exception as error:
             self._on_failure(error)
             return
-        self.slices.observe(1000 * (self._environment.now() - began))
+        self.batch_durations.observe(1000 * (self._environment.now() - started_at))
         if not events:
             self._sweep = None
             self.finished_at = self._environment.time()
-            self.durations.observe(1000 * (self._loop.time() - self._began))
+            self.durations.observe(1000 * (self._loop.time() - self._started_at))
             self._log.info(
                 "finished scheduled compaction",
                 **{
                     "compact-revision": self._keyspace.swept,
-                    "took": self._loop.time() - self._began,
+                    "took": self._loop.time() - self._started_at,
                 },
             )
             self.start()
             if self._sweep is None:
-                self._tell()
-                for follow_up in self.on_swept:
-                    follow_up()
+                self._notify_waiters()
+                for callback in self.on_finished:
+                    callback()
         else:
-            self._loop.call_later(self._pause * events, self._step, under_way)
+            self._loop.call_later(
+                self._pause_per_event_s * events, self._sweep_batch, current_sweep
+            )
 
-    def _tell(self) -> None:
-        waiting, self._waiting = self._waiting, []
-        for call, fail in waiting:
-            if self._corruption is None:
-                call()
+    def _notify_waiters(self) -> None:
+        waiters, self._waiters = self._waiters, []
+        for on_done, on_corrupt in waiters:
+            if self._corruption_error is None:
+                on_done()
             else:
-                fail(DamagedTableError(self._corruption))
+                on_corrupt(DamagedTableError(self._corruption_error))

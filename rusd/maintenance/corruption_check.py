@@ -29,30 +29,30 @@ from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.membership import Membership
 
-UNKNOWN: Final = 0
+UNKNOWN_MEMBER_ID: Final = 0
 """The member ID in a CORRUPT alarm when no quorum agrees on a hash, as in etcd."""
 
-_REVISION: Final = struct.Struct(">q")
-_RESULT: Final = struct.Struct(">Iqq")
-_PATIENCE: Final = 600.0
+_HASH_REQUEST: Final = struct.Struct(">q")
+_HASH_RESPONSE: Final = struct.Struct(">Iqq")
+_PEER_HASH_TIMEOUT_S: Final = 600.0
 """Timeout for another member's hash. Hashing ten million keys takes half a minute."""
 
-_ATTEMPTS: Final = 3
+_INITIAL_CHECK_ATTEMPTS: Final = 3
 """Attempts of the initial corruption check. A concurrent compaction makes an attempt fail."""
 
 
-class CorruptDataError(Exception):
+class HashMismatchWithPeersError(Exception):
     """The initial corruption check found that this member's data differs from its peers'."""
 
 
-class HashComparison:
+class CorruptionChecker:
     """Compares this member's key-value hash with the other members', and serves their HASH
     requests.
     """
 
     def __init__(
         self,
-        pipeline: Proposer,
+        proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
@@ -66,18 +66,21 @@ class HashComparison:
         """The leader compares all data every `full_interval_s`, and the data up to the last
         compaction every `compaction_interval_s`. An interval of 0 disables that check.
         """
-        self._pipeline, self._replica = pipeline, replica
+        self._proposer, self._replica = proposer, replica
         self._keyspace, self._membership = keyspace, membership
         self._reads, self._peers, self._compactor, self._log = reads, peers, compactor, log
-        self._compared = 0
+        self._checked_compaction = 0
         """The compaction revision that was checked last."""
-        checks = (full_interval_s, self.compare), (compaction_interval_s, self.compare_compaction)
+        checks = (
+            (full_interval_s, self.check_current_revision),
+            (compaction_interval_s, self.check_last_compaction),
+        )
         self._tasks = [
             PeriodicTask(interval_s, partial(self._run_check, compare))
             for interval_s, compare in checks
             if interval_s
         ]
-        peers.serve(Method.HASH, self._serve)
+        peers.serve(Method.HASH, self._serve_hash)
 
     def start(self) -> None:
         """Starts the periodic checks. They do nothing while this member is not the leader."""
@@ -94,31 +97,31 @@ class HashComparison:
 
         Raises HashMismatchWithPeersError if more peers differ from this member than agree with it.
         """
-        for _ in range(_ATTEMPTS):
-            own = await self._hash(0)
-            found = await self._hashes(own)
-            if found:
-                differing = sum(each != own.hash for each in found.values())
-                if differing > len(found) - differing:
+        for _ in range(_INITIAL_CHECK_ATTEMPTS):
+            own = await self._local_hash(0)
+            peer_hashes = await self._peer_hashes(own)
+            if peer_hashes:
+                differing = sum(each != own.hash for each in peer_hashes.values())
+                if differing > len(peer_hashes) - differing:
                     local_id = self._membership.local_id
-                    raise CorruptDataError(
+                    raise HashMismatchWithPeersError(
                         f"{local_id:x} found data inconsistency with peers at revision"
-                        f" {own.revision}: {_shown({local_id: own.hash, **found})}"
+                        f" {own.revision}: {_format_hashes({local_id: own.hash, **peer_hashes})}"
                     )
                 return
         self._log.warn("skipped the initial corruption check: no peer returned a comparable hash")
 
-    async def compare(self) -> None:
+    async def check_current_revision(self) -> None:
         """Compares the hashes at the current revision, if this member is the leader."""
-        await self._compare(0)
+        await self._check_revision(0)
 
-    async def compare_compaction(self) -> None:
+    async def check_last_compaction(self) -> None:
         """Compares the hashes at the last compaction revision, if this member is the leader and has
         not checked that revision yet.
         """
         compacted = self._keyspace.compacted
-        if compacted > self._compared and await self._compare(compacted):
-            self._compared = compacted
+        if compacted > self._checked_compaction and await self._check_revision(compacted):
+            self._checked_compaction = compacted
             self._log.info("finished compaction hash check", **{"compact-revision": compacted})
 
     async def _run_check(self, compare: Callable[[], Awaitable[None]]) -> None:
@@ -129,45 +132,51 @@ class HashComparison:
         except KeyspaceError as error:
             self._log.warn("failed to run the corruption check", error=error)
 
-    async def _compare(self, revision: int) -> bool:
+    async def _check_revision(self, revision: int) -> bool:
         """Compares the hashes up to `revision` (0: the current one), and raises the CORRUPT alarm
         on a mismatch. Returns whether any peer could be compared.
         """
         if not self._replica.in_charge or self._membership.is_alone:
             return False
-        own = await self._hash(revision)
-        hashes = await self._hashes(own)
+        own = await self._local_hash(revision)
+        hashes = await self._peer_hashes(own)
         if not hashes:
             return False
         hashes[self._membership.local_id] = own.hash
-        for member in corrupt(hashes, len(self._membership.members)):
+        for member in find_corrupt_members(hashes, len(self._membership.members)):
             self._log.error(
                 "found a hash mismatch between members; raising the CORRUPT alarm",
-                **{"member-id": f"{member:x}", "revision": own.revision, "hashes": _shown(hashes)},
+                **{
+                    "member-id": f"{member:x}",
+                    "revision": own.revision,
+                    "hashes": _format_hashes(hashes),
+                },
             )
-            self._pipeline.raise_alarm(CORRUPT, member)
+            self._proposer.raise_alarm(CORRUPT, member)
         return True
 
-    async def _hashes(self, own: HashResult) -> dict[int, int]:
+    async def _peer_hashes(self, own: HashResult) -> dict[int, int]:
         """Returns the comparable peers' hashes by member ID: of those that respond and have the
         same compaction revision.
         """
         others = [member for member in self._membership.members if not self._is_local(member)]
-        answers = await asyncio.gather(*[self._ask(member, own.revision) for member in others])
+        responses = await asyncio.gather(
+            *[self._request_hash(member, own.revision) for member in others]
+        )
         return {
-            member: answer.hash
-            for member, answer in zip(others, answers, strict=True)
-            if answer is not None and answer[1:] == own[1:]
+            member: response.hash
+            for member, response in zip(others, responses, strict=True)
+            if response is not None and response[1:] == own[1:]
         }
 
     def _is_local(self, member: int) -> bool:
         return member == self._membership.local_id
 
-    async def _ask(self, member: int, revision: int) -> HashResult | None:
-        body = _REVISION.pack(revision)
+    async def _request_hash(self, member: int, revision: int) -> HashResult | None:
+        body = _HASH_REQUEST.pack(revision)
         try:
-            answer = await self._peers.call(member, Method.HASH, body, _PATIENCE)
-            return HashResult(*_RESULT.unpack(answer))
+            response = await self._peers.call(member, Method.HASH, body, _PEER_HASH_TIMEOUT_S)
+            return HashResult(*_HASH_RESPONSE.unpack(response))
         except (PeerCallError, PeerUnreachableError, TimeoutError, struct.error) as error:
             self._log.info(
                 "failed to get a peer's hash for the corruption check",
@@ -175,23 +184,23 @@ class HashComparison:
             )
             return None
 
-    async def _serve(self, _member: int, body: bytes) -> bytes:
+    async def _serve_hash(self, _member: int, body: bytes) -> bytes:
         try:
-            (revision,) = _REVISION.unpack(body)
+            (revision,) = _HASH_REQUEST.unpack(body)
             # The requester has applied this revision. After a linearizable read, so has this
             # member.
             await self._reads.confirm()
-            return _RESULT.pack(*await self._hash(revision))
+            return _HASH_RESPONSE.pack(*await self._local_hash(revision))
         except DamagedTableError as error:
             self._keyspace.on_damage(error)
             raise PeerCallError(str(error)) from None
         except (struct.error, KeyspaceError, DivergedError, *UNCONFIRMED) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None
 
-    async def _hash(self, revision: int) -> HashResult:
+    async def _local_hash(self, revision: int) -> HashResult:
         """Waits for physical compaction, then hashes in time slices. Raises KeyspaceError."""
         swept: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._compactor.when_swept(
+        self._compactor.call_when_finished(
             lambda: None if swept.done() else swept.set_result(None),
             lambda error: None if swept.done() else swept.set_exception(error),
         )
@@ -206,19 +215,19 @@ class HashComparison:
             await asyncio.sleep(0)
 
 
-def corrupt(hashes: Mapping[int, int], members: int) -> list[int]:
+def find_corrupt_members(hashes: Mapping[int, int], member_count: int) -> list[int]:
     """Returns the IDs of the members whose hash differs from that of a quorum.
 
     `hashes` is keyed by member ID, and `member_count` is the size of the cluster. The result is
     `[UNKNOWN_MEMBER_ID]` if the hashes differ and no quorum agrees.
     """
-    ((most, count), *others) = Counter(hashes.values()).most_common()
+    ((most_common, count), *others) = Counter(hashes.values()).most_common()
     if not others:
         return []
-    if 2 * count <= members:
-        return [UNKNOWN]
-    return sorted(member for member, value in hashes.items() if value != most)
+    if 2 * count <= member_count:
+        return [UNKNOWN_MEMBER_ID]
+    return sorted(member for member, value in hashes.items() if value != most_common)
 
 
-def _shown(hashes: Mapping[int, int]) -> dict[str, int]:
+def _format_hashes(hashes: Mapping[int, int]) -> dict[str, int]:
     return {f"{member:x}": value for member, value in sorted(hashes.items())}

@@ -11,28 +11,30 @@ from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 
 
-class Defragmentation:
+class Defragmenter:
     """Runs at most one defragmentation (a full RocksDB compaction) at a time. Concurrent requests
     share it.
     """
 
-    def __init__(self, engine: Engine, damage: Damage, background: Executor, log: Logger) -> None:
-        self._engine, self._background, self._log = engine, background, log
-        self._damage = damage
-        self._under_way: asyncio.Future[None] | None = None
+    def __init__(
+        self, engine: Engine, corruption_reporter: Damage, executor: Executor, log: Logger
+    ) -> None:
+        self._engine, self._executor, self._log = engine, executor, log
+        self._corruption_reporter = corruption_reporter
+        self._running: asyncio.Future[None] | None = None
         self.is_stopped = False
         self.durations = Histogram(LONG_SECONDS)
         """Durations of successful defragmentations, in seconds."""
 
     @property
-    def is_under_way(self) -> bool:
+    def is_running(self) -> bool:
         """Whether a defragmentation is in progress."""
-        return self._under_way is not None
+        return self._running is not None
 
     def stop(self) -> None:
         """Aborts the defragmentation in progress. Call it only after all writes are flushed."""
         self.is_stopped = True
-        if self._under_way is not None:
+        if self._running is not None:
             self._engine.interrupt()
 
     def start(self) -> "asyncio.Future[None]":
@@ -41,33 +43,35 @@ class Defragmentation:
         On data that is known to be corrupt, the future fails immediately with an OSError: after
         RocksDB has read a corrupt block in a compaction, it rejects all writes.
         """
-        if self._under_way is None and self._damage.found:
+        if self._running is None and self._corruption_reporter.found:
             rejected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-            rejected.set_exception(OSError(f"cannot defragment corrupt data: {self._damage.error}"))
+            rejected.set_exception(
+                OSError(f"cannot defragment corrupt data: {self._corruption_reporter.error}")
+            )
             return rejected
-        if self._under_way is None:
-            self._under_way = self._begin()
-        return self._under_way
+        if self._running is None:
+            self._running = self._start_compaction()
+        return self._running
 
-    def _begin(self) -> "asyncio.Future[None]":
+    def _start_compaction(self) -> "asyncio.Future[None]":
         loop = asyncio.get_running_loop()
-        before, began = self._engine.size(), loop.time()
-        self._log.info("starting defragment", **{"current-db-size-bytes": before})
-        future = loop.run_in_executor(self._background, self._engine.compact)
+        size_before, started_at = self._engine.size(), loop.time()
+        self._log.info("starting defragment", **{"current-db-size-bytes": size_before})
+        future = loop.run_in_executor(self._executor, self._engine.compact)
 
         def finish(done: "asyncio.Future[None]") -> None:
-            self._under_way, error = None, done.exception()
+            self._running, error = None, done.exception()
             if self.is_stopped:
                 return
             if error is not None:
                 self._log.warn("failed to defragment", error=str(error))
                 return
-            self.durations.observe(loop.time() - began)
+            self.durations.observe(loop.time() - started_at)
             self._log.info(
                 "finished defragmenting directory",
                 **{
-                    "current-db-size-bytes-diff": self._engine.size() - before,
-                    "took": loop.time() - began,
+                    "current-db-size-bytes-diff": self._engine.size() - size_before,
+                    "took": loop.time() - started_at,
                 },
             )
 

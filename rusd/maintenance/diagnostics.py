@@ -13,7 +13,7 @@ from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
 
 
-class Check(StrEnum):
+class DoctorCheck(StrEnum):
     """The checks of `rusd doctor`, in report order. The values are stable IDs that scripts depend
     on.
     """
@@ -42,8 +42,8 @@ class Check(StrEnum):
 
 CLUSTER_CHECKS: Final = frozenset(
     (
-        *(Check.ENDPOINTS, Check.HASHES, Check.ALARMS, Check.MEMBERS),
-        *(Check.QUORUM, Check.VOTERS, Check.UPGRADE),
+        *(DoctorCheck.ENDPOINTS, DoctorCheck.HASHES, DoctorCheck.ALARMS, DoctorCheck.MEMBERS),
+        *(DoctorCheck.QUORUM, DoctorCheck.VOTERS, DoctorCheck.UPGRADE),
     )
 )
 """The checks that need no `Report`. Any other check passes only if every member has run it."""
@@ -62,7 +62,7 @@ class Severity(StrEnum):
 class Finding:
     """A problem that a check has found. `message` and `remedy` have no final period."""
 
-    check: Check
+    check: DoctorCheck
     severity: Severity
     message: str
     remedy: str
@@ -83,13 +83,13 @@ class Finding:
 
     @classmethod
     def from_proto(cls, encoded: pb.Finding) -> Self:
-        """Decodes a finding. One from a newer version's check is kept, under `Check.UPGRADE`."""
-        check = next((each for each in Check if each == encoded.check), Check.UPGRADE)
+        """Decodes a finding. One from a newer version's check is kept, under `DoctorCheck.UPGRADE`."""
+        check = next((each for each in DoctorCheck if each == encoded.check), DoctorCheck.UPGRADE)
         severity = Severity.WARNING if encoded.severity == Severity.WARNING else Severity.CRITICAL
         return cls(check, severity, encoded.message, encoded.remedy, encoded.member)
 
 
-Source = Callable[[], Iterable[Finding]]
+FindingSource = Callable[[], Iterable[Finding]]
 """A function that yields a member's current findings. It runs on the event loop for each status
 request.
 """

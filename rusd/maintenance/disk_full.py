@@ -14,43 +14,50 @@ from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import DiskFullError
 
-_AGAIN: Final = 1.0
+_TRANSFER_RETRY_S: Final = 1.0
 """Interval between attempts to transfer leadership."""
 
 
-class DiskSpace:
+class DiskFullHandler:
     """Rejects writes while the WAL's disk is full. On the leader it also transfers leadership, so
     that the members with free space keep serving.
     """
 
     def __init__(
-        self, pipeline: Proposer, replica: Replica, transfer: Transfer, log: Logger
+        self, proposer: Proposer, replica: Replica, leader_transfer: Transfer, log: Logger
     ) -> None:
-        self._pipeline, self._replica, self._transfer, self._log = pipeline, replica, transfer, log
-        self._leaving: asyncio.Task[None] | None = None
-        replica.on_room.append(self._changed)
+        self._proposer, self._replica, self._leader_transfer, self._log = (
+            proposer,
+            replica,
+            leader_transfer,
+            log,
+        )
+        self._transfer_task: asyncio.Task[None] | None = None
+        replica.on_room.append(self._on_disk_space_change)
 
     def stop(self) -> None:
         """Cancels any attempt to transfer leadership."""
-        if self._leaving is not None:
-            self._leaving.cancel()
+        if self._transfer_task is not None:
+            self._transfer_task.cancel()
 
-    def _changed(self) -> None:
+    def _on_disk_space_change(self) -> None:
         self.stop()
-        missing = self._replica.no_room
-        if missing is None:
+        disk_full_error = self._replica.no_room
+        if disk_full_error is None:
             self._log.warn("the WAL's disk has free space again; accepting writes")
-            self._pipeline.accept()
+            self._proposer.accept()
             return
         self._log.error(
             "the WAL's disk is full; pending writes wait and new writes are rejected",
-            error=missing,
+            error=disk_full_error,
             advice="free disk space; the member recovers automatically",
         )
-        self._pipeline.refuse(DiskFullError)
-        self._leaving = asyncio.get_running_loop().create_task(self._leave())
+        self._proposer.refuse(DiskFullError)
+        self._transfer_task = asyncio.get_running_loop().create_task(
+            self._keep_transferring_leadership()
+        )
 
-    async def _leave(self) -> None:
+    async def _keep_transferring_leadership(self) -> None:
         """Transfers leadership whenever this member has it, until the task is cancelled.
 
         The target can catch up first, because a leader replicates entries without writing them to
@@ -58,5 +65,5 @@ class DiskSpace:
         """
         while True:
             if self._replica.is_leader and not self._replica.is_only_voter:
-                await self._transfer.away()
-            await asyncio.sleep(_AGAIN)
+                await self._leader_transfer.away()
+            await asyncio.sleep(_TRANSFER_RETRY_S)

@@ -14,23 +14,32 @@ from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 
-_LOOK: Final = 0.2
+_POLL_INTERVAL_S: Final = 0.2
 """Interval between checks of the WAL write in progress."""
 
 
-class SlowDisk:
+class DiskStallMonitor:
     """Detects a stalled WAL write, and transfers leadership if this member is the leader."""
 
     def __init__(
-        self, replica: Replica, transfer: Transfer, patience: float, acts: Acts, log: Logger
+        self,
+        replica: Replica,
+        leader_transfer: Transfer,
+        stall_timeout_s: float,
+        remediation_log: Acts,
+        log: Logger,
     ) -> None:
         """A WAL write counts as stalled after `stall_timeout_s` seconds."""
-        self._replica, self._transfer, self._patience = replica, transfer, patience
-        self._acts, self._log = acts, log
+        self._replica, self._leader_transfer, self._stall_timeout_s = (
+            replica,
+            leader_transfer,
+            stall_timeout_s,
+        )
+        self._remediation_log, self._log = remediation_log, log
         self._loop = asyncio.get_running_loop()
-        self._periodic = PeriodicTask(_LOOK, self._look)
-        self._leaving: asyncio.Task[None] | None = None
-        self._is_slow = False
+        self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
+        self._transfer_task: asyncio.Task[None] | None = None
+        self._is_stalled = False
 
     def start(self) -> None:
         """Starts polling the WAL writer."""
@@ -39,25 +48,25 @@ class SlowDisk:
     def stop(self) -> None:
         """Stops polling, and cancels a leader transfer in progress."""
         self._periodic.stop()
-        if self._leaving is not None:
-            self._leaving.cancel()
+        if self._transfer_task is not None:
+            self._transfer_task.cancel()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         replica = self._replica
-        is_slow = replica.writes_since(self._patience) and replica.no_room is None
-        if is_slow != self._is_slow:
-            self._is_slow = is_slow
-            if is_slow:
-                self._acts.note(
+        is_stalled = replica.writes_since(self._stall_timeout_s) and replica.no_room is None
+        if is_stalled != self._is_stalled:
+            self._is_stalled = is_stalled
+            if is_stalled:
+                self._remediation_log.note(
                     "stalled",
                     "WAL writes are stalled; the other members continue without this disk",
                 )
             else:
                 self._log.info("WAL writes are no longer stalled")
         if (
-            is_slow
+            is_stalled
             and replica.is_leader
             and not replica.is_only_voter
-            and (self._leaving is None or self._leaving.done())
+            and (self._transfer_task is None or self._transfer_task.done())
         ):
-            self._leaving = self._loop.create_task(self._transfer.away())
+            self._transfer_task = self._loop.create_task(self._leader_transfer.away())

@@ -12,9 +12,9 @@ from rusd.auth.store import AuthStore
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.config.url import Url
-from rusd.maintenance.diagnostics import Check, Finding, Severity, display_name
-from rusd.maintenance.quota import NEAR, Quota
-from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity, display_name
+from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
+from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import reason
@@ -38,7 +38,7 @@ def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
     for member_id, divergence in raw.diverged.items():
         member = membership.members.get(member_id)
         yield Finding(
-            Check.HISTORY,
+            DoctorCheck.HISTORY,
             Severity.CRITICAL,
             f"stopped serving because of a history conflict: {reason(divergence)}",
             divergence_remedy(divergence),
@@ -46,11 +46,11 @@ def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
         )
 
 
-def check_checksums(damage: Damage) -> Iterator[Finding]:
+def check_checksums(corruption_reporter: Damage) -> Iterator[Finding]:
     """Reports corruption that a read has detected since the member started."""
-    if damage.found:
+    if corruption_reporter.found:
         yield Finding(
-            Check.CHECKSUMS,
+            DoctorCheck.CHECKSUMS,
             Severity.CRITICAL,
             "data on disk failed checksum verification; the member's log names the file",
             f"Check the disk, then {ADVICE}",
@@ -62,7 +62,7 @@ def check_quarantine(config: Config) -> Iterator[Finding]:
     parents = {Path(each).absolute() for each in (config.data_dir, config.wal_dir) if each}
     for path in sorted(path for parent in parents for path in parent.glob("aside-*")):
         yield Finding(
-            Check.QUARANTINE,
+            DoctorCheck.QUARANTINE,
             Severity.WARNING,
             f"quarantined data is in {path}",
             "It may hold writes that the cluster lacks. Find the cause in the member's log, then "
@@ -74,7 +74,7 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
     """Reports disabled or slow WAL fsync, and low free space."""
     if config.unsafe_no_fsync:
         yield Finding(
-            Check.FSYNC,
+            DoctorCheck.FSYNC,
             Severity.WARNING,
             "WAL fsync is disabled, so a power failure loses acknowledged writes",
             "Remove --unsafe-no-fsync",
@@ -83,7 +83,7 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
     slow = sum(fsyncs.counts[sum(bound <= _SLOW_FSYNC_S for bound in fsyncs.bounds) :])
     if total > _MIN_FSYNC_SAMPLES and slow > _MAX_SLOW_FSYNC_FRACTION * total:
         yield Finding(
-            Check.FSYNC,
+            DoctorCheck.FSYNC,
             Severity.WARNING,
             f"the disk is slow: {slow / total:.0%} of WAL fsyncs take more than 16 ms",
             "Use a faster disk, or a dedicated one for --wal-dir",
@@ -92,29 +92,29 @@ def check_disk(config: Config, fsyncs: Histogram) -> Iterator[Finding]:
     free, _ = syscalls.disk_space(wal)
     if free < _MIN_FREE_BYTES:
         yield Finding(
-            Check.DISK_SPACE,
+            DoctorCheck.DISK_SPACE,
             Severity.WARNING,
             f"only {free >> 20} MiB are free in {wal}; writes are rejected below 256 MiB",
             "Free disk space or enlarge the volume",
         )
 
 
-def check_quota(quota: Quota) -> Iterator[Finding]:
+def check_quota(quota: QuotaMonitor) -> Iterator[Finding]:
     """Reports a database that is near or over its quota."""
-    size = quota.size()
-    if size <= NEAR * quota.most:
+    size = quota.db_size()
+    if size <= NEAR_QUOTA_FRACTION * quota.quota_bytes:
         return
-    usage = f"the database uses {size / quota.most:.0%} of its quota"
+    usage = f"the database uses {size / quota.quota_bytes:.0%} of its quota"
     remedy = "Delete keys and compact, or raise --quota-backend-bytes"
-    if excess := quota.excess():
+    if excess := quota.excess_bytes():
         message = f"{usage}; {excess / (1 << 20):.1f} MiB must be freed before writes resume"
-        yield Finding(Check.QUOTA, Severity.CRITICAL, message, remedy)
+        yield Finding(DoctorCheck.QUOTA, Severity.CRITICAL, message, remedy)
     else:
-        yield Finding(Check.QUOTA, Severity.WARNING, f"{usage}; writes stop at 100%", remedy)
+        yield Finding(DoctorCheck.QUOTA, Severity.WARNING, f"{usage}; writes stop at 100%", remedy)
 
 
 def check_compaction(
-    config: Config, keyspace: Keyspace, times: RevisionTimes, now: Callable[[], float]
+    config: Config, keyspace: Keyspace, times: RevisionTimeIndex, now: Callable[[], float]
 ) -> Iterator[Finding]:
     """Reports that neither auto-compaction nor a client (such as kube-apiserver) compacts.
 
@@ -132,7 +132,7 @@ def check_compaction(
             return  # this member's data is less than a day old
         evidence = "no client has compacted the revisions that are older than a day"
     yield Finding(
-        Check.COMPACTION,
+        DoctorCheck.COMPACTION,
         Severity.WARNING,
         f"auto-compaction is off and {evidence}, so the database grows until it reaches its quota",
         "Set --auto-compaction-retention=1h to keep one hour of history",
@@ -164,7 +164,7 @@ def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Fi
     remedy = (
         f"Add --join={','.join(current)} to its flags, or list all members in --initial-cluster"
     )
-    yield Finding(Check.BOOTSTRAP_FLAGS, Severity.WARNING, message, remedy)
+    yield Finding(DoctorCheck.BOOTSTRAP_FLAGS, Severity.WARNING, message, remedy)
 
 
 def check_peer_urls(config: Config, peers: Peers, membership: Membership) -> Iterator[Finding]:
@@ -177,7 +177,7 @@ def check_peer_urls(config: Config, peers: Peers, membership: Membership) -> Ite
     flags = sorted(url.text for url in advertised)
     if advertised != DEFAULTS.initial_advertise_peer_urls and flags != sorted(own.peerURLs):
         yield Finding(
-            Check.PEER_URLS,
+            DoctorCheck.PEER_URLS,
             Severity.WARNING,
             f"its flags advertise the peer URL {', '.join(flags)}, but it is registered with "
             f"{registered}: it cannot rejoin after a disk loss",
@@ -185,7 +185,7 @@ def check_peer_urls(config: Config, peers: Peers, membership: Membership) -> Ite
         )
     if peers.is_undialed:
         yield Finding(
-            Check.PEER_URLS,
+            DoctorCheck.PEER_URLS,
             Severity.WARNING,
             f"other members cannot connect to it at {registered}; two members with this problem "
             "cannot communicate",
@@ -206,7 +206,7 @@ def check_peer_auth(config: Config, auth: AuthStore) -> Iterator[Finding]:
     ]
     if exposed:
         yield Finding(
-            Check.PEER_AUTH,
+            DoctorCheck.PEER_AUTH,
             Severity.WARNING,
             f"clients must authenticate, but the peer port ({', '.join(exposed)}) is "
             "unauthenticated: anyone who can reach it can read and change all data",
@@ -219,7 +219,7 @@ def check_certificates(expiring: Callable[[], Iterable[tuple[str, bool]]]) -> It
     for message, has_expired in expiring():
         severity = Severity.CRITICAL if has_expired else Severity.WARNING
         remedy = "Renew the certificate; the file is reloaded without a restart"
-        yield Finding(Check.CERTIFICATES, severity, message, remedy)
+        yield Finding(DoctorCheck.CERTIFICATES, severity, message, remedy)
 
 
 def _is_local(url: Url) -> bool:

@@ -13,9 +13,9 @@ import asyncio
 from functools import partial
 from typing import Final
 
-from rusd.maintenance.auto_compaction import AutoCompaction
-from rusd.maintenance.defrag import Defragmentation
-from rusd.maintenance.quota import NEAR, Quota
+from rusd.maintenance.auto_compaction import AutoCompactor
+from rusd.maintenance.defrag import Defragmenter
+from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
 from rusd.node.proposer import Proposer
 from rusd.node.raft_transport import Connections
 from rusd.node.remediation_log import Acts
@@ -26,41 +26,45 @@ from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.alarms import Alarms
 from rusd.storage.engine import SMALL
 
-_LOOK: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 """Interval between checks of the NOSPACE alarms."""
-_PATIENCE: Final = 5.0
+_MEMBER_DOWN_TIMEOUT_S: Final = 5.0
 """How long a member must be unreachable before the leader clears its alarm."""
 
 
-class Reclaiming:
+class QuotaRecovery:
     """Compacts and defragments when the database nears its quota, then clears the NOSPACE alarm."""
 
     def __init__(
         self,
-        quota: Quota,
-        pipeline: Proposer,
+        quota: QuotaMonitor,
+        proposer: Proposer,
         replica: Replica,
         alarms: Alarms,
-        connections: Connections,
-        defragmentation: Defragmentation,
-        rule: AutoCompaction | None,
-        acts: Acts,
+        raft_transport: Connections,
+        defragmenter: Defragmenter,
+        auto_compactor: AutoCompactor | None,
+        remediation_log: Acts,
         log: Logger,
     ) -> None:
         """`auto_compactor` decides which history may be removed; None if auto-compaction is off."""
-        self._quota, self._pipeline, self._replica = quota, pipeline, replica
-        self._alarms, self._connections = alarms, connections
-        self._defragmentation = defragmentation
-        self._rule, self._acts, self._log = rule, acts, log
-        self._advised = self._waits = False
-        self._owes = True
+        self._quota, self._proposer, self._replica = quota, proposer, replica
+        self._alarms, self._raft_transport = alarms, raft_transport
+        self._defragmenter = defragmenter
+        self._auto_compactor, self._remediation_log, self._log = (
+            auto_compactor,
+            remediation_log,
+            log,
+        )
+        self._has_warned = self._is_defrag_queued = False
+        self._needs_defrag = True
         """Whether the files may still hold compacted data. Initially true, because the previous
         process may have exited before it defragmented.
         """
-        self._periodic = PeriodicTask(_LOOK, self._look, run_at_start=True)
-        self._ending: asyncio.Future[object] | None = None
+        self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll, run_at_start=True)
+        self._clear_proposal: asyncio.Future[object] | None = None
         """The last proposal to clear an alarm. It is done once it is applied."""
-        quota.on_near.append(self._compact)
+        quota.on_near_quota.append(self._compact)
 
     def start(self) -> None:
         """Starts polling the alarms.
@@ -68,100 +72,106 @@ class Reclaiming:
         Call it once the member has applied everything that was committed before it started. An
         alarm that it has at that point is attributed to its quota.
         """
-        self._quota.raised |= self._has_alarm()
+        self._quota.has_raised_alarm |= self._has_own_alarm()
         self._periodic.start()
 
     def stop(self) -> None:
         """Stops polling the alarms."""
         self._periodic.stop()
 
-    def swept(self) -> None:
+    def defragment_if_needed(self) -> None:
         """Defragments if the database is small or near its quota. Call it after each physical
         compaction.
         """
-        size, defragmentation = self._quota.size(), self._defragmentation
-        self._owes = True
-        if self._waits or not (size < SMALL or size > NEAR * self._quota.most):
+        size, defragmenter = self._quota.db_size(), self._defragmenter
+        self._needs_defrag = True
+        if self._is_defrag_queued or not (
+            size < SMALL or size > NEAR_QUOTA_FRACTION * self._quota.quota_bytes
+        ):
             return
-        self._owes = False
+        self._needs_defrag = False
         # A running defragmentation may have passed the data just removed, so another follows it.
-        self._waits = defragmentation.is_under_way
-        after = self._go_on if self._waits else partial(self._tell, size)
-        defragmentation.start().add_done_callback(after)
+        self._is_defrag_queued = defragmenter.is_running
+        on_done = (
+            self._run_queued_defrag
+            if self._is_defrag_queued
+            else partial(self._log_defrag_result, size)
+        )
+        defragmenter.start().add_done_callback(on_done)
 
-    def _go_on(self, _: "asyncio.Future[None]") -> None:
-        self._waits = False
-        if not self._defragmentation.is_stopped:
-            self.swept()
+    def _run_queued_defrag(self, _: "asyncio.Future[None]") -> None:
+        self._is_defrag_queued = False
+        if not self._defragmenter.is_stopped:
+            self.defragment_if_needed()
 
-    def _tell(self, before: int, done: "asyncio.Future[None]") -> None:
+    def _log_defrag_result(self, size_before: int, done: "asyncio.Future[None]") -> None:
         """Logs how much space a defragmentation reclaimed, and how much must still be freed."""
-        if self._defragmentation.is_stopped or done.exception() is not None:
+        if self._defragmenter.is_stopped or done.exception() is not None:
             return
-        size, most = self._quota.size(), self._quota.most
-        if before > NEAR * most and size < 0.99 * before:
-            freed = _mib(before - size)
-            self._acts.note(
+        size, quota_bytes = self._quota.db_size(), self._quota.quota_bytes
+        if size_before > NEAR_QUOTA_FRACTION * quota_bytes and size < 0.99 * size_before:
+            freed = _format_mib(size_before - size)
+            self._remediation_log.note(
                 "reclaimed", f"reclaimed {freed} by defragmenting near the quota", size=size
             )
-        excess = self._quota.excess()
+        excess = self._quota.excess_bytes()
         if excess:
             self._log.warn(
-                f"the NOSPACE alarm remains until {_mib(excess)} more are freed",
+                f"the NOSPACE alarm remains until {_format_mib(excess)} more are freed",
                 size=size,
-                quota=most,
+                quota=quota_bytes,
                 advice="delete keys and compact, or restart with a larger --quota-backend-bytes",
             )
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         """While there is a NOSPACE alarm, reclaims space. Once enough is free, clears one alarm at
         a time.
         """
         if NOSPACE not in self._alarms:
             return
         self._compact()
-        if self._quota.excess():
-            if self._owes:
-                self.swept()
-        elif self._ending is None or self._ending.done():
-            self._end_alarms()
+        if self._quota.excess_bytes():
+            if self._needs_defrag:
+                self.defragment_if_needed()
+        elif self._clear_proposal is None or self._clear_proposal.done():
+            self._clear_next_alarm()
 
-    def _end_alarms(self) -> None:
-        if self._quota.raised and self._has_alarm():
-            self._end_alarm(self._replica.id, "the database is below its quota again")
+    def _clear_next_alarm(self) -> None:
+        if self._quota.has_raised_alarm and self._has_own_alarm():
+            self._clear_alarm(self._replica.id, "the database is below its quota again")
             return
         for member, alarm in self._alarms.raised():
-            is_lost = self._connections.has_lost(member, _PATIENCE)
-            if alarm == NOSPACE and is_lost and self._replica.in_charge:
-                self._end_alarm(member, "that member is down, and the leader is below its quota")
+            is_down = self._raft_transport.has_lost(member, _MEMBER_DOWN_TIMEOUT_S)
+            if alarm == NOSPACE and is_down and self._replica.in_charge:
+                self._clear_alarm(member, "that member is down, and the leader is below its quota")
                 return
 
-    def _end_alarm(self, member: int, reason: str) -> None:
-        def tell(ended: "asyncio.Future[object]") -> None:
-            if not ended.cancelled() and ended.result() is None:
+    def _clear_alarm(self, member: int, reason: str) -> None:
+        def log_cleared(proposal: "asyncio.Future[object]") -> None:
+            if not proposal.cancelled() and proposal.result() is None:
                 text = f"cleared the NOSPACE alarm: {reason}"
-                self._acts.note("disarmed", text, **{"member-id": f"{member:x}"})
+                self._remediation_log.note("disarmed", text, **{"member-id": f"{member:x}"})
 
-        self._ending = self._pipeline.end_alarm(NOSPACE, member)
-        self._ending.add_done_callback(tell)
+        self._clear_proposal = self._proposer.end_alarm(NOSPACE, member)
+        self._clear_proposal.add_done_callback(log_cleared)
 
-    def _has_alarm(self) -> bool:
+    def _has_own_alarm(self) -> bool:
         return (self._replica.id, NOSPACE) in self._alarms.raised()
 
     def _compact(self) -> None:
         """Compacts as far as the retention permits, or warns once that auto-compaction is off."""
-        if self._rule is not None:
-            self._rule.urge()
-        elif not self._advised:
-            self._advised = True
+        if self._auto_compactor is not None:
+            self._auto_compactor.compact_early()
+        elif not self._has_warned:
+            self._has_warned = True
             self._log.warn(
                 "the database is near its quota, and auto-compaction is off",
                 advice="set --auto-compaction-retention=1h to keep one hour of history and reclaim "
                 "space automatically; `rusd ctl du` shows what uses the space",
-                size=self._quota.size(),
-                quota=self._quota.most,
+                size=self._quota.db_size(),
+                quota=self._quota.quota_bytes,
             )
 
 
-def _mib(size: int) -> str:
+def _format_mib(size: int) -> str:
     return f"{size / (1 << 20):.1f} MiB"

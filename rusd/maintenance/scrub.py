@@ -16,13 +16,13 @@ from rusd.storage.verification import verify_database
 
 _MIN_INTERVAL_S: Final = 60.0
 """Delay before the first pass, and the minimum interval between periodic passes."""
-_INTERVAL_PER_DURATION: Final = 20
+_INTERVAL_TO_DURATION_RATIO: Final = 20
 """The interval between periodic passes, as a multiple of the last pass's duration."""
 _SLICE_S: Final = 0.001
 """CPU time that the scrub thread uses between two pauses."""
-_PAUSE_PER_WORK: Final = 30
+_PAUSE_TO_WORK_RATIO: Final = 30
 """A periodic pass uses at most 3 % of a core, an urgent one at most half."""
-_URGENT_PAUSE_PER_WORK: Final = 1
+_URGENT_PAUSE_TO_WORK_RATIO: Final = 1
 _MAX_SLEEP_S: Final = 0.05
 """A pass notices within this time that it was cancelled or became urgent."""
 
@@ -34,13 +34,13 @@ class _CancelledPassError(Exception):
 
 
 @dataclass(frozen=True, slots=True)
-class _Pass:
+class _ScrubPass:
     """The state of the member at the start of a scrub pass."""
 
     database: Path
     applied_index: int
     """The checkpoint is made afterwards, so it has at least this entry."""
-    damage_count: int
+    corruption_count: int
     started_at: float
 
 
@@ -51,29 +51,33 @@ class Scrubber:
         self,
         engine: Engine,
         applied_index: Callable[[], int],
-        damage: Damage,
+        corruption_reporter: Damage,
         max_interval_s: float,
         log: Logger,
         environment: Environment,
     ) -> None:
         """`max_interval_s` limits the time between two passes; 0 disables periodic passes."""
-        self._engine, self._applied_index, self._damage = engine, applied_index, damage
+        self._engine, self._applied_index, self._corruption_reporter = (
+            engine,
+            applied_index,
+            corruption_reporter,
+        )
         self._max_interval_s, self._log, self._environment = max_interval_s, log, environment
         self._loop = asyncio.get_running_loop()
         self._thread = environment.executor(1, "scrub")
         self._timer: asyncio.TimerHandle | None = None
-        self._running: asyncio.Future[Exception | None] | None = None
+        self._running_pass: asyncio.Future[Exception | None] | None = None
         self._is_urgent = self._is_stopped = False
         self._slice_started_at = 0.0
-        self._clean: tuple[_Pass, float] | None = None
+        self._last_clean_pass: tuple[_ScrubPass, float] | None = None
         """The last pass that found no corruption, and the monotonic time at which it finished."""
         self.completed_at = 0.0
         """When the last clean pass finished, in Unix seconds; 0 if there was none."""
 
     def start(self) -> None:
         """Schedules the first periodic pass."""
-        if self._running is None:
-            self._schedule(0)
+        if self._running_pass is None:
+            self._schedule_next_pass(0)
 
     def stop(self) -> None:
         """Cancels the running pass, and starts no other."""
@@ -83,69 +87,71 @@ class Scrubber:
     async def close(self) -> None:
         """Stops scrubbing, and waits until the scrub thread no longer uses the database."""
         self.stop()
-        if self._running is not None:
-            await asyncio.wait((self._running,))
+        if self._running_pass is not None:
+            await asyncio.wait((self._running_pass,))
         self._thread.shutdown(wait=False)
 
-    def request(self) -> None:
+    def request_urgent_pass(self) -> None:
         """Starts an urgent pass, or makes the running pass urgent.
 
         Does nothing if corruption has already been found.
         """
-        if self._running is None:
-            self._begin()
-        self._is_urgent = self._running is not None
+        if self._running_pass is None:
+            self._start_pass()
+        self._is_urgent = self._running_pass is not None
 
-    def covers(self, index: int, max_age_s: float) -> bool:
+    def has_verified(self, index: int, max_age_s: float) -> bool:
         """Returns whether the current database was verified up to log index `index`.
 
         The pass must have finished at most `max_age_s` ago, with no corruption found since.
         """
-        if self._clean is None or self._damage.found:
+        if self._last_clean_pass is None or self._corruption_reporter.found:
             return False
-        clean, finished_at = self._clean
+        clean, finished_at = self._last_clean_pass
         return (
             clean.database == self._engine.path
             and clean.applied_index >= index
-            and clean.damage_count == self._damage.count
+            and clean.corruption_count == self._corruption_reporter.count
             and self._environment.now() - finished_at <= max_age_s
         )
 
-    def _schedule(self, last_duration_s: float) -> None:
+    def _schedule_next_pass(self, last_duration_s: float) -> None:
         self._cancel_timer()
         if self._max_interval_s > 0 and not self._is_stopped:
-            delay = max(_MIN_INTERVAL_S, _INTERVAL_PER_DURATION * last_duration_s)
-            self._timer = self._loop.call_later(min(delay, self._max_interval_s), self._begin)
+            delay = max(_MIN_INTERVAL_S, _INTERVAL_TO_DURATION_RATIO * last_duration_s)
+            self._timer = self._loop.call_later(min(delay, self._max_interval_s), self._start_pass)
 
     def _cancel_timer(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None
 
-    def _begin(self) -> None:
+    def _start_pass(self) -> None:
         # Each checkpoint flushes, and enough flushes start a RocksDB compaction. If that reads a
         # corrupt block, the database rejects all further writes.
-        if self._is_stopped or self._damage.found:
-            self._schedule(0)
+        if self._is_stopped or self._corruption_reporter.found:
+            self._schedule_next_pass(0)
             return
         self._cancel_timer()
         now = self._environment.now()
-        current = _Pass(self._engine.path, self._applied_index(), self._damage.count, now)
+        current = _ScrubPass(
+            self._engine.path, self._applied_index(), self._corruption_reporter.count, now
+        )
         running = self._loop.run_in_executor(self._thread, self._verify, current.database)
-        running.add_done_callback(lambda done: self._finish(current, done.result()))
-        self._running = running
+        running.add_done_callback(lambda done: self._finish_pass(current, done.result()))
+        self._running_pass = running
 
-    def _finish(self, finished: _Pass, error: Exception | None) -> None:
-        self._running, now = None, self._environment.now()
+    def _finish_pass(self, finished: _ScrubPass, error: Exception | None) -> None:
+        self._running_pass, now = None, self._environment.now()
         if self._is_cancelled(finished.database):  # an error would be about the old database
-            self._begin()
+            self._start_pass()
             return
         self._is_urgent = False
-        self._schedule(now - finished.started_at)
+        self._schedule_next_pass(now - finished.started_at)
         if error is None:
-            self._clean, self.completed_at = (finished, now), self._environment.time()
+            self._last_clean_pass, self.completed_at = (finished, now), self._environment.time()
         elif isinstance(error, DamagedTableError):
-            self._damage.report(error)
+            self._corruption_reporter.report(error)
         else:
             self._log.warn("scrub failed; the data was not verified", error=str(error))
 
@@ -160,7 +166,7 @@ class Scrubber:
             try:
                 self._engine.checkpoint(checkpoint)
                 self._slice_started_at = self._environment.thread_time()
-                verify_database(checkpoint, lambda: self._pace(database))
+                verify_database(checkpoint, lambda: self._throttle(database))
             except DamagedTableError as error:
                 # The checkpoint's files are links, which are gone when someone reads the message.
                 return DamagedTableError(str(error).replace(str(checkpoint), str(database)))
@@ -168,7 +174,7 @@ class Scrubber:
                 return OSError(str(error))
         return None
 
-    def _pace(self, database: Path) -> None:
+    def _throttle(self, database: Path) -> None:
         """Pauses in proportion to the CPU time used, not to the bytes read: file sizes differ
         between two simulations with the same seed.
         """
@@ -177,7 +183,7 @@ class Scrubber:
         while not self._is_cancelled(database):
             if worked_s < _SLICE_S:
                 return
-            factor = _URGENT_PAUSE_PER_WORK if self._is_urgent else _PAUSE_PER_WORK
+            factor = _URGENT_PAUSE_TO_WORK_RATIO if self._is_urgent else _PAUSE_TO_WORK_RATIO
             if paused_s >= factor * worked_s:
                 self._slice_started_at = environment.thread_time()
                 return

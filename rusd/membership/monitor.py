@@ -16,8 +16,8 @@ from google.protobuf.message import DecodeError
 
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
-from rusd.maintenance.diagnostics import Check, Finding, Severity
-from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
+from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
 from rusd.membership import conflicts, control
 from rusd.membership.conflicts import Verdict, View
@@ -83,7 +83,7 @@ class Health:
 
     damage: Damage
     scrubber: Scrubber
-    times: RevisionTimes
+    times: RevisionTimeIndex
 
 
 class HistoryMonitor:
@@ -150,7 +150,7 @@ class HistoryMonitor:
         """Yields the current conflict, for `rusd doctor`."""
         if self._view is not None and self.verdict is not Verdict.NO_CONFLICT:
             yield Finding(
-                Check.HISTORY, Severity.CRITICAL, self._describe(self._view), self._remedy
+                DoctorCheck.HISTORY, Severity.CRITICAL, self._describe(self._view), self._remedy
             )
 
     @property
@@ -290,9 +290,9 @@ class HistoryMonitor:
             return
         plan = conflicts.plan_resolution(view)
         scrubber = self._health.scrubber
-        is_verifying = not plan.obstacle and not scrubber.covers(0, MAX_VERIFICATION_AGE_S)
+        is_verifying = not plan.obstacle and not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S)
         if is_verifying:
-            scrubber.request()
+            scrubber.request_urgent_pass()
         applies = not (plan.obstacle or is_verifying) and request.confirmed_steps == plan.steps
         rows = tuple(conflicts.histories(view))
         with suppress(OSError):  # the command then times out, and doctor shows the result
@@ -378,7 +378,9 @@ class HistoryMonitor:
         if urls and not is_member and (urls in self._contacts or len(self._contacts) < MAX_PROBED):
             self._contacts[urls] = self._loop.time()
         if request.verify and relation is Relation.CONTAINS:
-            state.is_verified = self._health.scrubber.covers(position.index, MAX_VERIFICATION_AGE_S)
+            state.is_verified = self._health.scrubber.has_verified(
+                position.index, MAX_VERIFICATION_AGE_S
+            )
             if not state.is_verified:
-                self._health.scrubber.request()
+                self._health.scrubber.request_urgent_pass()
         return state.SerializeToString()

@@ -132,8 +132,8 @@ class CorruptionRepair:
             return "the leader runs with --auto-rejoin=false"
         if not self._replica.in_charge or member not in membership.members:
             return "the leader or the membership has changed"
-        if not scrubber.covers(0, MAX_VERIFICATION_AGE_S):
-            scrubber.request()
+        if not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S):
+            scrubber.request_urgent_pass()
             return "the leader's own data is not verified"
         if membership.members[member].isLearner:
             return ""

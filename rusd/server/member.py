@@ -29,16 +29,21 @@ from rusd.backup.archive.context import ArchiveContext, ArchiveCounters
 from rusd.config import Config
 from rusd.config.feature_gates import COMPACT_HASH_CHECK, INITIAL_CORRUPT_CHECK
 from rusd.maintenance import member_checks
-from rusd.maintenance.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
+from rusd.maintenance.auto_compaction import (
+    AutoCompactor,
+    CompactionPolicy,
+    PeriodicPolicy,
+    RevisionPolicy,
+)
 from rusd.maintenance.compactor import Compactor
-from rusd.maintenance.corruption_check import HashComparison
-from rusd.maintenance.defrag import Defragmentation
-from rusd.maintenance.diagnostics import Source
-from rusd.maintenance.disk_full import DiskSpace
-from rusd.maintenance.disk_stall import SlowDisk
-from rusd.maintenance.quota import Quota
-from rusd.maintenance.quota_recovery import Reclaiming
-from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.corruption_check import CorruptionChecker
+from rusd.maintenance.defrag import Defragmenter
+from rusd.maintenance.diagnostics import FindingSource
+from rusd.maintenance.disk_full import DiskFullHandler
+from rusd.maintenance.disk_stall import DiskStallMonitor
+from rusd.maintenance.quota import QuotaMonitor
+from rusd.maintenance.quota_recovery import QuotaRecovery
+from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
 from rusd.membership.discovery import discovered
 from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
@@ -314,7 +319,7 @@ class Member:
         self.watchers = Watchers(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),
-            lambda _: self.times.restart(),
+            lambda _: self.times.reset(),
             self.watchers.catch_up,
         ]
         after_entry = self.entry_applier.after_entry
@@ -382,14 +387,14 @@ class Member:
             environment,
         )
         self.applier.on_compact.append(self.compactor.start)
-        self.defragmentation = Defragmentation(self.engine, self.damage, self.threads, log)
+        self.defragmentation = Defragmenter(self.engine, self.damage, self.threads, log)
         policy = _policy(config, self._loop.time())
         auto_compaction = (
-            None if policy is None else AutoCompaction(policy, pipeline, replica, keyspace, log)
+            None if policy is None else AutoCompactor(policy, pipeline, replica, keyspace, log)
         )
         self._create_quota(auto_compaction)
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
-        self.comparison = HashComparison(
+        self.comparison = CorruptionChecker(
             pipeline,
             replica,
             keyspace,
@@ -401,18 +406,20 @@ class Member:
             config.compact_hash_check_time if checks_compactions else 0,
             log,
         )
-        self.times = RevisionTimes(
+        self.times = RevisionTimeIndex(
             Path(config.data_dir, "member", "times"), keyspace, self.threads, environment.time
         )
-        self.slow_disk = SlowDisk(replica, self.transfer, config.election_timeout, self.acts, log)
-        self._disk_space = DiskSpace(pipeline, replica, self.transfer, log)
+        self.slow_disk = DiskStallMonitor(
+            replica, self.transfer, config.election_timeout, self.acts, log
+        )
+        self._disk_space = DiskFullHandler(pipeline, replica, self.transfer, log)
         jobs: list[BackgroundJob] = [self.times, self.slow_disk, self.scrubber]
         return jobs if auto_compaction is None else [*jobs, auto_compaction]
 
-    def _create_quota(self, auto_compaction: AutoCompaction | None) -> None:
+    def _create_quota(self, auto_compaction: AutoCompactor | None) -> None:
         """Creates the quota monitor and, unless it is disabled, the recovery from its alarm."""
         config, pipeline, replica = self._config, self.pipeline, self.replica
-        self.quota = Quota(
+        self.quota = QuotaMonitor(
             pipeline,
             replica,
             self.keyspace,
@@ -421,9 +428,9 @@ class Member:
             config.quota_backend_bytes,
             self._log,
         )
-        self._reclaiming: Reclaiming | None = None
+        self._reclaiming: QuotaRecovery | None = None
         if config.reclaim_space:
-            self._reclaiming = Reclaiming(
+            self._reclaiming = QuotaRecovery(
                 self.quota,
                 pipeline,
                 replica,
@@ -434,7 +441,7 @@ class Member:
                 self.acts,
                 self._log,
             )
-            self.compactor.on_swept.append(self._reclaiming.swept)
+            self.compactor.on_finished.append(self._reclaiming.defragment_if_needed)
 
     def _create_membership_jobs(self, restart: Restart) -> list[BackgroundJob]:
         """Creates the components that finalize upgrades, detect history conflicts, and replace and
@@ -501,7 +508,7 @@ class Member:
         replica.on_conf_change.append(self._identity_file.update)
         return [self.finalization, monitor, promoter, repair]
 
-    def _create_diagnostics(self) -> list[Source]:
+    def _create_diagnostics(self) -> list[FindingSource]:
         config, membership, now = self._config, self.membership, self._environment.time
         return [
             self.monitor.findings,
@@ -696,7 +703,7 @@ class Member:
             self._log,
             environment=self._environment,
         )
-        sender.on_corrupt.append(self.scrubber.request)
+        sender.on_corrupt.append(self.scrubber.request_urgent_pass)
         return peers, sender
 
     def _lose(self, member: int) -> None:
@@ -786,12 +793,12 @@ def _limits(config: Config) -> ProposalLimits:
     )
 
 
-def _policy(config: Config, now: float) -> Policy | None:
+def _policy(config: Config, now: float) -> CompactionPolicy | None:
     """Returns the auto-compaction policy that the flags select; None if it is off."""
     if config.auto_compaction_period:
-        return Periodic(config.auto_compaction_period, now)
+        return PeriodicPolicy(config.auto_compaction_period, now)
     if config.auto_compaction_revisions:
-        return Revisions(config.auto_compaction_revisions)
+        return RevisionPolicy(config.auto_compaction_revisions)
     return None
 
 

@@ -18,7 +18,7 @@ import rusd
 from rusd.api.errors import status_of
 from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
 from rusd.config import Config, ConfigError
-from rusd.maintenance.corruption_check import CorruptDataError
+from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.local import Restart, restart_after
 from rusd.membership.startup import StartupHooks
 from rusd.node.error_reporter import advice
@@ -77,7 +77,7 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         DamagedLogError,
         DamagedDataError,
         BootstrapError,
-        CorruptDataError,
+        HashMismatchWithPeersError,
         TlsError,
         TokenOptionsError,
         OSError,

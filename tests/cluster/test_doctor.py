@@ -6,7 +6,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import Any
 
-from rusd.maintenance.diagnostics import Check
+from rusd.maintenance.diagnostics import DoctorCheck
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.message import Divergence
 from rusd.storage.engine import Engine
@@ -40,7 +40,7 @@ def test_doctor_warns_until_there_is_a_backup_and_compaction(tmp_path: Path) -> 
         member.flags = ["--auto-compaction-retention=1h"]
         member.start()
         done = rusd("doctor", endpoints)
-        assert f"No problems found ({len(Check)} checks)." in done.stdout
+        assert f"No problems found ({len(DoctorCheck)} checks)." in done.stdout
         assert done.returncode == 0
 
         for step in ("user add root:pw", "user grant-role root root", "auth enable"):

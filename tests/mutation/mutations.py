@@ -428,7 +428,7 @@ MUTATIONS: Final = {
     ),
     "repair-from-unverified-leader": Mutation(
         "membership/repair.py",
-        "if not scrubber.covers(0, MAX_VERIFICATION_AGE_S):",
+        "if not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S):",
         "if False:",
         ("tests/unit/membership/test_repair.py",),
     ),
@@ -687,14 +687,14 @@ MUTATIONS: Final = {
     # Alarms and automatic compaction.
     "foreign-alarm": Mutation(
         "maintenance/quota_recovery.py",
-        "if self._quota.raised and self._has_alarm():",
-        "if self._has_alarm():",
+        "if self._quota.has_raised_alarm and self._has_own_alarm():",
+        "if self._has_own_alarm():",
         (f"{_ALARMS}::test_alarms_raised_by_an_operator_are_not_cleared",),
     ),
     "disarm-when-full": Mutation(
         "maintenance/quota_recovery.py",
-        "if self._quota.excess():\n            if self._owes:",
-        "if self._quota.excess() and self._owes:\n            if self._owes:",
+        "if self._quota.excess_bytes():\n            if self._needs_defrag:",
+        "if self._quota.excess_bytes() and self._needs_defrag:\n            if self._needs_defrag:",
         (
             f"{_ALARMS}::test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases",
             "tests/unit/maintenance/test_quota_recovery.py::test_the_log_says_how_much_must_go_for_the_alarm_to_end",
@@ -702,8 +702,8 @@ MUTATIONS: Final = {
     ),
     "disarm-without-margin": Mutation(
         "maintenance/quota.py",
-        "int(_ROOM * self.most)",
-        "self.most",
+        "int(_CLEAR_ALARM_FRACTION * self.quota_bytes)",
+        "self.quota_bytes",
         (
             "tests/unit/maintenance/test_quota_recovery.py::test_the_log_says_how_much_must_go_for_the_alarm_to_end",
         ),
@@ -716,7 +716,7 @@ MUTATIONS: Final = {
     ),
     "disarm-connected-member": Mutation(
         "maintenance/quota_recovery.py",
-        "alarm == NOSPACE and is_lost and",
+        "alarm == NOSPACE and is_down and",
         "alarm == NOSPACE and",
         (
             f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
@@ -724,7 +724,7 @@ MUTATIONS: Final = {
     ),
     "disarm-restarting-member": Mutation(
         "maintenance/quota_recovery.py",
-        "has_lost(member, _PATIENCE)",
+        "has_lost(member, _MEMBER_DOWN_TIMEOUT_S)",
         "has_lost(member, 0)",
         (
             f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
@@ -732,8 +732,8 @@ MUTATIONS: Final = {
     ),
     "disarm-by-follower": Mutation(
         "maintenance/quota_recovery.py",
-        " and is_lost and self._replica.in_charge:",
-        " and is_lost:",
+        " and is_down and self._replica.in_charge:",
+        " and is_down:",
         (
             f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
         ),
@@ -746,20 +746,20 @@ MUTATIONS: Final = {
     ),
     "full-disk-accepts-writes": Mutation(
         "maintenance/disk_full.py",
-        "self._pipeline.refuse(DiskFullError)",
+        "self._proposer.refuse(DiskFullError)",
         "pass",
         ("tests/unit/api/test_full_disk.py",),
     ),
     "quota-compacts-past-retention": Mutation(
         "maintenance/auto_compaction.py",
-        "self._policy.allowed(now, keyspace.revision)",
+        "self._policy.max_compactable_revision(now, keyspace.revision)",
         "keyspace.revision",
         (f"{_ALARMS}::test_exceeded_quota_compacts_no_further_than_the_retention",),
     ),
     "quota-compacts-within-period": Mutation(
         "maintenance/auto_compaction.py",
-        " in self._samples if at <= now - self._period]",
-        " in self._samples]",
+        " in self._revision_samples if at <= now - self._period_s]",
+        " in self._revision_samples]",
         (f"{_ALARMS}::test_exceeded_quota_keeps_its_alarm_and_the_history_that_no_rule_releases",),
     ),
     # Log truncation.

@@ -233,7 +233,7 @@ class MatrixRun(Site):
         """Requests a scrub now, rather than waiting a minute for the first periodic one."""
         for each in self.members.values():
             if each.member is not None and self.judge.copies[each.name].is_flipped:
-                each.machine.post(each.member.scrubber.request)
+                each.machine.post(each.member.scrubber.request_urgent_pass)
 
     def _require_loud_stop(self) -> None:
         """Checks invariant 4: every member that does not serve reports why."""

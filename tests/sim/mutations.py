@@ -7,8 +7,8 @@ membership. Unit tests with a hand-written order of events miss such bugs.
 from typing import Final
 
 from rusd.auth.store import AuthStore
-from rusd.maintenance.disk_full import DiskSpace
-from rusd.maintenance.quota import Quota
+from rusd.maintenance.disk_full import DiskFullHandler
+from rusd.maintenance.quota import QuotaMonitor
 from rusd.membership.upgrade_finalizer import Finalization
 from rusd.mvcc.watch import Watchers
 from rusd.node.lease_expiry import LeaseExpiry
@@ -122,13 +122,13 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Member.open, "Lessor(environment.lease_clock)", "Lessor(environment.time)", "clock-jumps"
     ),
     "raise-no-alarm-when-the-quota-is-used-up": Mutation(
-        Quota._raise_alarm,
-        "self._pipeline.raise_alarm(NOSPACE, self._replica.id)",
+        QuotaMonitor._raise_alarm,
+        "self._proposer.raise_alarm(NOSPACE, self._replica.id)",
         "pass",
         "quota-exceeded",
     ),
     "refuse-writes-when-the-disk-has-room-again": Mutation(
-        DiskSpace._changed, "self._pipeline.accept()", "pass", "full-disk"
+        DiskFullHandler._on_disk_space_change, "self._proposer.accept()", "pass", "full-disk"
     ),
     "serve-from-old-data": Mutation(
         Core._on_heartbeat, "self._diverge(message, commit, is_loss=True)", "pass", "outdated-disk"

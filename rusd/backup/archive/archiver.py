@@ -19,7 +19,7 @@ from rusd.backup.archive.errors import ArchiveError, ConflictError
 from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differing_flags, flags_of
 from rusd.backup.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
-from rusd.maintenance.diagnostics import Check, Finding, Severity
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import DamagedTableError
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
@@ -211,7 +211,7 @@ class Archiver:
         """Yields this member's problems with the archive. Those of the cluster are in `report`."""
         if self._member_failure:
             yield Finding(
-                Check.BACKUP,
+                DoctorCheck.BACKUP,
                 Severity.CRITICAL,
                 f"it cannot write the cluster's archive: {self._member_failure}",
                 "Give it the same packages, credentials and --archive-key-file as the other "
@@ -219,7 +219,7 @@ class Archiver:
             )
         if self.settings.url and (names := differing_flags(self.settings, self._flags)):
             yield Finding(
-                Check.BACKUP,
+                DoctorCheck.BACKUP,
                 Severity.WARNING,
                 f"its {' and '.join(names)} differs from the cluster's setting, and is ignored",
                 "Restart all members with the same archive flags",

@@ -34,7 +34,7 @@ from rusd.backup.archive.takeover import (
 )
 from rusd.backup.archive.writer import SegmentWriter
 from rusd.backup.producer import BackupError
-from rusd.maintenance.diagnostics import Check, Finding, Severity
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.pb import archive_pb2 as pb
 from rusd.runtime.version_guard import worker_command
 from rusd.storage.objectstore.interface import ObjectInfo, Store, StoreError
@@ -200,7 +200,7 @@ class ArchiveSession:
 
     def findings(self) -> Iterator[Finding]:
         """Yields the problems that do not affect the newest restorable point."""
-        warning = partial(Finding, Check.BACKUP, Severity.WARNING)
+        warning = partial(Finding, DoctorCheck.BACKUP, Severity.WARNING)
         if self._other_candidates:
             yield warning(
                 f"the archive has other timelines ({', '.join(self._other_candidates[:3])}), so a restore "

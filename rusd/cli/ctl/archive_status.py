@@ -11,10 +11,10 @@ from rusd.cli.table import format_size
 from rusd.maintenance.archive_status import (
     cluster_archive,
     describe_recovery_point,
-    format_span,
+    format_time_span,
     recovery_point_age,
 )
-from rusd.maintenance.diagnostics import Check, Finding, display_name
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, display_name
 from rusd.pb.overview_pb2 import Archive, MembersRequest, MembersResponse
 
 
@@ -31,7 +31,7 @@ class ClusterArchiveStatus:
         reported = (
             each for member in self.members_response.members for each in member.report.findings
         )
-        return [Finding.from_proto(each) for each in reported if each.check == Check.BACKUP]
+        return [Finding.from_proto(each) for each in reported if each.check == DoctorCheck.BACKUP]
 
     @property
     def is_healthy(self) -> bool:
@@ -57,7 +57,7 @@ class ClusterArchiveStatus:
         if archive.since:
             yield f"  oldest point: {format_local_time(archive.since)}"
         if archive.HasField("check_age_ms"):
-            yield f"  last checked in the store {format_span(archive.check_age_ms / 1000)} ago"
+            yield f"  last checked in the store {format_time_span(archive.check_age_ms / 1000)} ago"
         for each in self.findings:
             yield f"  {each.member}: {each.message}. {each.remedy}."
 

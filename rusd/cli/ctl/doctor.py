@@ -22,8 +22,8 @@ from rusd.maintenance.archive_status import (
     describe_recovery_point,
     recovery_point_age,
 )
-from rusd.maintenance.cluster_checks import Diagnosis, Outcome, best_view, diagnose
-from rusd.maintenance.diagnostics import Check, Finding
+from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, best_view, diagnose
+from rusd.maintenance.diagnostics import DoctorCheck, Finding
 from rusd.pb.overview_pb2 import MembersRequest, MembersResponse
 from rusd.pb.rpc_pb2 import HashKVRequest, HashKVResponse, StatusRequest
 
@@ -168,7 +168,7 @@ def _format_json(diagnosis: Diagnosis, notes: list[str]) -> str:
             "status": diagnosis.outcome(each),
             "reason": diagnosis.incomplete.get(each, ""),
         }
-        for each in Check
+        for each in DoctorCheck
     ]
     findings = [asdict(each) for each in diagnosis.findings]
     return encode_go_json({"checks": checks, "findings": findings, "notes": notes})
@@ -176,10 +176,10 @@ def _format_json(diagnosis: Diagnosis, notes: list[str]) -> str:
 
 def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
     """Yields the checks, the findings, the notes and a summary."""
-    width = max(map(len, Check))
-    for check in Check:
+    width = max(map(len, DoctorCheck))
+    for check in DoctorCheck:
         outcome = diagnosis.outcome(check)
-        reason = f" ({diagnosis.incomplete[check]})" if outcome is Outcome.NOT_CHECKED else ""
+        reason = f" ({diagnosis.incomplete[check]})" if outcome is CheckOutcome.NOT_CHECKED else ""
         yield f"{check:{width}}  {outcome}{reason}"
     yield ""
     # A problem that several members share is printed once.
@@ -195,8 +195,8 @@ def _format_report(diagnosis: Diagnosis, notes: list[str]) -> Iterator[str]:
     for note in notes:
         yield f"Note: {note}."
         yield ""
-    total = len(Check)
-    skipped = sum(diagnosis.outcome(each) is Outcome.NOT_CHECKED for each in Check)
+    total = len(DoctorCheck)
+    skipped = sum(diagnosis.outcome(each) is CheckOutcome.NOT_CHECKED for each in DoctorCheck)
     counts = f"{total} checks, {skipped} not checked" if skipped else f"{total} checks"
     if problems:
         yield f"{len(problems)} problem{'s' if len(problems) > 1 else ''} found ({counts})."

@@ -5,7 +5,7 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from rusd.api.snapshot import SnapshotService
-from rusd.maintenance.defrag import Defragmentation
+from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.scrub import Scrubber
 from rusd.node.error_reporter import Damage
 from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
@@ -75,7 +75,7 @@ def disk_families(
     wal: Wal,
     engine: Engine,
     applier: Applier,
-    defragmentation: Defragmentation,
+    defragmentation: Defragmenter,
     backup: SnapshotService,
 ) -> list[Family]:
     """Returns the metrics of sizes on disk, of RocksDB, and of the latency of WAL fsync, backend
@@ -106,7 +106,7 @@ def disk_families(
         gauge(
             "etcd_disk_defrag_inflight",
             "Whether a defragmentation is in progress (1) or not (0).",
-            lambda: defragmentation.is_under_way,
+            lambda: defragmentation.is_running,
         ),
         histogram(
             "etcd_disk_backend_snapshot_duration_seconds",

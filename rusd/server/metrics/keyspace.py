@@ -154,6 +154,6 @@ def _compaction(keyspace: Keyspace, compactor: Compactor) -> list[Family]:
         histogram(
             "etcd_debugging_mvcc_db_compaction_pause_duration_milliseconds",
             "Time for which each compaction batch blocked other work.",
-            lambda: compactor.slices,
+            lambda: compactor.batch_durations,
         ),
     ]

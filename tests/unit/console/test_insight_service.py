@@ -95,7 +95,7 @@ async def test_changes_are_shown_since_before_the_first_one(tmp_path: Path) -> N
         response = pb.DiffResponse.FromString(found)
         assert [each.after.key for each in response.changes] == [b"a", b"b"]
         assert isinstance(await answer(pb.DiffRequest(after=early)), Status)
-        member.services.insight._revision_times.restart()  # as after installing a snapshot
+        member.services.insight._revision_times.reset()  # as after installing a snapshot
         assert isinstance(await answer(pb.DiffRequest(before=early)), Status)
 
 

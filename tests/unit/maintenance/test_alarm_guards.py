@@ -26,7 +26,7 @@ POLL_S = 0.01
 
 @pytest.fixture(autouse=True)
 def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(quota_recovery, "_LOOK", POLL_S)
+    monkeypatch.setattr(quota_recovery, "_POLL_INTERVAL_S", POLL_S)
     monkeypatch.setattr(promotion, "_POLL_S", POLL_S)
 
 
@@ -84,7 +84,7 @@ async def test_alarm_is_not_cleared_with_reclaim_space_disabled(tmp_path: Path) 
 async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quota_recovery, "_PATIENCE", 0.0)
+    monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
     async with three(tmp_path) as trio:
         leader, follower = trio[1], trio[2]
         for member in (leader, follower):
@@ -95,7 +95,7 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
         both = {(3, NOSPACE), (3, CORRUPT)}
         assert await alarms_after_polls(leader) == both, "the member is connected"
 
-        monkeypatch.setattr(quota_recovery, "_PATIENCE", 3600.0)
+        monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 3600.0)
         await stop(trio.members.pop(3))
         await until(
             lambda: not any(each.connections.is_reachable(3) for each in trio), "it is gone"
@@ -104,7 +104,7 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
 
         with monkeypatch.context() as patch:
             patch.setattr(leader.connections, "has_lost", lambda *_: False)
-            monkeypatch.setattr(quota_recovery, "_PATIENCE", 0.0)
+            monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
             assert await alarms_after_polls(follower) == both, "only a follower has lost it"
 
         await until(lambda: NOSPACE not in leader.applier.alarms, "the NOSPACE alarm is cleared")

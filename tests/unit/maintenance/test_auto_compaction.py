@@ -3,7 +3,12 @@
 from itertools import pairwise
 from pathlib import Path
 
-from rusd.maintenance.auto_compaction import AutoCompaction, Periodic, Policy, Revisions
+from rusd.maintenance.auto_compaction import (
+    AutoCompactor,
+    CompactionPolicy,
+    PeriodicPolicy,
+    RevisionPolicy,
+)
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import Kind
 from tests.unit.running import running, until
@@ -12,7 +17,9 @@ from tests.unit.users import Users
 HOUR = 3600.0
 
 
-def run(policy: Policy, revisions_per_second: float, seconds: float) -> list[tuple[float, int]]:
+def run(
+    policy: CompactionPolicy, revisions_per_second: float, seconds: float
+) -> list[tuple[float, int]]:
     """Runs a policy for `seconds` in which every compaction succeeds. Returns the time and revision
     of each.
     """
@@ -20,20 +27,20 @@ def run(policy: Policy, revisions_per_second: float, seconds: float) -> list[tup
     now = 0.0
     while now <= seconds:
         revision = 1 + int(now * revisions_per_second)
-        if target := policy.due(now, revision):
-            policy.compacted(now, target)
+        if target := policy.due_revision(now, revision):
+            policy.record_compaction(now, target)
             done.append((now, target))
         now += policy.interval
     return done
 
 
 def test_periodic_keeps_a_short_period_and_compacts_once_in_it() -> None:
-    done = run(Periodic(600, 0.0), 10, 3000)
+    done = run(PeriodicPolicy(600, 0.0), 10, 3000)
     assert done == [(600 + 600 * i, 1 + 6000 * i) for i in range(5)]
 
 
 def test_periodic_keeps_a_long_period_and_compacts_every_hour() -> None:
-    done = run(Periodic(10 * HOUR, 0.0), 1, 20 * HOUR)
+    done = run(PeriodicPolicy(10 * HOUR, 0.0), 1, 20 * HOUR)
     assert len(done) >= 9
     assert all(later - earlier == HOUR for (earlier, _), (later, _) in pairwise(done))
     for now, target in done:
@@ -41,30 +48,30 @@ def test_periodic_keeps_a_long_period_and_compacts_every_hour() -> None:
 
 
 def test_periodic_samples_ten_times_a_period_or_an_hour() -> None:
-    assert Periodic(600, 0.0).interval == 60
-    assert Periodic(72 * HOUR, 0.0).interval == 360
+    assert PeriodicPolicy(600, 0.0).interval == 60
+    assert PeriodicPolicy(72 * HOUR, 0.0).interval == 360
 
 
 def test_periodic_does_nothing_twice_and_tries_again_what_failed() -> None:
-    policy = Periodic(100, 0.0)
+    policy = PeriodicPolicy(100, 0.0)
     for now in range(0, 100, 10):
-        assert policy.due(now, 5) == 0
-    assert policy.due(100, 5) == 5
-    assert policy.due(110, 5) == 5  # the compaction has failed
-    policy.compacted(110, 5)
+        assert policy.due_revision(now, 5) == 0
+    assert policy.due_revision(100, 5) == 5
+    assert policy.due_revision(110, 5) == 5  # the compaction has failed
+    policy.record_compaction(110, 5)
     for now in range(120, 400, 10):
-        assert policy.due(now, 5) == 0
+        assert policy.due_revision(now, 5) == 0
 
 
 def test_revisions_keeps_so_many() -> None:
-    policy = Revisions(1000)
+    policy = RevisionPolicy(1000)
     assert policy.interval == 300
-    assert policy.due(0, 1000) == 0
-    assert policy.due(300, 1500) == 500
-    assert policy.due(600, 1500) == 500  # the compaction has failed
-    policy.compacted(600, 500)
-    assert policy.due(900, 1500) == 0
-    assert policy.due(1200, 1501) == 501
+    assert policy.due_revision(0, 1000) == 0
+    assert policy.due_revision(300, 1500) == 500
+    assert policy.due_revision(600, 1500) == 500  # the compaction has failed
+    policy.record_compaction(600, 500)
+    assert policy.due_revision(900, 1500) == 0
+    assert policy.due_revision(1200, 1501) == 501
 
 
 async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
@@ -72,18 +79,18 @@ async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
 ) -> None:
     async with running(tmp_path) as member:
         await member.ask_all(*[PutRequest(key=b"k")] * 20)
-        policy = Revisions(5)
-        compaction = AutoCompaction(
+        policy = RevisionPolicy(5)
+        compaction = AutoCompactor(
             policy, member.pipeline, member.replica, member.keyspace, member.log
         )
         member.submit(Kind.COMPACT, CompactionRequest(revision=18))
-        compaction.check(0.0)
+        compaction.compact_if_due(0.0)
         await until(lambda: member.keyspace.compacted == 18, "the client's compaction")
         await member.pipeline.idle()
-        compaction.check(300.0)
-        assert policy.due(300.0, 21) == 0
+        compaction.compact_if_due(300.0)
+        assert policy.due_revision(300.0, 21) == 0
         await member.ask_all(*[PutRequest(key=b"k")] * 20)
         await Users(member).set_up()
         compaction.start()
         await until(lambda: member.keyspace.compacted == 36, "a compaction while auth is on")
-        await until(lambda: policy.due(0, 41) == 0, "the policy has recorded it")
+        await until(lambda: policy.due_revision(0, 41) == 0, "the policy has recorded it")

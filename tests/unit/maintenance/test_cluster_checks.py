@@ -2,8 +2,8 @@
 
 import pytest
 
-from rusd.maintenance.cluster_checks import Diagnosis, Outcome, diagnose
-from rusd.maintenance.diagnostics import CLUSTER_CHECKS, Check, Finding, Severity
+from rusd.maintenance.cluster_checks import CheckOutcome, Diagnosis, diagnose
+from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, Finding, Severity
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmMember, HashKVResponse, Member
 
@@ -21,7 +21,7 @@ def view(size: int = 3, *, down: tuple[int, ...] = (), own: int = 1) -> pb.Membe
         else:
             state.status.leader = 1
             state.report.time, state.report.last_backup = 1000 * NOW, NOW
-            state.report.checks.extend(set(Check) - CLUSTER_CHECKS)
+            state.report.checks.extend(set(DoctorCheck) - CLUSTER_CHECKS)
     return response
 
 
@@ -35,7 +35,7 @@ def problems(diagnosis: Diagnosis) -> list[tuple[str, str]]:
 
 @pytest.mark.parametrize("size", [1, 3, 5])
 def test_healthy_cluster_passes_all_checks(size: int) -> None:
-    assert set(map(run(view(size)).outcome, Check)) == {Outcome.OK}
+    assert set(map(run(view(size)).outcome, DoctorCheck)) == {CheckOutcome.OK}
 
 
 def test_findings_are_ordered_by_severity() -> None:
@@ -54,8 +54,8 @@ def test_member_checks_do_not_pass_without_each_members_report() -> None:
     older.members[2].ClearField("report")
     for response, reason in (older, "runs an older version"), (view(down=(3,)), "does not respond"):
         diagnosis = run(response)
-        for check in set(Check) - CLUSTER_CHECKS:
-            assert diagnosis.outcome(check) is Outcome.NOT_CHECKED
+        for check in set(DoctorCheck) - CLUSTER_CHECKS:
+            assert diagnosis.outcome(check) is CheckOutcome.NOT_CHECKED
             assert diagnosis.incomplete[check] == f"m3 {reason}"
 
 
@@ -71,11 +71,11 @@ def test_quorum_check_reports_quorum_loss_and_a_missing_leader() -> None:
     for each in response.members:
         each.status.leader = 0
     (finding,) = run(response).findings
-    assert (finding.check, finding.severity) == (Check.QUORUM, Severity.CRITICAL)
+    assert (finding.check, finding.severity) == (DoctorCheck.QUORUM, Severity.CRITICAL)
 
 
 def test_voter_check_reports_even_numbers_and_ignores_learners() -> None:
-    assert run(view(2)).outcome(Check.VOTERS) is Outcome.PROBLEM
+    assert run(view(2)).outcome(DoctorCheck.VOTERS) is CheckOutcome.PROBLEM
     response = view(4)
     assert problems(run(response)) == [("voters", "")]
     response.members[3].member.isLearner = True
@@ -99,7 +99,7 @@ def test_upgrade_check_reports_the_next_step() -> None:
     response = view()
     response.next_step = "Restart m2."
     assert [(each.check, each.remedy) for each in run(response).findings] == [
-        (Check.UPGRADE, "Restart m2")
+        (DoctorCheck.UPGRADE, "Restart m2")
     ]
 
 
@@ -108,9 +108,9 @@ def test_failed_endpoint_is_a_finding_beside_the_report_of_another() -> None:
     assert [each.message for each in diagnosis.findings] == [
         "the request to e1 failed: waiting for m2"
     ]
-    assert diagnosis.outcome(Check.HISTORY) is Outcome.NOT_CHECKED
-    assert diagnosis.outcome(Check.QUORUM) is Outcome.OK
-    assert Outcome.OK not in map(run("waiting for m2").outcome, Check)
+    assert diagnosis.outcome(DoctorCheck.HISTORY) is CheckOutcome.NOT_CHECKED
+    assert diagnosis.outcome(DoctorCheck.QUORUM) is CheckOutcome.OK
+    assert CheckOutcome.OK not in map(run("waiting for m2").outcome, DoctorCheck)
 
 
 def test_endpoints_of_different_clusters_are_a_history_conflict() -> None:
@@ -134,11 +134,11 @@ def test_corrupt_alarm_advises_an_empty_directory_only_without_doubt(doubt: str)
     response = view()
     response.alarms.add(memberID=0 if doubt == "no quorum of hashes" else 2, alarm=CORRUPT)
     if doubt == "diverged":
-        conflict = Finding(Check.HISTORY, Severity.CRITICAL, "", "")
+        conflict = Finding(DoctorCheck.HISTORY, Severity.CRITICAL, "", "")
         response.members[1].report.findings.append(conflict.to_proto("m2"))
     elif doubt == "older version":
         response.members[1].ClearField("report")
-    (alarm,) = (each for each in run(response).findings if each.check is Check.ALARMS)
+    (alarm,) = (each for each in run(response).findings if each.check is DoctorCheck.ALARMS)
     assert ("empty data directory" in alarm.remedy) == (not doubt)
 
 
@@ -147,8 +147,8 @@ def test_hash_check_compares_only_equal_revision_ranges() -> None:
         same = HashKVResponse(hash=1)
         return diagnose({"e": view()}, {1: same, 2: same, 3: third})
 
-    assert with_third(HashKVResponse(hash=1)).outcome(Check.HASHES) is Outcome.OK
+    assert with_third(HashKVResponse(hash=1)).outcome(DoctorCheck.HASHES) is CheckOutcome.OK
     assert problems(with_third(HashKVResponse(hash=2))) == [("hashes", "m3")]
-    assert with_third("timeout").outcome(Check.HASHES) is Outcome.NOT_CHECKED
+    assert with_third("timeout").outcome(DoctorCheck.HASHES) is CheckOutcome.NOT_CHECKED
     compacted = HashKVResponse(hash=2, compact_revision=5)
-    assert with_third(compacted).outcome(Check.HASHES) is Outcome.NOT_CHECKED
+    assert with_third(compacted).outcome(DoctorCheck.HASHES) is CheckOutcome.NOT_CHECKED

@@ -7,7 +7,12 @@ from pathlib import Path
 
 import pytest
 
-from rusd.maintenance.corruption_check import UNKNOWN, CorruptDataError, HashComparison, corrupt
+from rusd.maintenance.corruption_check import (
+    UNKNOWN_MEMBER_ID,
+    CorruptionChecker,
+    HashMismatchWithPeersError,
+    find_corrupt_members,
+)
 from rusd.mvcc.backend import rows
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
@@ -18,7 +23,7 @@ from tests.unit.runtime.log.log_files import events
 from tests.unit.trio import Member, Trio, three
 
 
-async def comparing(trio: Trio) -> list[HashComparison]:
+async def comparing(trio: Trio) -> list[CorruptionChecker]:
     """Writes ten keys to all members, and returns each member's corruption checker."""
     recorder = Recorder()
     for number in range(10):
@@ -54,18 +59,18 @@ async def test_who_differs_from_the_others_is_named_the_leader_too(
     async with three(tmp_path) as trio:
         checks = await comparing(trio)
         for check in checks:
-            await check.compare()
-            await check.compare_compaction()
+            await check.check_current_revision()
+            await check.check_last_compaction()
             await check.check_before_serving()
         spoil(trio[spoiled])
-        await checks[1].compare()
+        await checks[1].check_current_revision()
         await trio.level()
         assert [alarms(member) for member in trio] == [[], [], []], "a follower compares nothing"
         differs = "found data inconsistency with peers at revision 11"
-        with pytest.raises(CorruptDataError, match=differs):
+        with pytest.raises(HashMismatchWithPeersError, match=differs):
             await checks[spoiled - 1].check_before_serving()
         await checks[1].check_before_serving()
-        await checks[0].compare()
+        await checks[0].check_current_revision()
         await until(lambda: all(alarms(m) == [(spoiled, CORRUPT)] for m in trio), "the alarm")
         assert all(member.applier.alarms.refusal is CorruptError for member in trio)
         trio.cut_off(spoiled)
@@ -77,9 +82,11 @@ async def test_where_two_of_three_are_heard_nobody_is_named(tmp_path: Path) -> N
         checks = await comparing(trio)
         spoil(trio[2])
         trio.cut_off(3)
-        await checks[0].compare()
+        await checks[0].check_current_revision()
         trio.heal()
-        await until(lambda: all(alarms(m) == [(UNKNOWN, CORRUPT)] for m in trio), "the alarm")
+        await until(
+            lambda: all(alarms(m) == [(UNKNOWN_MEMBER_ID, CORRUPT)] for m in trio), "the alarm"
+        )
 
 
 async def test_what_a_compaction_left_is_compared_once(tmp_path: Path) -> None:
@@ -89,14 +96,14 @@ async def test_what_a_compaction_left_is_compared_once(tmp_path: Path) -> None:
         checks = await comparing(trio)
         checks[0]._log = Logger(outputs=[str(log)])
         await compact(trio, 5)
-        await checks[0].compare_compaction()
+        await checks[0].check_last_compaction()
         spoil(trio[2])
-        await checks[0].compare_compaction()
+        await checks[0].check_last_compaction()
         await trio.level()
         assert alarms(trio[1]) == []
         assert [event["msg"] for event in events(log)] == ["finished compaction hash check"]
         await compact(trio, 7)
-        await checks[0].compare_compaction()
+        await checks[0].check_last_compaction()
         await until(lambda: all(alarms(m) == [(2, CORRUPT)] for m in trio), "the alarm")
 
 
@@ -107,11 +114,11 @@ async def test_what_a_compaction_left_is_compared_once(tmp_path: Path) -> None:
         ({1: 7, 2: 7, 3: 7}, []),
         ({1: 7, 2: 8, 3: 7}, [2]),
         ({1: 8, 2: 7, 3: 7}, [1]),
-        ({1: 7, 2: 8}, [UNKNOWN]),
-        ({1: 7, 2: 8, 3: 9}, [UNKNOWN]),
+        ({1: 7, 2: 8}, [UNKNOWN_MEMBER_ID]),
+        ({1: 7, 2: 8, 3: 9}, [UNKNOWN_MEMBER_ID]),
         ({1: 7, 2: 7}, []),
     ],
 )
 def test_the_majority_of_all_members_is_right(hashes: dict[int, int], expected: list[int]) -> None:
-    assert corrupt(hashes, 3) == expected
-    assert corrupt({1: 7, 2: 7, 3: 7, 4: 8, 5: 9}, 5) == [4, 5]
+    assert find_corrupt_members(hashes, 3) == expected
+    assert find_corrupt_members({1: 7, 2: 7, 3: 7, 4: 8, 5: 9}, 5) == [4, 5]

@@ -12,20 +12,20 @@ from rusd.auth.store import AuthStore
 from rusd.config import load
 from rusd.config.url import parse_urls
 from rusd.maintenance import member_checks
-from rusd.maintenance.diagnostics import Check, Finding, Severity
+from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import DamagedTableError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from tests.unit.running import Running, running
 
 
-def findings(member: Running, check: Check) -> list[Finding]:
+def findings(member: Running, check: DoctorCheck) -> list[Finding]:
     return [each for source in member.diagnostics for each in source() if each.check is check]
 
 
 async def test_default_member_reports_only_missing_compaction(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         found = [(each.check, each.severity) for source in member.diagnostics for each in source()]
-        assert found == [(Check.COMPACTION, Severity.WARNING)]
+        assert found == [(DoctorCheck.COMPACTION, Severity.WARNING)]
 
 
 async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> None:
@@ -34,7 +34,7 @@ async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> 
         async def written(size: int) -> str:
             await member.ask(PutRequest(key=b"%d" % size, value=token_bytes(size)))
             await member.pipeline.idle()
-            (finding,) = findings(member, Check.QUOTA)
+            (finding,) = findings(member, DoctorCheck.QUOTA)
             return finding.message
 
         assert "% of its quota; writes stop at 100%" in await written(880_000)
@@ -43,13 +43,13 @@ async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> 
 
 async def test_disk_checks_report_fsync_and_free_space(tmp_path: Path) -> None:
     async with running(tmp_path, "--unsafe-no-fsync") as member:
-        (disabled,) = findings(member, Check.FSYNC)
+        (disabled,) = findings(member, DoctorCheck.FSYNC)
         assert "--unsafe-no-fsync" in disabled.remedy
         for _ in range(600):
             member.wal.syncs.observe(0.1)
-        assert "the disk is slow" in findings(member, Check.FSYNC)[1].message
+        assert "the disk is slow" in findings(member, DoctorCheck.FSYNC)[1].message
         with patch("rusd.runtime.syscalls.disk_space", return_value=(300 << 20, 1 << 30)):
-            (space,) = findings(member, Check.DISK_SPACE)
+            (space,) = findings(member, DoctorCheck.DISK_SPACE)
         assert "only 300 MiB are free" in space.message
 
 
@@ -58,7 +58,7 @@ async def test_peer_url_check_reports_flags_that_differ_from_the_membership(tmp_
     for url in before, after:
         flags = f"--initial-advertise-peer-urls={url}", f"--initial-cluster=default={url}"
         async with running(tmp_path, *flags) as member:
-            found = findings(member, Check.PEER_URLS)
+            found = findings(member, DoctorCheck.PEER_URLS)
         assert len(found) == (url == after)
     assert "etcdctl member update" in found[0].remedy
 
@@ -68,7 +68,7 @@ async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: 
         paths = [tmp_path / parent / "aside-20260101T000000Z" for parent in ("data", "wal")]
         for path in paths:
             path.mkdir()
-        assert [each.message for each in findings(member, Check.QUARANTINE)] == [
+        assert [each.message for each in findings(member, DoctorCheck.QUARANTINE)] == [
             f"quarantined data is in {path}" for path in paths
         ]
 
@@ -76,13 +76,13 @@ async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: 
 async def test_checksum_check_reports_a_failed_read(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         member.keyspace.on_damage(DamagedTableError("block checksum mismatch"))
-        (finding,) = findings(member, Check.CHECKSUMS)
+        (finding,) = findings(member, DoctorCheck.CHECKSUMS)
         assert finding.severity is Severity.CRITICAL
 
 
 async def test_compaction_check_accepts_auto_compaction(tmp_path: Path) -> None:
     async with running(tmp_path, "--auto-compaction-retention=1h") as member:
-        assert not findings(member, Check.COMPACTION)
+        assert not findings(member, DoctorCheck.COMPACTION)
 
 
 async def test_compaction_check_accepts_a_client_until_it_stops_compacting(tmp_path: Path) -> None:
@@ -97,7 +97,7 @@ async def test_compaction_check_accepts_a_client_until_it_stops_compacting(tmp_p
         await member.ask(CompactionRequest(revision=2))
         assert not in_two_days(), "an idle cluster has nothing to compact"
         await member.ask(PutRequest(key=b"k"))
-        assert not findings(member, Check.COMPACTION)
+        assert not findings(member, DoctorCheck.COMPACTION)
         (finding,) = in_two_days()
         assert "older than a day" in finding.message
 
@@ -113,7 +113,7 @@ async def test_bootstrap_check_reports_flags_that_do_not_find_the_cluster(tmp_pa
         assert not messages()
         learner = Member(ID=2, peerURLs=[other], isLearner=True)
         with patch.dict(member.membership.members, {2: learner}):
-            (finding,) = findings(member, Check.BOOTSTRAP_FLAGS)
+            (finding,) = findings(member, DoctorCheck.BOOTSTRAP_FLAGS)
             assert "bootstrap a new cluster" in finding.message
             assert f"--join={other}" in finding.remedy
             assert "would not find" in messages(alone, "--initial-cluster-state=existing")

@@ -66,7 +66,7 @@ async def test_what_is_removed_during_a_defragmentation_is_given_back_by_the_nex
             return super().submit(work)
 
     async with running(tmp_path, QUOTA) as member:
-        with Slow(1) as member.defragmentation._background:
+        with Slow(1) as member.defragmentation._executor:
             member.defragmentation.start()
             await until(passed.is_set, "it has passed all files")
             await overwritten(member, 30)
@@ -138,7 +138,7 @@ async def test_the_log_says_how_much_must_go_for_the_alarm_to_end(tmp_path: Path
 async def test_the_alarm_of_a_member_that_is_down_ends_when_the_leader_has_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(quota_recovery, "_PATIENCE", 0.0)
+    monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
     async with three(tmp_path) as trio:
         leader = trio[1]
         leader.pipeline.raise_alarm(NOSPACE, 3)

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from rusd.maintenance import revision_times
-from rusd.maintenance.revision_times import RevisionTimes
+from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.pb.rpc_pb2 import PutRequest
 from tests.unit.mvcc.keyspace_harness import Opened
@@ -31,14 +31,14 @@ class Noted:
     def restart(self) -> None:
         self.background = ThreadPoolExecutor(1)
         keyspace = self.opened.keyspace
-        self.times = RevisionTimes(self.path, keyspace, self.background, self.clock)
+        self.times = RevisionTimeIndex(self.path, keyspace, self.background, self.clock)
 
     def second(self, puts: int) -> None:
         """Simulates one second with `puts` writes, each of which creates a revision."""
         for _ in range(puts):
             self.opened.ask(PutRequest(key=b"k"))
         self.clock.now += 1
-        self.times.note()
+        self.times.record_sample()
         self.background.submit(lambda: None).result()
 
     def crash(self) -> None:
@@ -77,8 +77,8 @@ def test_notes_are_written_once_there_is_room(opened: Opened, tmp_path: Path) ->
 def test_of_many_notes_the_older_ones_become_fewer(
     opened: Opened, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(revision_times, "_MOST", 100)
-    monkeypatch.setattr(revision_times, "_PRECISION", 10)
+    monkeypatch.setattr(revision_times, "_MAX_SAMPLES", 100)
+    monkeypatch.setattr(revision_times, "_AGE_TO_GAP_RATIO", 10)
     noted = Noted(opened, tmp_path / "times")
     for _ in range(1000):
         noted.second(1)

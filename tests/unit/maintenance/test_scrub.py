@@ -41,23 +41,23 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
     async with pair(tmp_path) as (site, _):
         site.fill(10)
         async with scrubbing(site, 0, replace(REAL, now=site.clock)) as (scrubber, damage):
-            assert not scrubber.covers(0, HOUR_S)
-            scrubber.request()
-            await until(lambda: scrubber.covers(site.position, HOUR_S), "a pass")
+            assert not scrubber.has_verified(0, HOUR_S)
+            scrubber.request_urgent_pass()
+            await until(lambda: scrubber.has_verified(site.position, HOUR_S), "a pass")
             assert scrubber.completed_at
-            assert not scrubber.covers(site.position + 1, HOUR_S)
-            assert not scrubber.covers(site.position, -1)
+            assert not scrubber.has_verified(site.position + 1, HOUR_S)
+            assert not scrubber.has_verified(site.position, -1)
             damage.report(DamagedTableError("Corruption"))
-            assert not scrubber.covers(site.position, HOUR_S)
+            assert not scrubber.has_verified(site.position, HOUR_S)
             damage.found = False
-            assert not scrubber.covers(site.position, HOUR_S)
+            assert not scrubber.has_verified(site.position, HOUR_S)
         assert site.folders() == {"keyspace"}
 
 
 async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: Path) -> None:
     async with pair(tmp_path) as (site, _), scrubbing(site, 0.01) as (scrubber, damage):
         site.fill(10)
-        await until(lambda: scrubber.covers(site.position, HOUR_S), "a pass")
+        await until(lambda: scrubber.has_verified(site.position, HOUR_S), "a pass")
         assert all(site.engine.tables.events.values())
         file = largest_file(site.engine.path, EVENTS)
         flip(file, 100)
@@ -84,13 +84,13 @@ async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) 
             staged.install(site.wal)
             staged.swap()
 
-        scrubber.request()
+        scrubber.request_urgent_pass()
         await until(paused.is_set, "the pause")
         await install_snapshot()
         resume.set()
-        await until(lambda: scrubber.covers(sender.position, HOUR_S), "a second pass")
+        await until(lambda: scrubber.has_verified(sender.position, HOUR_S), "a second pass")
         await install_snapshot()
-        assert not scrubber.covers(0, HOUR_S)
+        assert not scrubber.has_verified(0, HOUR_S)
         assert not damage.found
 
 
@@ -98,7 +98,7 @@ async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
     slow = replace(REAL, thread_time=count(step=HOUR_S).__next__)
     async with pair(tmp_path) as (site, _):
         async with scrubbing(site, 0, slow) as (scrubber, _):
-            scrubber.request()
+            scrubber.request_urgent_pass()
             await until(lambda: len(site.folders()) > 1, "the checkpoint")
         assert not scrubber.completed_at
         assert site.folders() == {"keyspace"}

@@ -24,8 +24,8 @@ async def request_replacement(trio: Trio, id_: int) -> str:
 
 
 async def verify_leader(trio: Trio) -> None:
-    trio[1].scrubber.request()
-    await until(lambda: trio[1].scrubber.covers(0, SECONDS), "the leader's data is verified")
+    trio[1].scrubber.request_urgent_pass()
+    await until(lambda: trio[1].scrubber.has_verified(0, SECONDS), "the leader's data is verified")
 
 
 async def test_corrupt_leader_replaces_nobody(tmp_path: Path) -> None:

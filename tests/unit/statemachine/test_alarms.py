@@ -7,7 +7,7 @@ from random import Random
 import pytest
 
 from rusd.api import errors
-from rusd.maintenance.quota import Quota
+from rusd.maintenance.quota import QuotaMonitor
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.rpc_pb2 import (
     CORRUPT,
@@ -81,11 +81,11 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
     async with running(tmp_path) as member:
         size = 100
 
-        def quota_of(most: int) -> Quota:
+        def quota_of(most: int) -> QuotaMonitor:
             parts = member.pipeline, member.replica, member.keyspace, member.alarms
-            return Quota(*parts, lambda: size, most, member.log)
+            return QuotaMonitor(*parts, lambda: size, most, member.log)
 
-        assert [quota_of(most).most for most in (-1, 0)] == [sys.maxsize, 2 << 30]
+        assert [quota_of(most).quota_bytes for most in (-1, 0)] == [sys.maxsize, 2 << 30]
         member.entry_applier.after_entry.unsubscribe(member.quota.check)
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, quota_of(1000).check)
         alarms = member.applier.alarms
