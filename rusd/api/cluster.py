@@ -6,7 +6,7 @@ from typing import Any, Final, Protocol, TypeVar
 
 from rusd.api import errors
 from rusd.api.decode import parse_calls
-from rusd.membership.reconfiguration import JOINS, Reconfiguration
+from rusd.membership.reconfiguration import JOIN_METADATA_KEY, MembershipChanger
 from rusd.node.linearizable_read import Done
 from rusd.node.response_header import Headers
 from rusd.pb import rpc_pb2 as rpc
@@ -39,7 +39,7 @@ class ClusterService:
     """Implements `etcdserverpb.Cluster`."""
 
     def __init__(
-        self, reconfiguration: Reconfiguration, reads: ReadBarrier, headers: Headers
+        self, reconfiguration: MembershipChanger, reads: ReadBarrier, headers: Headers
     ) -> None:
         self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
         self._tasks = Tasks()
@@ -66,7 +66,7 @@ class ClusterService:
 
     def _member_add(self, calls: list[Call]) -> None:
         for joins, add in ((False, self._add), (True, self._join)):
-            chosen = [call for call in calls if (JOINS in call[2].metadata) is joins]
+            chosen = [call for call in calls if (JOIN_METADATA_KEY in call[2].metadata) is joins]
             self._change_handler(rpc.MemberAddRequest.FromString, add)(chosen)
 
     def member_list(self, calls: list[Call]) -> None:
@@ -119,7 +119,7 @@ class ClusterService:
         return rpc.MemberAddResponse(member=member, members=members)
 
     async def _join(self, request: rpc.MemberAddRequest) -> rpc.MemberAddResponse:
-        member, members = await self._reconfiguration.join(request.peerURLs)
+        member, members = await self._reconfiguration.add_joining_learner(request.peerURLs)
         return rpc.MemberAddResponse(member=member, members=members)
 
     async def _remove(self, request: rpc.MemberRemoveRequest) -> rpc.MemberRemoveResponse:

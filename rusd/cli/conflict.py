@@ -70,7 +70,7 @@ def resolve(data_dir: Path, yes: bool) -> None:
     click.echo("Started. Follow the progress with `rusd doctor`.")
 
 
-def _print_histories(response: control.Response) -> None:
+def _print_histories(response: control.ConflictResponse) -> None:
     """Prints the table of the members' histories."""
     click.echo(
         TextTable(_COLUMN_TITLES, [astuple(row) for row in response.histories]).render_boxed(),
@@ -78,9 +78,11 @@ def _print_histories(response: control.Response) -> None:
     )
 
 
-def _send_request(data_dir: Path, confirmed_steps: tuple[str, ...] | None) -> control.Response:
+def _send_request(
+    data_dir: Path, confirmed_steps: tuple[str, ...] | None
+) -> control.ConflictResponse:
     """Sends a request to the member and waits for its response. Raises ClickException."""
-    request = control.Request(time.time(), confirmed_steps)
+    request = control.ConflictRequest(time.time(), confirmed_steps)
     deadline = time.monotonic() + _RESPONSE_TIMEOUT_S
     try:
         try:

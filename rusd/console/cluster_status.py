@@ -13,7 +13,7 @@ from rusd.api.snapshot import SnapshotService
 from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest_version, upgrade_steps
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, FindingSource, display_name
-from rusd.membership.upgrade_finalizer import Finalization, FinalizationError
+from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalizer
 from rusd.node.remediation_log import Acts
 from rusd.node.response_header import Headers
 from rusd.pb import overview_pb2 as pb
@@ -40,7 +40,7 @@ class ClusterStatusService:
         membership: Membership,
         peers: Peers,
         headers: Headers,
-        finalizer: Finalization,
+        finalizer: UpgradeFinalizer,
         level: Level,
         remediations: Acts,
         diagnostics: Sequence[FindingSource],
@@ -126,8 +126,8 @@ class ClusterStatusService:
         name = display_name(self._membership.members.get(local_id) or Member(ID=local_id))
         report = pb.Report(
             rusd_version=rusd.__version__,
-            level=self._finalizer.known,
-            finalizes_in=math.ceil(self._finalizer.left or 0),
+            level=self._finalizer.supported_level,
+            finalizes_in=math.ceil(self._finalizer.remaining_s or 0),
             acts=[pb.Act(time=each.time, text=each.text) for each in self._remediations.recent],
             findings=[each.to_proto(name) for source in self._diagnostics for each in source()],
             checks=[each.value for each in DoctorCheck if each not in CLUSTER_CHECKS],

@@ -10,7 +10,13 @@ from dataclasses import dataclass
 from enum import Enum, auto
 from typing import Final
 
-from rusd.membership.probe import Comparison, Outcome, Reply, Urls, urls_of
+from rusd.membership.probe import (
+    HistoryComparison,
+    PeerUrls,
+    ProbeOutcome,
+    ProbeResult,
+    sorted_peer_urls,
+)
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
 
@@ -19,16 +25,16 @@ _MEMBERSHIP_LAG_S: Final = 5.0
 
 
 @dataclass(frozen=True, slots=True)
-class View:
+class ClusterView:
     """A running member's own state, and the results of probing the other processes."""
 
     own: pb.ProcessState
-    peer_urls: Urls
+    peer_urls: PeerUrls
     """The URLs that this member advertises; without that flag, those that its data has for it."""
-    client_urls: Urls
+    client_urls: PeerUrls
     connected: frozenset[int]
     """IDs of the members that have passed the handshake."""
-    replies: Sequence[Reply]
+    replies: Sequence[ProbeResult]
     """The probe results of all other members, and of processes that have contacted this one."""
     leaderless_s: float = 0.0
     """Seconds for which this member has had no leader."""
@@ -39,7 +45,7 @@ class View:
         return not _is_registered_at(self.own, self.peer_urls)
 
 
-class Verdict(Enum):
+class ConflictVerdict(Enum):
     """The consequence of comparing histories, for the local member."""
 
     NO_CONFLICT = auto()
@@ -57,30 +63,34 @@ class Verdict(Enum):
     """This member's history cannot be the one that a quorum serves."""
 
 
-def assess(view: View) -> Verdict:
+def assess_conflict(view: ClusterView) -> ConflictVerdict:
     """Returns the verdict on whether the local member may serve. One stray disk never stops an
     intact quorum.
     """
-    rivals = find_rivals(view)
-    undecided = [reply for reply in rivals if not is_superseded(view.own, reply)]
-    if not _has_quorum_without(view, undecided) or any(_claims(view, each) for each in undecided):
-        return Verdict.STOP
+    conflicting = find_conflicting_peers(view)
+    undecided = [reply for reply in conflicting if not is_superseded(view.own, reply)]
+    if not _has_quorum_without(view, undecided) or any(
+        _must_yield_to(view, each) for each in undecided
+    ):
+        return ConflictVerdict.STOP
     is_isolated = view.leaderless_s > _MEMBERSHIP_LAG_S
     if is_isolated and view.is_misplaced:
-        return Verdict.MISPLACED
-    if not view.own.has_leader and not _has_quorum_without(view, [*rivals, *_dataless(view)]):
-        return Verdict.QUORUM_LOST
-    if is_isolated and any(_excludes(view, reply) for reply in view.replies):
-        return Verdict.UNLISTED
+        return ConflictVerdict.MISPLACED
+    if not view.own.has_leader and not _has_quorum_without(
+        view, [*conflicting, *_peers_without_data(view)]
+    ):
+        return ConflictVerdict.QUORUM_LOST
+    if is_isolated and any(_serves_without_local_member(view, reply) for reply in view.replies):
+        return ConflictVerdict.UNLISTED
     is_peer_waiting = any(reply.phase not in (None, pb.RUNNING) for reply in view.replies)
     if is_isolated and (
-        is_peer_waiting or any(each.state.awaits_operator for each in _allies(view))
+        is_peer_waiting or any(each.state.awaits_operator for each in _compatible_peers(view))
     ):
-        return Verdict.PEER_BLOCKED
-    return Verdict.PEER_CONFLICTS if rivals else Verdict.NO_CONFLICT
+        return ConflictVerdict.PEER_BLOCKED
+    return ConflictVerdict.PEER_CONFLICTS if conflicting else ConflictVerdict.NO_CONFLICT
 
 
-def may_resume(view: View) -> bool:
+def may_resume(view: ClusterView) -> bool:
     """Returns whether a member that stopped because of a conflict may serve again automatically.
 
     That needs evidence: a quorum with a compatible history. Silence from the other side is no
@@ -90,17 +100,17 @@ def may_resume(view: View) -> bool:
         bool(view.own.position.epoch)
         and len(_voters(view.own)) > 1
         and _has_live_quorum(view)
-        and assess(view) is not Verdict.STOP
+        and assess_conflict(view) is not ConflictVerdict.STOP
     )
 
 
-def find_rivals(view: View) -> list[Reply]:
+def find_conflicting_peers(view: ClusterView) -> list[ProbeResult]:
     """Returns the processes whose history conflicts with the local one."""
-    members = {urls_of(each.peerURLs) for each in view.own.members}
+    members = {sorted_peer_urls(each.peerURLs) for each in view.own.members}
     return [
         reply
         for reply in view.replies
-        if _conflicts(reply)
+        if _has_conflicting_history(reply)
         and (
             reply.urls in members
             or not reply.is_running  # it has contacted this member, and waits because of it
@@ -110,35 +120,35 @@ def find_rivals(view: View) -> list[Reply]:
     ]
 
 
-def _conflicts(reply: Reply) -> bool:
+def _has_conflicting_history(reply: ProbeResult) -> bool:
     # Without epochs, only the Raft core can prove a conflict, and it has stopped that member.
     position = reply.state.position
     is_unidentified = reply.state.is_stopped and position.index > 0 and not position.epoch
-    return reply.comparison is Comparison.CONFLICTS or is_unidentified
+    return reply.comparison is HistoryComparison.CONFLICTS or is_unidentified
 
 
-def _excludes(view: View, reply: Reply) -> bool:
+def _serves_without_local_member(view: ClusterView, reply: ProbeResult) -> bool:
     """Returns whether a serving peer has this member's whole history, but does not list it as a
     member.
     """
     is_listed = _lists_id(reply.state, view.own.member_id)
-    return reply.state.has_leader and reply.comparison is Comparison.COVERS and not is_listed
+    return reply.state.has_leader and reply.comparison is HistoryComparison.COVERS and not is_listed
 
 
 def _lists_id(state: pb.ProcessState, member_id: int) -> bool:
     return any(member_id == member.ID for member in state.members)
 
 
-def _is_registered_at(state: pb.ProcessState, urls: Urls) -> bool:
+def _is_registered_at(state: pb.ProcessState, urls: PeerUrls) -> bool:
     """Returns whether a member's own member list is consistent with it being at `urls`."""
     rows = (each for each in state.members if state.member_id == each.ID)
-    return all(not set(urls).isdisjoint(urls_of(row.peerURLs)) for row in rows)
+    return all(not set(urls).isdisjoint(sorted_peer_urls(row.peerURLs)) for row in rows)
 
 
-def is_superseded(own: pb.ProcessState, reply: Reply) -> bool:
+def is_superseded(own: pb.ProcessState, reply: ProbeResult) -> bool:
     """Returns whether an operator has chosen the local history over the peer's."""
     return any(
-        (entry.member_id, urls_of(entry.peer_urls)) == (reply.state.member_id, reply.urls)
+        (entry.member_id, sorted_peer_urls(entry.peer_urls)) == (reply.state.member_id, reply.urls)
         for entry in own.superseded
     )
 
@@ -147,41 +157,43 @@ def _voters(state: pb.ProcessState) -> list[Member]:
     return [member for member in state.members if not member.isLearner]
 
 
-def _has_quorum_without(view: View, excluded: Iterable[Reply]) -> bool:
+def _has_quorum_without(view: ClusterView, excluded: Iterable[ProbeResult]) -> bool:
     voters, urls = _voters(view.own), {reply.urls for reply in excluded}
-    left = sum(urls_of(voter.peerURLs) not in urls for voter in voters)
+    left = sum(sorted_peer_urls(voter.peerURLs) not in urls for voter in voters)
     return 2 * left > len(voters) or not voters
 
 
-def _allies(view: View) -> list[Reply]:
+def _compatible_peers(view: ClusterView) -> list[ProbeResult]:
     """Returns the running members whose history is compatible with the local one."""
     return [
         reply
         for reply in view.replies
         if reply.is_running
-        and reply.comparison in (Comparison.COVERS, Comparison.BEHIND)
-        and not _conflicts(reply)
-        and not _excludes(view, reply)
+        and reply.comparison in (HistoryComparison.COVERS, HistoryComparison.BEHIND)
+        and not _has_conflicting_history(reply)
+        and not _serves_without_local_member(view, reply)
     ]
 
 
-def _has_live_quorum(view: View) -> bool:
-    live = {view.own.member_id, *(reply.state.member_id for reply in _allies(view))}
+def _has_live_quorum(view: ClusterView) -> bool:
+    live = {view.own.member_id, *(reply.state.member_id for reply in _compatible_peers(view))}
     # A connected member that does not respond to probes runs 0.1.0, or cannot be dialed.
-    probed = {reply.state.member_id for reply in view.replies if reply.outcome is Outcome.RESPONDED}
+    probed = {
+        reply.state.member_id for reply in view.replies if reply.outcome is ProbeOutcome.RESPONDED
+    }
     live |= view.connected - probed
     voters = _voters(view.own)
     return 2 * sum(voter.ID in live for voter in voters) > len(voters)
 
 
-def _dataless(view: View) -> list[Reply]:
+def _peers_without_data(view: ClusterView) -> list[ProbeResult]:
     """Returns the processes at members' URLs that do not have those members' data.
 
     They wait to be replaced, or run under another member ID from an old or a foreign disk.
     """
-    members = {urls_of(each.peerURLs): each for each in view.own.members}
+    members = {sorted_peer_urls(each.peerURLs): each for each in view.own.members}
 
-    def lacks_data(reply: Reply) -> bool:
+    def lacks_data(reply: ProbeResult) -> bool:
         state, member = reply.state, members[reply.urls]
         if reply.phase != pb.RUNNING:
             # An empty process may soon take the slot of a member that was never started.
@@ -194,7 +206,7 @@ def _dataless(view: View) -> list[Reply]:
     return [reply for reply in view.replies if reply.urls in members and lacks_data(reply)]
 
 
-def _lists_local_member(view: View, reply: Reply) -> bool:
+def _lists_local_member(view: ClusterView, reply: ProbeResult) -> bool:
     """Returns whether the peer's cluster takes the local process for one of its members.
 
     An unrelated cluster may still list a peer URL that was reused. Clients can confuse the two only
@@ -204,14 +216,14 @@ def _lists_local_member(view: View, reply: Reply) -> bool:
     return any(
         (is_same_cluster and view.own.member_id == member.ID)
         or (
-            urls_of(member.peerURLs) == view.peer_urls
+            sorted_peer_urls(member.peerURLs) == view.peer_urls
             and (is_same_cluster or not set(member.clientURLs).isdisjoint(view.client_urls))
         )
         for member in reply.state.members
     )
 
 
-def _claims(view: View, rival: Reply) -> bool:
+def _must_yield_to(view: ClusterView, rival: ProbeResult) -> bool:
     """Returns whether the local member must stop because a conflicting cluster is serving and has
     the better claim to its clients.
     """
@@ -239,7 +251,7 @@ def _claims(view: View, rival: Reply) -> bool:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class ResolutionPlan:
     """What `rusd conflict resolve` would do to make the local history the cluster's."""
 
     obstacle: str = ""
@@ -250,45 +262,53 @@ class Plan:
     """The steps as sentences, for the operator to confirm."""
 
 
-def plan_resolution(view: View) -> Plan:
+def plan_resolution(view: ClusterView) -> ResolutionPlan:
     """Returns how the local history can be made the cluster's."""
-    own, rivals, dataless = view.own, find_rivals(view), _dataless(view)
+    own, conflicting, dataless = view.own, find_conflicting_peers(view), _peers_without_data(view)
     # Unusable data that this history does not cover can only be given up by an operator.
-    rivals += [
+    conflicting += [
         reply
         for reply in dataless
         if reply.state.HasField("position")
-        and (reply.is_running or reply.comparison is not Comparison.BEHIND)
-        and reply not in rivals
+        and (reply.is_running or reply.comparison is not HistoryComparison.BEHIND)
+        and reply not in conflicting
     ]
-    force = not _has_quorum_without(view, [*rivals, *dataless])
-    if not (rivals or force or own.is_stopped):
-        return Plan("no member has a conflicting history, so there is nothing to resolve")
+    force = not _has_quorum_without(view, [*conflicting, *dataless])
+    if not (conflicting or force or own.is_stopped):
+        return ResolutionPlan("no member has a conflicting history, so there is nothing to resolve")
     if not own.last_index:
-        return Plan("this member has not received any data yet: run the command on another member")
+        return ResolutionPlan(
+            "this member has not received any data yet: run the command on another member"
+        )
     if own.is_corrupt:
-        return Plan(
+        return ResolutionPlan(
             "this member's data is corrupt, and cannot be copied to the others. Run the command on "
             "another member; if every copy is corrupt, see docs/corruption.md"
         )
     if not force and not _has_live_quorum(view):
-        return Plan(
+        return ResolutionPlan(
             "a quorum for this history is possible, but too few of its members are running. Start "
             "them; if they are permanently lost, restart this member once with --force-new-cluster"
         )
     ahead = [
-        each for each in _allies(view) if _is_ahead(each.state, own) and not each.state.is_corrupt
+        each
+        for each in _compatible_peers(view)
+        if _is_ahead(each.state, own) and not each.state.is_corrupt
     ]
     if force and ahead:
         newest = max(ahead, key=lambda reply: (reply.state.last_term, reply.state.last_index))
-        return Plan(f"{newest.label} has a longer copy of this history: run the command there")
-    members = {urls_of(each.peerURLs) for each in own.members}
-    affected = [each for each in view.replies if each in rivals or (force and each.urls in members)]
+        return ResolutionPlan(
+            f"{newest.label} has a longer copy of this history: run the command there"
+        )
+    members = {sorted_peer_urls(each.peerURLs) for each in own.members}
+    affected = [
+        each for each in view.replies if each in conflicting or (force and each.urls in members)
+    ]
     steps = [f"{own.name} restarts as the only voter, keeping its data."] if force else []
     if own.is_stopped and not force:
         steps.append(f"{own.name} serves again.")
-    steps += map(_step, affected)
-    return Plan("", force, tuple(map(_supersede, affected)), tuple(steps))
+    steps += map(_describe_step, affected)
+    return ResolutionPlan("", force, tuple(map(_superseded_entry, affected)), tuple(steps))
 
 
 def _is_ahead(one: pb.ProcessState, other: pb.ProcessState) -> bool:
@@ -302,7 +322,7 @@ def _is_ahead(one: pb.ProcessState, other: pb.ProcessState) -> bool:
     return is_later or one.position.index > other.last_index
 
 
-def _supersede(reply: Reply) -> pb.Superseded:
+def _superseded_entry(reply: ProbeResult) -> pb.Superseded:
     entry = pb.Superseded(peer_urls=reply.urls)
     if reply.state.HasField("position"):
         entry.member_id = reply.state.member_id
@@ -310,7 +330,7 @@ def _supersede(reply: Reply) -> pb.Superseded:
     return entry
 
 
-def _step(reply: Reply) -> str:
+def _describe_step(reply: ProbeResult) -> str:
     if reply.state.HasField("position"):
         return f"{reply.label} moves its data to quarantine and rejoins."
     if reply.phase in (pb.EMPTY, pb.RETIRED):
@@ -337,27 +357,30 @@ class MemberHistory:
         return f"{self.member} ({', '.join((self.relation, *known, self.status))})"
 
 
-def histories(view: View) -> list[MemberHistory]:
+def member_histories(view: ClusterView) -> list[MemberHistory]:
     """Returns the rows of `rusd conflict show`: the local member, its peers, and any conflicting
     process.
     """
-    rivals, allies = find_rivals(view), _allies(view)
-    members = {urls_of(each.peerURLs): each.name for each in view.own.members}
-    rows = [_row(view.own.name, view.own, "this member")]
+    conflicting, compatible = find_conflicting_peers(view), _compatible_peers(view)
+    members = {sorted_peer_urls(each.peerURLs): each.name for each in view.own.members}
+    rows = [_history_row(view.own.name, view.own, "this member")]
     for reply in view.replies:
         name = reply.state.name or members.get(reply.urls) or reply.label
-        if reply in rivals:
-            rows.append(_row(name, reply.state, "CONFLICTS"))
-        elif reply in allies or reply.comparison in (Comparison.COVERS, Comparison.BEHIND):
-            rows.append(_row(name, reply.state, "same history"))
-        elif reply.outcome is Outcome.RESPONDED and reply.urls in members:
-            rows.append(_row(name, reply.state, "unknown"))
+        if reply in conflicting:
+            rows.append(_history_row(name, reply.state, "CONFLICTS"))
+        elif reply in compatible or reply.comparison in (
+            HistoryComparison.COVERS,
+            HistoryComparison.BEHIND,
+        ):
+            rows.append(_history_row(name, reply.state, "same history"))
+        elif reply.outcome is ProbeOutcome.RESPONDED and reply.urls in members:
+            rows.append(_history_row(name, reply.state, "unknown"))
         elif reply.urls in members:
             rows.append(MemberHistory(name, "", "unknown", status=reply.error or "runs 0.1.0"))
     return rows
 
 
-def _row(name: str, state: pb.ProcessState, relation: str) -> MemberHistory:
+def _history_row(name: str, state: pb.ProcessState, relation: str) -> MemberHistory:
     if not state.HasField("position"):
         return MemberHistory(name, "", "no data", status="waiting")
     position, written = state.position, state.last_write_time
@@ -368,11 +391,11 @@ def _row(name: str, state: pb.ProcessState, relation: str) -> MemberHistory:
         str(state.revision),
         str(state.keys) if state.HasField("keys") else "",
         time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(written)) if written else "",
-        _status(state),
+        _describe_status(state),
     )
 
 
-def _status(state: pb.ProcessState) -> str:
+def _describe_status(state: pb.ProcessState) -> str:
     if state.phase == pb.RESTORED:
         return "restored, waiting"
     if state.phase == pb.RETIRED:

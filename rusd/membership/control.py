@@ -22,7 +22,7 @@ conflict.
 
 
 @dataclass(frozen=True, slots=True)
-class Request:
+class ConflictRequest:
     """A request from `rusd conflict` for the member's view of a conflict, and optionally for its
     resolution.
     """
@@ -34,7 +34,7 @@ class Request:
 
 
 @dataclass(frozen=True, slots=True)
-class Response:
+class ConflictResponse:
     """The member's response to `rusd conflict`: the histories that it sees, and its resolution
     plan.
     """
@@ -48,49 +48,49 @@ class Response:
     is_applied: bool
 
 
-def send_request(data: Path, request: Request) -> None:
+def send_request(data_dir: Path, request: ConflictRequest) -> None:
     """Writes a request file into the data directory for the member to pick up. Raises OSError."""
-    _write(data / _REQUEST_FILE, request)
+    _write_json(data_dir / _REQUEST_FILE, request)
 
 
-def withdraw_request(data: Path) -> None:
+def withdraw_request(data_dir: Path) -> None:
     """Removes a request that the member has not taken. Raises OSError."""
-    (data / _REQUEST_FILE).unlink(missing_ok=True)
+    (data_dir / _REQUEST_FILE).unlink(missing_ok=True)
 
 
-def take_request(data: Path, now: float) -> Request | None:
+def take_request(data_dir: Path, now: float) -> ConflictRequest | None:
     """Removes and returns the pending request, if it is valid. `now` is in Unix seconds."""
     with suppress(OSError, ValueError, KeyError, TypeError):
-        stored = _take(data / _REQUEST_FILE)
+        stored = _read_and_delete(data_dir / _REQUEST_FILE)
         steps = stored["confirmed_steps"]
         if abs(now - stored["time"]) <= _MAX_REQUEST_AGE_S:
-            return Request(stored["time"], None if steps is None else tuple(steps))
+            return ConflictRequest(stored["time"], None if steps is None else tuple(steps))
     return None
 
 
-def send_response(data: Path, response: Response) -> None:
+def send_response(data_dir: Path, response: ConflictResponse) -> None:
     """Writes a response file into the data directory for the command to pick up. Raises OSError."""
-    _write(data / _RESPONSE_FILE, response)
+    _write_json(data_dir / _RESPONSE_FILE, response)
 
 
-def take_response(data: Path, request: Request) -> Response | None:
+def take_response(data_dir: Path, request: ConflictRequest) -> ConflictResponse | None:
     """Removes and returns the response to `request`; None while there is none."""
     with suppress(FileNotFoundError):
-        stored = _take(data / _RESPONSE_FILE)
+        stored = _read_and_delete(data_dir / _RESPONSE_FILE)
         if stored["time"] == request.time:
             rows = tuple(MemberHistory(**row) for row in stored["histories"])
-            return Response(**stored | {"histories": rows, "steps": tuple(stored["steps"])})
+            return ConflictResponse(**stored | {"histories": rows, "steps": tuple(stored["steps"])})
     return None
 
 
-def _write(path: Path, content: Request | Response) -> None:
-    unfinished = path.with_name(f"{path.name}.next")
-    unfinished.write_text(json.dumps(asdict(content)), encoding="utf-8")
-    unfinished.chmod(0o644)  # the command may run as root, and the member as another user
-    unfinished.rename(path)
+def _write_json(path: Path, content: ConflictRequest | ConflictResponse) -> None:
+    temporary = path.with_name(f"{path.name}.next")
+    temporary.write_text(json.dumps(asdict(content)), encoding="utf-8")
+    temporary.chmod(0o644)  # the command may run as root, and the member as another user
+    temporary.rename(path)
 
 
-def _take(path: Path) -> dict[str, Any]:
+def _read_and_delete(path: Path) -> dict[str, Any]:
     text = path.read_text(encoding="utf-8")
     path.unlink()
     stored: dict[str, Any] = json.loads(text)

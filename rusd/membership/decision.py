@@ -25,8 +25,14 @@ from typing import Final
 from rusd.config import Config
 from rusd.config.flags import DEFAULTS
 from rusd.config.url import same_urls
-from rusd.membership.local import Disk, Local
-from rusd.membership.probe import Comparison, Outcome, Reply, Urls, urls_of
+from rusd.membership.local import DataDirState, LocalState
+from rusd.membership.probe import (
+    HistoryComparison,
+    PeerUrls,
+    ProbeOutcome,
+    ProbeResult,
+    sorted_peer_urls,
+)
 from rusd.node.identity import Identity, founder
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse
@@ -67,7 +73,7 @@ class Join:
 class Rejoin:
     """Startup action: send a rejoin request to `target`, and decide again with its response."""
 
-    target: Reply
+    target: ProbeResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,7 +82,7 @@ class AddMember:
     describes.
     """
 
-    via: Reply
+    via: ProbeResult
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,46 +106,48 @@ class Refuse:
     reason: str
 
 
-Action = Resume | Bootstrap | Join | Rejoin | AddMember | MarkStale | Wait | Refuse
+StartupAction = Resume | Bootstrap | Join | Rejoin | AddMember | MarkStale | Wait | Refuse
 
 
-def decide(local: Local, config: Config, replies: Sequence[Reply], elapsed: float) -> Action:
+def decide_startup_action(
+    local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
+) -> StartupAction:
     """Returns what a starting process does next.
 
     `replies` has one entry for each peer that the flags or the data name, that another reply lists,
-    or that has contacted this process. `elapsed` is the time in seconds for which the process had
+    or that has contacted this process. `elapsed_s` is the time in seconds for which the process had
     been listening when it sent the probes.
     """
-    if local.disk is Disk.ACTIVE:
+    if local.disk is DataDirState.ACTIVE:
         return _decide_active(local, config, replies)
     for reply in replies:
-        if reply.outcome is Outcome.REJECTED:
+        if reply.outcome is ProbeOutcome.REJECTED:
             return Refuse(reply.error)
     match local.disk:
-        case Disk.RESTORED:
-            return _decide_restored(local, config, replies, elapsed)
-        case Disk.STALE | Disk.CORRUPT | Disk.SUPERSEDED:
+        case DataDirState.RESTORED:
+            return _decide_restored(local, config, replies, elapsed_s)
+        case DataDirState.STALE | DataDirState.CORRUPT | DataDirState.SUPERSEDED:
             return _decide_replacement(local, config, replies)
         case _ if config.join:
             return _decide_join(local, config, replies)
         case _:
-            return _decide_empty(local, config, replies, elapsed)
+            return _decide_empty(local, config, replies, elapsed_s)
 
 
-def own_urls(local: Local, config: Config) -> Urls:
+def own_peer_urls(local: LocalState, config: Config) -> PeerUrls:
     """Returns the peer URLs under which the cluster knows, or will know, this member."""
     named = [each.peer_urls for each in config.initial_cluster if each.name == config.name]
     flags = named[0] if named and not config.join else config.initial_advertise_peer_urls
-    return local.summary.own_urls or urls_of(url.text for url in flags)
+    return local.summary.own_urls or sorted_peer_urls(url.text for url in flags)
 
 
-def initial_peers(config: Config) -> list[Urls]:
+def initial_peers(config: Config) -> list[PeerUrls]:
     """Returns the peer URLs of the other members in `--initial-cluster`."""
     others = (each for each in config.initial_cluster if each.name != config.name)
-    return [urls_of(url.text for url in each.peer_urls) for each in others]
+    return [sorted_peer_urls(url.text for url in each.peer_urls) for each in others]
 
 
-def must_check_join(local: Local, config: Config) -> bool:
+def must_check_join(local: LocalState, config: Config) -> bool:
     """Returns whether `--join` names a cluster that the existing data is not known to belong to."""
     summary = local.summary
     given = {url.text for url in config.join}
@@ -151,7 +159,9 @@ def must_check_join(local: Local, config: Config) -> bool:
 # A member with data.
 
 
-def _decide_active(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
+def _decide_active(
+    local: LocalState, config: Config, replies: Sequence[ProbeResult]
+) -> StartupAction:
     if not must_check_join(local, config):
         return Resume()
     summary = local.summary
@@ -162,7 +172,11 @@ def _decide_active(local: Local, config: Config, replies: Sequence[Reply]) -> Ac
         reply.state.cluster_id != summary.cluster_id or not summary.ever_had_peers
         for reply in running
     ]
-    if is_other and all(is_other) and not any(each.comparison in _SAME for each in running):
+    if (
+        is_other
+        and all(is_other)
+        and not any(each.comparison in _COMPATIBLE_HISTORIES for each in running)
+    ):
         return Refuse(
             f"--join: {config.data_dir} contains the data of another cluster (ID "
             f"{summary.cluster_id:x}, revision {summary.revision}), which was left untouched. To "
@@ -177,13 +191,13 @@ def _decide_active(local: Local, config: Config, replies: Sequence[Reply]) -> Ac
     )
 
 
-_SAME: Final = (Comparison.COVERS, Comparison.BEHIND)
+_COMPATIBLE_HISTORIES: Final = (HistoryComparison.COVERS, HistoryComparison.BEHIND)
 
 
 def _decide_restored(
-    local: Local, config: Config, replies: Sequence[Reply], elapsed: float
-) -> Action:
-    same = [reply for reply in replies if reply.comparison is Comparison.COVERS]
+    local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
+) -> StartupAction:
+    same = [reply for reply in replies if reply.comparison is HistoryComparison.COVERS]
     if any(reply.is_running and not _has_unused_slot(local, reply) for reply in same):
         return MarkStale()  # restored a second time: it has forgotten what it acknowledged
     if any(reply.state.has_leader for reply in same):
@@ -192,26 +206,33 @@ def _decide_restored(
     holders = [reply for reply in others if reply.phase != pb.EMPTY]
     if holders:
         return Wait(
-            f"this member was restored from a snapshot, but {_labels(holders)} has other data. "
+            f"this member was restored from a snapshot, but {_format_peer_names(holders)} has other data. "
             "Restore every member from the same snapshot, or keep the other data by running "
             f"`rusd conflict resolve` there; {_SEE_RECOVERY}",
             needs_attention=True,
         )
-    what = "to be restored from the same snapshot and started"
-    return _await_initial(config, local.summary.peers, replies, same, elapsed, what) or Resume()
+    awaited_event = "to be restored from the same snapshot and started"
+    return (
+        _wait_for_initial_members(
+            config, local.summary.peers, replies, same, elapsed_s, awaited_event
+        )
+        or Resume()
+    )
 
 
-def _has_unused_slot(local: Local, reply: Reply) -> bool:
+def _has_unused_slot(local: LocalState, reply: ProbeResult) -> bool:
     """Returns whether the peer lists the local member as one that has never been started."""
     own = local.summary.member_id
     return any(own == each.ID and not each.clientURLs for each in reply.state.members)
 
 
-def _decide_replacement(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
+def _decide_replacement(
+    local: LocalState, config: Config, replies: Sequence[ProbeResult]
+) -> StartupAction:
     """Decides for stale, corrupt or superseded data. Invariant: no good copy is discarded."""
     problem = local.error or "this member's data is an old copy"
     targets = [reply for reply in replies if reply.is_running]
-    if local.disk is Disk.SUPERSEDED:
+    if local.disk is DataDirState.SUPERSEDED:
         problem = "an operator has chosen another history"
     elif (obstacle := _replacement_obstacle(local, config)) is not None:
         return Refuse(f"{problem}; {obstacle}")
@@ -219,12 +240,12 @@ def _decide_replacement(local: Local, config: Config, replies: Sequence[Reply]) 
         targets = [
             reply
             for reply in targets
-            if reply.comparison is Comparison.COVERS and reply.state.is_verified
+            if reply.comparison is HistoryComparison.COVERS and reply.state.is_verified
         ]
     action = _request_slot(local, config, replies, targets)
     if action is not None:
         return action
-    if _has_code(targets, pb.NO_SUCH_MEMBER):
+    if _has_rejoin_code(targets, pb.NO_SUCH_MEMBER):
         return Refuse(f"{problem}; the member was removed from the cluster, its data left in place")
     return Wait(
         f"{problem}. The data stays in place until the other members have a quorum and a verified "
@@ -233,7 +254,7 @@ def _decide_replacement(local: Local, config: Config, replies: Sequence[Reply]) 
     )
 
 
-def _replacement_obstacle(local: Local, config: Config) -> str | None:
+def _replacement_obstacle(local: LocalState, config: Config) -> str | None:
     summary = local.summary
     if not config.auto_rejoin:
         return f"--auto-rejoin is false, so {_SEE_CORRUPTION}"
@@ -258,55 +279,59 @@ def _replacement_obstacle(local: Local, config: Config) -> str | None:
 # A process without data.
 
 
-def _decide_join(local: Local, config: Config, replies: Sequence[Reply]) -> Action:
+def _decide_join(
+    local: LocalState, config: Config, replies: Sequence[ProbeResult]
+) -> StartupAction:
     running = [reply for reply in replies if reply.is_running]
     if not running:
         return Wait("cannot join yet: no member of the cluster is reachable")
     listing = next((reply for reply in running if reply.slot is not None), None)
-    if listing is None or _has_code(running, pb.NO_SUCH_MEMBER):
+    if listing is None or _has_rejoin_code(running, pb.NO_SUCH_MEMBER):
         return AddMember(max(running, key=lambda reply: reply.state.has_leader))
     if not config.auto_rejoin:
         return _take_slot(listing)
-    return _request_slot(local, config, replies, running) or _await_slot()
+    return _request_slot(local, config, replies, running) or _wait_for_slot()
 
 
-def _decide_empty(local: Local, config: Config, replies: Sequence[Reply], elapsed: float) -> Action:
+def _decide_empty(
+    local: LocalState, config: Config, replies: Sequence[ProbeResult], elapsed_s: float
+) -> StartupAction:
     initial, is_new = initial_peers(config), config.initial_cluster_state == "new"
     running = [reply for reply in replies if reply.is_running and _is_own_cluster(config, reply)]
     if running:
-        return _decide_beside_cluster(local, config, replies, running, elapsed)
+        return _decide_with_running_peers(local, config, replies, running, elapsed_s)
     holders = [reply for reply in replies if reply.phase in (pb.RESTORED, pb.RETIRED)]
     if holders:
         return Wait(
             f"this member has no data, and will not bootstrap a new cluster because "
-            f"{_labels(holders)} has data. If that was restored from a snapshot, restore this "
+            f"{_format_peer_names(holders)} has data. If that was restored from a snapshot, restore this "
             f"member from the same one; {_SEE_RECOVERY}",
             needs_attention=True,
         )
-    if local.disk is Disk.QUARANTINED:
+    if local.disk is DataDirState.QUARANTINED:
         return Wait(
             "this member's data was quarantined, so it will not bootstrap a new cluster, and no "
             "member of its cluster is reachable; if the flags name none, start it with --join",
             needs_attention=True,
         )
     if not is_new:
-        timed_out = any(reply.outcome is Outcome.TIMED_OUT for reply in replies)
-        if timed_out and elapsed < _EXISTING_CLUSTER_TIMEOUT_S:
+        timed_out = any(reply.outcome is ProbeOutcome.TIMED_OUT for reply in replies)
+        if timed_out and elapsed_s < _EXISTING_CLUSTER_TIMEOUT_S:
             return Wait("waiting for a member of the existing cluster")
         return Refuse(
             "cannot fetch cluster info from peer urls: "
             "could not retrieve cluster information from the given URLs"
         )
     empty = [reply for reply in replies if reply.phase == pb.EMPTY]
-    wait = _await_initial(config, initial, replies, empty, elapsed, "to start")
+    wait = _wait_for_initial_members(config, initial, replies, empty, elapsed_s, "to start")
     return wait or Bootstrap(founder(config))
 
 
-def _is_own_cluster(config: Config, reply: Reply) -> bool:
+def _is_own_cluster(config: Config, reply: ProbeResult) -> bool:
     """Returns whether a running peer may belong to the cluster of this process, which has
     no data.
     """
-    initial, is_listed = initial_peers(config), reply.slot is not None or reply.has_listed
+    initial, is_listed = initial_peers(config), reply.slot is not None or reply.had_slot
     is_new = config.initial_cluster_state == "new"
     has_same_id = reply.state.cluster_id == founder(config).cluster_id
     if reply.urls not in initial:
@@ -316,13 +341,13 @@ def _is_own_cluster(config: Config, reply: Reply) -> bool:
     return is_listed or has_same_id or not is_new or config.initial_cluster_bootstrap == "all"
 
 
-def _await_initial(
+def _wait_for_initial_members(
     config: Config,
-    initial: Sequence[Urls],
-    replies: Sequence[Reply],
-    ready: Sequence[Reply],
-    elapsed: float,
-    what: str,
+    initial: Sequence[PeerUrls],
+    replies: Sequence[ProbeResult],
+    ready: Sequence[ProbeResult],
+    elapsed_s: float,
+    awaited_event: str,
 ) -> Wait | None:
     """Returns a `Wait` if a new cluster cannot be bootstrapped yet, and otherwise None.
 
@@ -332,7 +357,7 @@ def _await_initial(
     silent = [each for each in replies if each.phase is None and each.urls not in initial]
     if silent:
         return Wait(
-            f"not starting a new cluster: {_labels(silent)} belongs to an existing cluster that "
+            f"not starting a new cluster: {_format_peer_names(silent)} belongs to an existing cluster that "
             "has contacted this member, and is now unreachable",
             needs_attention=True,
         )
@@ -340,33 +365,45 @@ def _await_initial(
     names = ", ".join(",".join(urls) for urls in missing)
     if config.initial_cluster_bootstrap == "quorum":
         has_quorum = 2 * len(missing) < 1 + len(initial)
-        return None if has_quorum else Wait(f"waiting for a quorum of the initial members {what}")
+        return (
+            None
+            if has_quorum
+            else Wait(f"waiting for a quorum of the initial members {awaited_event}")
+        )
     if missing:
         return Wait(
-            f"waiting for every initial member {what}; missing: {names}. "
+            f"waiting for every initial member {awaited_event}; missing: {names}. "
             "With --initial-cluster-bootstrap=quorum, a quorum is enough, as in etcd"
         )
     # No other machine can reach the default URL, so `rusd` without flags starts at once.
     is_reachable = config.initial_advertise_peer_urls != DEFAULTS.initial_advertise_peer_urls
     window = min(config.election_timeout, _MAX_CONTACT_WINDOW_S)
-    if not initial and is_reachable and elapsed < window:
+    if not initial and is_reachable and elapsed_s < window:
         return Wait("waiting one election timeout in case an existing cluster has this member")
     return None
 
 
-def _decide_beside_cluster(
-    local: Local, config: Config, replies: Sequence[Reply], running: Sequence[Reply], elapsed: float
-) -> Action:
+def _decide_with_running_peers(
+    local: LocalState,
+    config: Config,
+    replies: Sequence[ProbeResult],
+    running: Sequence[ProbeResult],
+    elapsed_s: float,
+) -> StartupAction:
     """Decides for a process without data, at least one of whose peers is a running member."""
     slots = [reply.slot for reply in running if reply.slot is not None]
     best = next((reply for reply in running if reply.slot is not None), running[0])
     is_new = config.initial_cluster_state == "new"
-    if not slots and not is_new and elapsed < _MEMBER_ADD_LAG_S:
+    if not slots and not is_new and elapsed_s < _MEMBER_ADD_LAG_S:
         return Wait("waiting for the existing cluster to list this member")
-    is_awaited = bool(slots) and all(map(_is_awaited, slots))
+    is_awaited = bool(slots) and all(map(_is_unstarted_slot, slots))
     if is_awaited and not is_new and (mismatch := _flag_mismatch(config, best)) is not None:
         return Refuse(mismatch)
-    if is_awaited and is_new and (action := _join_bootstrap(config, replies, running)) is not None:
+    if (
+        is_awaited
+        and is_new
+        and (action := _decide_late_initial_member(config, replies, running)) is not None
+    ):
         return action
     # One of two voters is no quorum, so it cannot confirm a rejoin. But it has all committed data.
     if is_awaited and len(best.state.members) == 2:
@@ -378,33 +415,33 @@ def _decide_beside_cluster(
         is_final = all(_cannot_grant(reply) for reply in running) or (
             # After a resolution, only the member that the operator chose expects this one.
             not slots
-            and _has_code(running, pb.NO_SUCH_MEMBER)
+            and _has_rejoin_code(running, pb.NO_SUCH_MEMBER)
             and not any(reply.state.superseded for reply in running if _may_grant_later(reply))
         )
         if not is_final:
-            return _await_slot()
+            return _wait_for_slot()
     # No member will replace this one, so etcd's rules apply.
     if not is_new and (mismatch := _flag_mismatch(config, best)) is not None:
         return Refuse(mismatch)
     if not slots:
         return Refuse(
             f"{best.label} belongs to a cluster that has no member at "
-            f"{', '.join(own_urls(local, config))}: start this one with --join, or with the peer "
+            f"{', '.join(own_peer_urls(local, config))}: start this one with --join, or with the peer "
             "URL that `etcdctl member list` shows"
         )
     return _take_slot(next((each for each in running if each.slot and each.slot.clientURLs), best))
 
 
-def _join_bootstrap(
-    config: Config, replies: Sequence[Reply], running: Sequence[Reply]
-) -> Action | None:
+def _decide_late_initial_member(
+    config: Config, replies: Sequence[ProbeResult], running: Sequence[ProbeResult]
+) -> StartupAction | None:
     """Decides for an initial member that starts after the others have bootstrapped the cluster.
 
     Returns None if only a quorum can tell whether this member was started before.
     """
     identity = founder(config)
     if not all(
-        reply.comparison is Comparison.COVERS
+        reply.comparison is HistoryComparison.COVERS
         and reply.slot is not None
         and (reply.state.cluster_id, reply.slot.ID) == (identity.cluster_id, identity.member.ID)
         for reply in running
@@ -416,44 +453,49 @@ def _join_bootstrap(
         return Bootstrap(identity)
     if any(each.clientURLs for reply in running for each in reply.state.members):
         return None
-    return _await_initial(config, initial, replies, ready, 0.0, "to start") or Bootstrap(identity)
+    return _wait_for_initial_members(config, initial, replies, ready, 0.0, "to start") or Bootstrap(
+        identity
+    )
 
 
-def _is_awaited(slot: Member) -> bool:
+def _is_unstarted_slot(slot: Member) -> bool:
     """Returns whether a slot was never started, and was created by a bootstrap or by an
     operator.
     """
-    return not slot.clientURLs and not is_generated(slot)
+    return not slot.clientURLs and not is_auto_added(slot)
 
 
-def is_generated(slot: Member) -> bool:
+def is_auto_added(slot: Member) -> bool:
     """Returns whether the cluster created a slot automatically, for a rejoin or for `--join`."""
     return origin_of(slot.ID, slot.peerURLs) is not None
 
 
-def _take_slot(reply: Reply) -> Action:
+def _take_slot(reply: ProbeResult) -> StartupAction:
     slot = reply.slot
     assert slot is not None
     if slot.clientURLs:
         # etcd lets such a member start, and it panics at the first heartbeat.
         return Refuse(f"member {slot.ID:x} has already been bootstrapped")
-    return Join(_identity(reply.state.cluster_id, slot, reply.state.members))
+    return Join(_joining_identity(reply.state.cluster_id, slot, reply.state.members))
 
 
 def _request_slot(
-    local: Local, config: Config, replies: Sequence[Reply], targets: Sequence[Reply]
-) -> Action | None:
+    local: LocalState,
+    config: Config,
+    replies: Sequence[ProbeResult],
+    targets: Sequence[ProbeResult],
+) -> StartupAction | None:
     """Returns the next step of a rejoin; None if every target has declined."""
     for reply in replies:
         if reply.rejoin is not None and reply.rejoin.code == pb.GRANTED:
-            identity = slot_identity(reply.rejoin.members, own_urls(local, config))
+            identity = slot_identity(reply.rejoin.members, own_peer_urls(local, config))
             if identity is not None:
                 return Join(identity)
     pending = [reply for reply in targets if reply.rejoin is None]
     return Rejoin(max(pending, key=lambda reply: reply.state.has_leader)) if pending else None
 
 
-def _await_slot() -> Wait:
+def _wait_for_slot() -> Wait:
     return Wait(
         "this member has no data, and the cluster cannot replace it yet. Start the other members. "
         "If a quorum has lost its data, run `rusd conflict resolve` on a member that still has "
@@ -462,38 +504,42 @@ def _await_slot() -> Wait:
     )
 
 
-def _has_code(replies: Iterable[Reply], code: int) -> bool:
+def _has_rejoin_code(replies: Iterable[ProbeResult], code: int) -> bool:
     return any(reply.rejoin is not None and reply.rejoin.code == code for reply in replies)
 
 
-def _may_grant_later(reply: Reply) -> bool:
-    return _has_code([reply], pb.TRY_AGAIN) or _has_code([reply], pb.NO_QUORUM)
+def _may_grant_later(reply: ProbeResult) -> bool:
+    return _has_rejoin_code([reply], pb.TRY_AGAIN) or _has_rejoin_code([reply], pb.NO_QUORUM)
 
 
-def _cannot_grant(reply: Reply) -> bool:
+def _cannot_grant(reply: ProbeResult) -> bool:
     """Returns whether a peer will never grant a rejoin: it runs 0.1.0, or has
     `--auto-rejoin=false`.
     """
-    return reply.outcome is Outcome.LISTED or _has_code([reply], pb.DISABLED)
+    return reply.outcome is ProbeOutcome.LISTED or _has_rejoin_code([reply], pb.DISABLED)
 
 
-def find_slot(members: Iterable[Member], urls: Urls) -> Member | None:
+def find_slot(members: Iterable[Member], urls: PeerUrls) -> Member | None:
     """Returns the member at `urls`. Resolves host names if the texts differ."""
     return next((each for each in members if same_urls(urls, each.peerURLs)), None)
 
 
-def slot_identity(listing: MemberListResponse, urls: Urls) -> Identity | None:
+def slot_identity(listing: MemberListResponse, urls: PeerUrls) -> Identity | None:
     """Returns the identity of the member that a running cluster lists at `urls`, if any."""
     slot = find_slot(listing.members, urls)
-    return None if slot is None else _identity(listing.header.cluster_id, slot, listing.members)
+    return (
+        None
+        if slot is None
+        else _joining_identity(listing.header.cluster_id, slot, listing.members)
+    )
 
 
-def _identity(cluster_id: int, slot: Member, members: Iterable[Member]) -> Identity:
+def _joining_identity(cluster_id: int, slot: Member, members: Iterable[Member]) -> Identity:
     others = tuple(member for member in members if member.ID != slot.ID)
     return Identity(cluster_id, slot, others, joins=True)
 
 
-def _flag_mismatch(config: Config, reply: Reply) -> str | None:
+def _flag_mismatch(config: Config, reply: ProbeResult) -> str | None:
     """Returns etcd's error if `--initial-cluster` is not the running cluster's member list."""
     members = reply.state.members
     shown = " ".join(
@@ -521,5 +567,5 @@ def _flag_mismatch(config: Config, reply: Reply) -> str | None:
     return None
 
 
-def _labels(replies: Iterable[Reply]) -> str:
+def _format_peer_names(replies: Iterable[ProbeResult]) -> str:
     return " and ".join(reply.label for reply in replies)

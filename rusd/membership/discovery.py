@@ -28,14 +28,14 @@ from rusd.tls.trust import trust
 if TYPE_CHECKING:
     from rusd.client import Client
 
-_DNS_SECONDS: Final = 5.0
-_POLL_SECONDS: Final = 0.25
+_DNS_TIMEOUT_S: Final = 5.0
+_POLL_INTERVAL_S: Final = 0.25
 """Interval between reads of the registered members."""
-_RETRY_SECONDS: Final = 1.0
+_RETRY_DELAY_S: Final = 1.0
 """Delay after a failed request to the discovery service."""
 
 
-async def discovered(config: Config, log: Logger) -> Config:
+async def discover_initial_cluster(config: Config, log: Logger) -> Config:
     """Returns `config` with the initial cluster found by discovery, or unchanged if no discovery
     flag is set.
 
@@ -43,17 +43,17 @@ async def discovered(config: Config, log: Logger) -> Config:
     BootstrapError.
     """
     if config.discovery_srv:
-        found = await asyncio.to_thread(_named_in_dns, config)
+        found = await asyncio.to_thread(_discover_in_dns, config)
         log.info("found the members in DNS", members=[str(each.peer_urls[0]) for each in found])
         return config._replace(initial_cluster=found)
     if config.discovery_token:
-        found = await _registered(config, log)
+        found = await _discover_at_service(config, log)
         token = config.discovery_token  # as in etcd: the member IDs depend on it
         return config._replace(initial_cluster=found, initial_cluster_token=token)
     return config
 
 
-def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
+def _discover_in_dns(config: Config) -> tuple[InitialMember, ...]:
     """Returns the members in the domain's SRV records. Raises ConfigError.
 
     The local member is identified by its advertised peer URLs. The others are named after their
@@ -61,10 +61,10 @@ def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
     """
     try:
         found = lookup_srv_urls(
-            "etcd-server", config.discovery_srv_name, config.discovery_srv, _DNS_SECONDS
+            "etcd-server", config.discovery_srv_name, config.discovery_srv, _DNS_TIMEOUT_S
         )
     except LookupError as error:
-        raise _not_in_dns(str(error)) from None
+        raise _srv_error(str(error)) from None
     urls = [parse_url(url) for url in found]
     advertised = config.initial_advertise_peer_urls
     own = {url: each for url in urls for each in advertised if same_address(url, each)}
@@ -73,9 +73,9 @@ def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
     local = [url for url in own if url.scheme not in mismatched]
     if not local and mismatched:
         url = next(iter(mismatched.values()))
-        raise _not_in_dns(f"{url} has scheme mismatch with expected peer {own[url]}")
+        raise _srv_error(f"{url} has scheme mismatch with expected peer {own[url]}")
     if not local:
-        raise _not_in_dns(f'cannot find local etcd member "{config.name}" in SRV records')
+        raise _srv_error(f'cannot find local etcd member "{config.name}" in SRV records')
     others = (url for url in urls if url not in own and url.scheme not in mismatched)
     return (
         InitialMember(config.name, sort_urls(local)),
@@ -83,11 +83,11 @@ def _named_in_dns(config: Config) -> tuple[InitialMember, ...]:
     )
 
 
-def _not_in_dns(reason: str) -> ConfigError:
+def _srv_error(reason: str) -> ConfigError:
     return ConfigError(f"--discovery-srv: error setting up initial cluster: {reason}")
 
 
-async def _registered(config: Config, log: Logger) -> tuple[InitialMember, ...]:
+async def _discover_at_service(config: Config, log: Logger) -> tuple[InitialMember, ...]:
     """Registers the local member at the discovery service, and returns all members once they have
     registered.
     """
@@ -96,15 +96,15 @@ async def _registered(config: Config, log: Logger) -> tuple[InitialMember, ...]:
             "--discovery-token: discovery URL should not be set when joining existing initial "
             "cluster"
         )
-    with closing(_Registry(config)) as registry:
-        return await _register(registry, config, log)
+    with closing(_DiscoveryRegistry(config)) as registry:
+        return await _register_and_wait(registry, config, log)
 
 
-async def _register(
-    registry: "_Registry", config: Config, log: Logger
+async def _register_and_wait(
+    registry: "_DiscoveryRegistry", config: Config, log: Logger
 ) -> tuple[InitialMember, ...]:
     urls = [url.text for url in config.initial_advertise_peer_urls]
-    key = f"{registry.members}{member_id(urls, config.discovery_token):x}"
+    key = f"{registry.members_prefix}{member_id(urls, config.discovery_token):x}"
     value = ",".join(f"{config.name}={url}" for url in urls)
     waiting_for = 0
     while True:
@@ -112,50 +112,50 @@ async def _register(
             size, members = await asyncio.to_thread(registry.read)
             first = dict(islice(members.items(), size))
             if len(first) == size and key not in first:
-                raise _refusal("discovery: cluster is full")
+                raise _discovery_error("discovery: cluster is full")
             if first.get(key) != value:
                 await asyncio.to_thread(registry.put, key, value)
                 log.info("registered at the discovery service", key=key, value=value)
                 continue
         except ClientError as error:
             log.warn("failed to query the discovery service; retrying", error=error)
-            await asyncio.sleep(_RETRY_SECONDS)
+            await asyncio.sleep(_RETRY_DELAY_S)
             continue
         if len(first) == size:
             log.info("found the members at the discovery service", members=[*first.values()])
-            return _initial_cluster(first.values())
+            return _parse_registrations(first.values())
         if waiting_for != size - len(first):
             waiting_for = size - len(first)
             log.info("waiting for members to register", missing=waiting_for, size=size)
-        await asyncio.sleep(_POLL_SECONDS)
+        await asyncio.sleep(_POLL_INTERVAL_S)
 
 
-def _initial_cluster(values: Iterable[str]) -> tuple[InitialMember, ...]:
+def _parse_registrations(values: Iterable[str]) -> tuple[InitialMember, ...]:
     """Parses the values that the members have registered. Raises BootstrapError."""
     members: list[InitialMember] = []
     for value in values:
         try:
             members += parse_initial_cluster(value)
         except ValueError:
-            raise _refusal("discovery: invalid peer URL") from None
+            raise _discovery_error("discovery: invalid peer URL") from None
     names = [member.name for member in members]
     if len(set(names)) < len(names):  # etcd's members start then, and panic
-        raise _refusal(f"each member needs a unique --name: {', '.join(names)}")
+        raise _discovery_error(f"each member needs a unique --name: {', '.join(names)}")
     return tuple(members)
 
 
-def _refusal(reason: str) -> BootstrapError:
+def _discovery_error(reason: str) -> BootstrapError:
     return BootstrapError(f"failed to join discovery cluster ({reason})")
 
 
-class _Registry:
+class _DiscoveryRegistry:
     """A blocking client for one cluster's keys at the discovery service. Its methods raise
     ClientError.
     """
 
     def __init__(self, config: Config) -> None:
         self._prefix = f"/_etcd/registry/{config.discovery_token}/"
-        self.members = f"{self._prefix}members/"
+        self.members_prefix = f"{self._prefix}members/"
         self._client = _connect(config)
 
     def close(self) -> None:
@@ -170,17 +170,17 @@ class _Registry:
             size_item = self._client.get(f"{self._prefix}_config/size")
         except ClientError as error:
             if error.details == AUTH_FAILED:
-                raise _refusal(error.details) from None
+                raise _discovery_error(error.details) from None
             raise
         if size_item is None:
-            raise _refusal("discovery: size key not found")
+            raise _discovery_error("discovery: size key not found")
         try:
             size = parse_int(size_item.value.decode(errors="replace"), base=10)
         except ValueError:
             size = 0
         if size <= 0:
-            raise _refusal("discovery: size key is bad")
-        members = self._client.get_prefix(self.members, sort="create")
+            raise _discovery_error("discovery: size key is bad")
+        members = self._client.get_prefix(self.members_prefix, sort="create")
         return size, {each.key.decode(): each.value.decode(errors="replace") for each in members}
 
     def put(self, key: str, value: str) -> None:
@@ -193,11 +193,11 @@ def _connect(config: Config) -> "Client":
     silence_grpc()
     from rusd.client import Client
 
-    authority, cert, key = config.discovery_cacert, config.discovery_cert, config.discovery_key
-    scheme = "https" if authority or cert or not config.discovery_insecure_transport else "http"
+    cacert, cert, key = config.discovery_cacert, config.discovery_cert, config.discovery_key
+    scheme = "https" if cacert or cert or not config.discovery_insecure_transport else "http"
     urls = [each if "://" in each else f"{scheme}://{each}" for each in config.discovery_endpoints]
     if not any(url.startswith("https://") for url in urls):
-        authority = cert = key = ""
+        cacert = cert = key = ""
     elif bool(cert) != bool(key):
         raise ConfigError(
             "--discovery-cert, --discovery-key: KeyFile and CertFile must both be present"
@@ -205,9 +205,9 @@ def _connect(config: Config) -> "Client":
         )
     else:
         try:
-            trust(authority, cert, key)  # gRPC would report invalid files only as failed calls
+            trust(cacert, cert, key)  # gRPC would report invalid files only as failed calls
         except (OSError, ValueError) as error:
-            files = ", ".join(filter(None, (authority, cert, key)))
+            files = ", ".join(filter(None, (cacert, cert, key)))
             raise ConfigError(f"TLS of the discovery service: {files}: {error}") from None
     user, _, password = config.discovery_user.partition(":")
     try:
@@ -215,7 +215,7 @@ def _connect(config: Config) -> "Client":
             urls,
             user=user,
             password=(config.discovery_password or password) if user else "",
-            cacert=authority,
+            cacert=cacert,
             cert=cert,
             key=key,
             insecure_skip_tls_verify=config.discovery_insecure_skip_tls_verify,

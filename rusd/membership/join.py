@@ -19,8 +19,15 @@ from rusd.client.options import Options
 from rusd.config import Config, ConfigError
 from rusd.config.url import Url, parse_url
 from rusd.membership.decision import Join, Refuse, Wait, slot_identity
-from rusd.membership.probe import PROBE_TIMEOUT_S, Outcome, Reply, Urls, listed, urls_of
-from rusd.membership.reconfiguration import JOINS
+from rusd.membership.probe import (
+    PROBE_TIMEOUT_S,
+    PeerUrls,
+    ProbeOutcome,
+    ProbeResult,
+    result_from_member_list,
+    sorted_peer_urls,
+)
+from rusd.membership.reconfiguration import JOIN_METADATA_KEY
 from rusd.node.environment import Environment
 from rusd.pb import rpc_pb2 as rpc
 from rusd.tls.trust import trust
@@ -33,12 +40,12 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _CALL_TIMEOUT_S: Final = 10.0
-_AUTH_CODES: Final = ("UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT")
+_AUTH_ERROR_CODES: Final = ("UNAUTHENTICATED", "PERMISSION_DENIED", "INVALID_ARGUMENT")
 _RUSD_ONLY_METHOD: Final = "/rusd.Insight/RevisionAt"
 """A cheap read that every rusd release implements and etcd does not."""
 
 
-class _RejectedError(Exception):
+class _JoinRejectedError(Exception):
     """The server has rejected this process, and a retry will not help."""
 
 
@@ -48,26 +55,26 @@ class JoinClient:
     def __init__(self, config: Config, environment: Environment) -> None:
         self._config, self._environment = config, environment
 
-    async def list_members(self, text: str) -> Reply:
+    async def list_members(self, text: str) -> ProbeResult:
         """Returns the member list at a client URL. Failures are reported in the reply."""
         url = parse_url(text)
         try:
             try:
                 body = await self._call(url, "MemberList", rpc.MemberListRequest(linearizable=True))
-                return listed((text,), rpc.MemberListResponse.FromString(body))
+                return result_from_member_list((text,), rpc.MemberListResponse.FromString(body))
             except (StatusError, OSError, DecodeError) as error:
-                if await self._run(partial(self._is_etcd_peer_url, url)):
+                if await self._run_blocking(partial(self._is_etcd_peer_url, url)):
                     raise _not_rusd_error(url) from None
-                return Reply((text,), Outcome.UNREACHABLE, error=_describe(error))
-        except _RejectedError as error:
-            return Reply((text,), Outcome.REJECTED, error=str(error))
+                return ProbeResult((text,), ProbeOutcome.UNREACHABLE, error=_describe_error(error))
+        except _JoinRejectedError as error:
+            return ProbeResult((text,), ProbeOutcome.REJECTED, error=str(error))
 
     async def add_member(
-        self, via: Reply, replies: Sequence[Reply], own: Urls
+        self, via: ProbeResult, replies: Sequence[ProbeResult], own: PeerUrls
     ) -> Join | Wait | Refuse:
         """Adds a learner with the peer URLs `own` to the cluster that `via` describes."""
         given = {url.text for url in self._config.join}
-        urls = [each.urls[0] for each in replies if each.outcome is Outcome.LISTED]
+        urls = [each.urls[0] for each in replies if each.outcome is ProbeOutcome.LISTED]
         urls = [url for url in urls if url in given]
         urls += [url for each in via.state.members if not each.isLearner for url in each.clientURLs]
         request = rpc.MemberAddRequest(peerURLs=own, isLearner=True)
@@ -77,13 +84,13 @@ class JoinClient:
                 added = rpc.MemberAddResponse.FromString(
                     await self._call(parse_url(url), "MemberAdd", request)
                 )
-            except _RejectedError as error:
+            except _JoinRejectedError as error:
                 return Refuse(str(error))
             except (OSError, DecodeError, ValueError) as error:
-                reason = f"{url}: {_describe(error)}"
+                reason = f"{url}: {_describe_error(error)}"
                 continue
             except StatusError as error:
-                reason = "; ".join((error.details, *_unreachable_members(via, replies)))
+                reason = "; ".join((error.details, *_unreachable_member_advice(via, replies)))
                 break
             members = rpc.MemberListResponse(header=added.header, members=added.members)
             if (identity := slot_identity(members, own)) is not None:
@@ -94,17 +101,17 @@ class JoinClient:
     def _thread(self) -> "Executor":
         return self._environment.executor(1, "join")
 
-    async def _run(self, work: Callable[[], T]) -> T:
+    async def _run_blocking(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)
 
     async def _call(self, url: Url, method: str, request: Message) -> bytes:
         """Calls a method of the Cluster service. Raises OSError, StatusError and _RejectedError."""
         try:
-            return await self._run(partial(self._call_blocking, url, method, request))
+            return await self._run_blocking(partial(self._call_blocking, url, method, request))
         except StatusError as error:
-            if error.code not in _AUTH_CODES:
+            if error.code not in _AUTH_ERROR_CODES:
                 raise
-            raise _RejectedError(
+            raise _JoinRejectedError(
                 f"--join={url}: {error.details}. With authentication, joining needs the "
                 "root role: use --join-credentials-file, or ETCDCTL_USER and ETCDCTL_PASSWORD"
             ) from None
@@ -112,7 +119,7 @@ class JoinClient:
     def _call_blocking(self, url: Url, method: str, request: Message) -> bytes:
         """Raises _RejectedError, without sending the request, if the server is not rusd."""
         path, message = f"/etcdserverpb.Cluster/{method}", request.SerializeToString()
-        connection: SingleConnection = self._environment.connect_client(self._options(url))
+        connection: SingleConnection = self._environment.connect_client(self._client_options(url))
         with closing(connection):
             token = self._authenticate(connection)
             # etcd would accept MemberAdd and keep a learner that can never start. The check uses
@@ -124,7 +131,7 @@ class JoinClient:
                 if error.code == "UNIMPLEMENTED":
                     raise _not_rusd_error(url) from None
                 raise
-            metadata = (*token, (JOINS.decode(), "true"))
+            metadata = (*token, (JOIN_METADATA_KEY.decode(), "true"))
             return connection.call(path, message, _CALL_TIMEOUT_S, metadata)
 
     def _authenticate(self, connection: "SingleConnection") -> tuple[tuple[str, str], ...]:
@@ -181,7 +188,7 @@ class JoinClient:
         except (OSError, HTTPException):
             return False
 
-    def _options(self, url: Url) -> Options:
+    def _client_options(self, url: Url) -> Options:
         """Returns client options with this member's certificate and CAs: those of its client port,
         or else those of its peer port.
         """
@@ -196,22 +203,22 @@ class JoinClient:
         )
 
 
-def _not_rusd_error(url: Url) -> _RejectedError:
-    return _RejectedError(
+def _not_rusd_error(url: Url) -> _JoinRejectedError:
+    return _JoinRejectedError(
         f"--join={url}: this server is etcd, or another program that is not rusd. rusd cannot join "
         "an etcd cluster, because their peer protocols differ. The cluster was not changed. To "
         "migrate from etcd, see docs/migrate.md"
     )
 
 
-def _describe(error: Exception) -> str:
+def _describe_error(error: Exception) -> str:
     return error.details if isinstance(error, StatusError) else str(error) or "timeout"
 
 
-def _unreachable_members(via: Reply, replies: Sequence[Reply]) -> Iterator[str]:
+def _unreachable_member_advice(via: ProbeResult, replies: Sequence[ProbeResult]) -> Iterator[str]:
     """Yields advice on each member that does not respond: such members can block an addition."""
     silent = {reply.urls for reply in replies if reply.phase is None}
     for member in via.state.members:
-        if urls_of(member.peerURLs) in silent:
+        if sorted_peer_urls(member.peerURLs) in silent:
             urls = ",".join(member.peerURLs)
             yield f"{urls} does not respond: start it, or `etcdctl member remove {member.ID:x}`"

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.config import Config
-from rusd.membership.probe import Urls, urls_of
+from rusd.membership.probe import PeerUrls, sorted_peer_urls
 from rusd.mvcc.metadata import marks_in
 from rusd.node.error_reporter import is_damage
 from rusd.node.errors import BootstrapError
@@ -29,7 +29,7 @@ from rusd.storage.wal import is_unused, read_intact
 from rusd.storage.wal_dir import is_foreign_log
 
 
-class Disk(Enum):
+class DataDirState(Enum):
     """The state of the data directory at startup."""
 
     EMPTY = auto()
@@ -48,14 +48,14 @@ class Disk(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Summary:
+class DataSummary:
     """Identifies a member's data: its cluster, its committed history and its peers."""
 
     cluster_id: int = 0
     member_id: int = 0
     position: Position = field(default_factory=Position)
-    own_urls: Urls = ()
-    peers: tuple[Urls, ...] = ()
+    own_urls: PeerUrls = ()
+    peers: tuple[PeerUrls, ...] = ()
     """The peer URLs of each other member."""
     client_urls: tuple[str, ...] = ()
     """The client URLs of the other members."""
@@ -78,11 +78,11 @@ class Summary:
 
 
 @dataclass(frozen=True, slots=True)
-class Local:
+class LocalState:
     """The state of the local data directory, as input to the startup decision."""
 
-    disk: Disk
-    summary: Summary = field(default_factory=Summary)
+    disk: DataDirState
+    summary: DataSummary = field(default_factory=DataSummary)
     error: str = ""
     """The error that shows the corruption, if the data is corrupt."""
     blocking_quarantine: Path | None = None
@@ -90,12 +90,12 @@ class Local:
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
+class RestartRequest:
     """A request to close a member and open it again within the same process, with the reason."""
 
-    disk: Disk | None = None
+    disk: DataDirState | None = None
     """The state that the member found its data in; None to inspect the directory again."""
-    summary: Summary | None = None
+    summary: DataSummary | None = None
     """The summary of the member's data; None if the member could not be opened."""
     error: str = ""
     resume: bool = False
@@ -109,87 +109,95 @@ class RestartError(Exception):
     """Opening a member must start over, because a volume was mounted meanwhile."""
 
 
-def restart_after(error: Exception, summary: Summary | None) -> Restart | None:
+def restart_request_for(error: Exception, summary: DataSummary | None) -> RestartRequest | None:
     """Returns how a member continues after `error` has stopped it; None if the process exits."""
     if isinstance(error, RestartError):
-        return Restart()
-    return Restart(Disk.CORRUPT, summary, str(error)) if is_damage(error) else None
+        return RestartRequest()
+    return RestartRequest(DataDirState.CORRUPT, summary, str(error)) if is_damage(error) else None
 
 
-def summarize(membership: Membership, position: Position, revision: int) -> Summary:
+def summarize_data(membership: Membership, position: Position, revision: int) -> DataSummary:
     """Returns the summary of a member's data."""
     own = membership.members.get(membership.local_id)
     others = [each for each in membership.members.values() if each is not own]
-    return Summary(
+    return DataSummary(
         membership.cluster_id,
         membership.local_id,
         position,
-        () if own is None else urls_of(own.peerURLs),
-        tuple(urls_of(each.peerURLs) for each in others),
+        () if own is None else sorted_peer_urls(own.peerURLs),
+        tuple(sorted_peer_urls(each.peerURLs) for each in others),
         tuple(url for each in others for url in each.clientURLs),
         bool(others or membership.removed),
         revision,
     )
 
 
-def inspect(config: Config, restart: Restart, now: float) -> Local:
+def inspect_data_dir(config: Config, restart: RestartRequest, now: float) -> LocalState:
     """Determines the state of the data directory without changing it.
 
     `now` is in Unix seconds. The caller holds the directory's lock. Raises OSError, and
     BootstrapError if --wal-dir has the WAL of another database.
     """
-    data = Path(config.data_dir)
-    _check_wal_dir(data, config.wal_dir)
+    data_dir = Path(config.data_dir)
+    _check_wal_dir(data_dir, config.wal_dir)
     disk, summary, error = restart.disk, restart.summary, restart.error
     if disk is None:
-        disk, summary, error = _classify(config)
-    if disk is not Disk.CORRUPT:
-        return Local(disk, summary or Summary())
+        disk, summary, error = _classify_data_dir(config)
+    if disk is not DataDirState.CORRUPT:
+        return LocalState(disk, summary or DataSummary())
     # Without tables only the log is left to move, as after a crash during a quarantine.
-    blocking = quarantine.blocking_aside(data, now) if (data / "member").exists() else None
-    return Local(disk, summary or _summary_of_corrupt(config), error, blocking)
+    blocking = quarantine.blocking_aside(data_dir, now) if (data_dir / "member").exists() else None
+    return LocalState(disk, summary or _summary_of_corrupt(config), error, blocking)
 
 
-def _check_wal_dir(data: Path, wal: str) -> None:
-    if not wal or not has_database(current(data / "member")):
+def _check_wal_dir(data_dir: Path, wal: str) -> None:
+    if not wal or not has_database(current(data_dir / "member")):
         return
-    inner = wal_directory(data, "")
+    inner = wal_directory(data_dir, "")
     # A restore without --wal-dir writes a WAL of its own, which must be the one that is used.
     is_restored_elsewhere = (
         not is_unused(inner) and not _has_voted_or_logged(inner) and _has_voted_or_logged(Path(wal))
     )
-    if is_restored_elsewhere or is_foreign_log(data, wal):
+    if is_restored_elsewhere or is_foreign_log(data_dir, wal):
         raise BootstrapError(
-            f"the WAL in {wal} belongs to another database than the one in {data}; both were left "
+            f"the WAL in {wal} belongs to another database than the one in {data_dir}; both were left "
             "untouched. Check that the right volumes are mounted. To restore a snapshot, move both "
             "directories away, and pass --wal-dir to the restore command"
         )
 
 
-def _classify(config: Config) -> tuple[Disk, Summary | None, str]:
-    data = Path(config.data_dir)
-    log = wal_directory(data, config.wal_dir)
+def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None, str]:
+    data_dir = Path(config.data_dir)
+    log = wal_directory(data_dir, config.wal_dir)
     try:
-        tables = _read_tables(data)
+        tables = _read_database_summary(data_dir)
     except OSError as error:
         if is_damage(error):
-            return Disk.CORRUPT, None, str(error)
+            return DataDirState.CORRUPT, None, str(error)
         if _has_voted_or_logged(log):
-            return Disk.ACTIVE, None, ""  # opening the database reports the error
+            return DataDirState.ACTIVE, None, ""  # opening the database reports the error
         tables = None  # a crash interrupted the creation of the database
     if tables is None:
         if _has_voted_or_logged(log):
-            return Disk.CORRUPT, None, f"there is a log in {log}, and no database in {data}"
-        return Disk.QUARANTINED if quarantine.was_put_aside(data) else Disk.EMPTY, None, ""
+            return (
+                DataDirState.CORRUPT,
+                None,
+                f"there is a log in {log}, and no database in {data_dir}",
+            )
+        return (
+            DataDirState.QUARANTINED if quarantine.was_put_aside(data_dir) else DataDirState.EMPTY,
+            None,
+            "",
+        )
     position = tables.position
     is_initial = position.index == FIRST.index and position.epoch not in (b"", EMPTY_EPOCH.id)
     is_restored = is_initial and not _has_voted_or_logged(log)
-    return Disk.RESTORED if is_restored else Disk.ACTIVE, tables, ""
+    return DataDirState.RESTORED if is_restored else DataDirState.ACTIVE, tables, ""
 
 
-def _read_tables(data: Path) -> Summary | None:
+def _read_database_summary(data_dir: Path) -> DataSummary | None:
     """Returns the summary of the applied state; None if there is none. Raises OSError."""
-    directory = current(data / "member")
+    directory = current(data_dir / "member")
     if not has_database(directory):
         return None
     with state_table(directory) as state:
@@ -200,7 +208,7 @@ def _read_tables(data: Path) -> Summary | None:
     if membership is None:
         return None
     position = History(epochs).position(marks.log_extent.position)
-    return summarize(membership, position, marks.revision)
+    return summarize_data(membership, position, marks.revision)
 
 
 def _has_voted_or_logged(log: Path) -> bool:
@@ -208,17 +216,17 @@ def _has_voted_or_logged(log: Path) -> bool:
     return any(entries or state.term > FIRST.term for entries, state in read_intact(log))
 
 
-def _summary_of_corrupt(config: Config) -> Summary:
+def _summary_of_corrupt(config: Config) -> DataSummary:
     """Returns the latest committed position that any readable part of the data proves."""
-    data = Path(config.data_dir)
+    data_dir = Path(config.data_dir)
     summaries = [each for path in _identity_files(config) if (each := _read_identity(path))]
     with suppress(OSError):
-        if (tables := _read_tables(data)) is not None:
+        if (tables := _read_database_summary(data_dir)) is not None:
             summaries.append(tables)
-    summary = max(summaries, key=lambda each: each.position.index, default=Summary())
+    summary = max(summaries, key=lambda each: each.position.index, default=DataSummary())
     known = summary.position
     history, commit = History(), known.index
-    for entries, state in read_intact(wal_directory(data, config.wal_dir)):
+    for entries, state in read_intact(wal_directory(data_dir, config.wal_dir)):
         commit = max(commit, state.commit)
         for entry in entries:
             history.truncate(entry.index - 1)  # a later record replaces entries from its index on
@@ -245,7 +253,7 @@ class IdentityFile:
     """
 
     def __init__(
-        self, config: Config, summary: Callable[[], Summary], thread: Executor, log: Logger
+        self, config: Config, summary: Callable[[], DataSummary], thread: Executor, log: Logger
     ) -> None:
         """`thread` has one worker, so that the writes keep their order."""
         self._paths, self._summary = _identity_files(config), summary
@@ -260,7 +268,7 @@ class IdentityFile:
         await asyncio.get_running_loop().run_in_executor(self._thread, lambda: None)
         self._thread.shutdown(wait=False)
 
-    def _write(self, summary: Summary) -> None:
+    def _write(self, summary: DataSummary) -> None:
         if not summary.position.epoch:
             return
         text = json.dumps(asdict(summary), default=bytes.hex) + "\n"
@@ -271,16 +279,16 @@ class IdentityFile:
             self._log.warn("failed to write the identity file", error=error)
 
 
-def _read_identity(path: Path) -> Summary | None:
+def _read_identity(path: Path) -> DataSummary | None:
     try:
         stored = json.loads(path.read_text(encoding="utf-8"))
         index, epoch, incarnation = (stored["position"][name] for name in _POSITION_FIELDS)
-        return Summary(
+        return DataSummary(
             int(stored["cluster_id"]),
             int(stored["member_id"]),
             Position(int(index), bytes.fromhex(epoch), bytes.fromhex(incarnation)),
-            _texts(stored["own_urls"]),
-            tuple(map(_texts, stored["peers"])),
+            _parse_urls(stored["own_urls"]),
+            tuple(map(_parse_urls, stored["peers"])),
             revision=int(stored["revision"]),
         )
     except (OSError, ValueError, KeyError, TypeError):
@@ -290,5 +298,5 @@ def _read_identity(path: Path) -> Summary | None:
 _POSITION_FIELDS: Final = ("index", "epoch", "incarnation")
 
 
-def _texts(values: Iterable[object]) -> Urls:
-    return urls_of(map(str, values))
+def _parse_urls(values: Iterable[object]) -> PeerUrls:
+    return sorted_peer_urls(map(str, values))

@@ -13,19 +13,19 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
 from rusd.peers.protocol import Method, decode_position
 from rusd.raft.history import Position, Relation
 
-Urls = tuple[str, ...]
+PeerUrls = tuple[str, ...]
 """The peer URLs of one member, sorted."""
-Ask = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
+BootstrapRpc = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
 """Sends one RPC to a process's peer URLs without being a member: `rusd.peers.bootstrap_client.ask`,
 bound to this member's certificate.
 """
 
 PROBE_TIMEOUT_S: Final = 2.0
-MAX_PROBED: Final = 32
+MAX_PROBE_TARGETS: Final = 32
 """Maximum number of processes to probe. Unauthenticated clients can name any number of URLs."""
 
 
-class Outcome(Enum):
+class ProbeOutcome(Enum):
     """The result of probing a peer URL."""
 
     RESPONDED = auto()
@@ -37,7 +37,7 @@ class Outcome(Enum):
     """A retry will not help: the cluster needs a newer release or credentials, or it is etcd."""
 
 
-class Comparison(Enum):
+class HistoryComparison(Enum):
     """How a peer's committed history relates to the local one."""
 
     UNKNOWN = auto()
@@ -50,18 +50,18 @@ class Comparison(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Reply:
+class ProbeResult:
     """What is known about the process at `urls` after one probe."""
 
-    urls: Urls
-    outcome: Outcome
+    urls: PeerUrls
+    outcome: ProbeOutcome
     state: pb.ProcessState = field(default_factory=pb.ProcessState)
-    comparison: Comparison = Comparison.UNKNOWN
+    comparison: HistoryComparison = HistoryComparison.UNKNOWN
     error: str = ""
     """Why the probe returned no state, for the log."""
     slot: Member | None = None
     """At startup: the member that the peer lists at the local peer URLs."""
-    has_listed: bool = False
+    had_slot: bool = False
     """At startup: whether an earlier reply from these URLs had a slot."""
     rejoin: pb.RejoinResponse | None = None
     """At startup: the peer's response to a rejoin request, if one was sent."""
@@ -69,7 +69,11 @@ class Reply:
     @property
     def phase(self) -> int | None:
         """The process's `pb.Phase`; None if it did not respond."""
-        return self.state.phase if self.outcome in (Outcome.RESPONDED, Outcome.LISTED) else None
+        return (
+            self.state.phase
+            if self.outcome in (ProbeOutcome.RESPONDED, ProbeOutcome.LISTED)
+            else None
+        )
 
     @property
     def is_running(self) -> bool:
@@ -82,12 +86,12 @@ class Reply:
         return self.state.name or ",".join(self.urls)
 
 
-def urls_of(texts: Iterable[str]) -> Urls:
+def sorted_peer_urls(texts: Iterable[str]) -> PeerUrls:
     """Returns peer URLs as a sorted tuple, the form by which members are compared."""
     return tuple(sorted(texts))
 
 
-def listed(urls: Urls, members: MemberListResponse) -> Reply:
+def result_from_member_list(urls: PeerUrls, members: MemberListResponse) -> ProbeResult:
     """Returns the probe result for a process of which only the member list is known."""
     header = members.header
     state = pb.ProcessState(
@@ -96,16 +100,16 @@ def listed(urls: Urls, members: MemberListResponse) -> Reply:
         member_id=header.member_id,
         members=members.members,
     )
-    return Reply(urls, Outcome.LISTED, state)
+    return ProbeResult(urls, ProbeOutcome.LISTED, state)
 
 
 async def probe(
-    ask: Ask,
-    urls: Urls,
+    ask: BootstrapRpc,
+    urls: PeerUrls,
     request: pb.ProbeRequest,
     cluster_id: int,
     compare: Callable[[Position], Relation],
-) -> Reply:
+) -> ProbeResult:
     """Probes the process at `urls`. Failures are reported in the reply, and never raised.
 
     `cluster_id` is that of the local data, 0 without data. `compare` compares the local history
@@ -116,33 +120,37 @@ async def probe(
             body = await ask(urls, Method.PROBE, request.SerializeToString(), PROBE_TIMEOUT_S)
         except PeerCallError:  # 0.1.0 does not implement the call
             body = await ask(urls, Method.MEMBERS, b"", PROBE_TIMEOUT_S)
-            return listed(urls, MemberListResponse.FromString(body))
+            return result_from_member_list(urls, MemberListResponse.FromString(body))
         state = pb.ProcessState.FromString(body)
     except (PeerCallError, PeerUnreachableError, DecodeError) as error:
-        return Reply(urls, Outcome.UNREACHABLE, error=str(error))
+        return ProbeResult(urls, ProbeOutcome.UNREACHABLE, error=str(error))
     except TimeoutError:
-        return Reply(urls, Outcome.TIMED_OUT, error=f"no response within {PROBE_TIMEOUT_S:g} s")
+        return ProbeResult(
+            urls, ProbeOutcome.TIMED_OUT, error=f"no response within {PROBE_TIMEOUT_S:g} s"
+        )
     except RefusedError as error:
-        return Reply(urls, Outcome.REJECTED, error=str(error))
-    return Reply(urls, Outcome.RESPONDED, state, _comparison(state, cluster_id, compare))
+        return ProbeResult(urls, ProbeOutcome.REJECTED, error=str(error))
+    return ProbeResult(
+        urls, ProbeOutcome.RESPONDED, state, _compare_histories(state, cluster_id, compare)
+    )
 
 
-def _comparison(
+def _compare_histories(
     state: pb.ProcessState, cluster_id: int, compare: Callable[[Position], Relation]
-) -> Comparison:
+) -> HistoryComparison:
     if not state.HasField("position"):
-        return Comparison.UNKNOWN
+        return HistoryComparison.UNKNOWN
     relation = compare(decode_position(state.position))
     if Relation.CONFLICTS in (state.relation, relation) or cluster_id not in (0, state.cluster_id):
-        return Comparison.CONFLICTS
+        return HistoryComparison.CONFLICTS
     if state.relation == Relation.CONTAINS:
-        return Comparison.COVERS
-    return Comparison.BEHIND if relation is Relation.CONTAINS else Comparison.UNKNOWN
+        return HistoryComparison.COVERS
+    return HistoryComparison.BEHIND if relation is Relation.CONTAINS else HistoryComparison.UNKNOWN
 
 
 def find_superseded(
-    replies: Iterable[Reply], member_id: int, compare: Callable[[Position], Relation]
-) -> tuple[Reply, Urls] | None:
+    replies: Iterable[ProbeResult], member_id: int, compare: Callable[[Position], Relation]
+) -> tuple[ProbeResult, PeerUrls] | None:
     """Finds a peer whose history an operator has chosen over the local one.
 
     Returns that peer and the URLs at which the local member may rejoin. The decision names a member
@@ -155,5 +163,5 @@ def find_superseded(
                 and entry.HasField("position")
                 and compare(decode_position(entry.position)) is Relation.CONTAINS
             ):
-                return reply, urls_of(entry.peer_urls)
+                return reply, sorted_peer_urls(entry.peer_urls)
     return None

@@ -4,8 +4,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Final
 
-from rusd.membership.reconfiguration import Reconfiguration
-from rusd.membership.rejoin import RETRYABLE
+from rusd.membership.reconfiguration import MembershipChanger
+from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import Acts
 from rusd.node.replica import Replica
@@ -16,7 +16,7 @@ from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
 
-_POLL_S: Final = 0.5
+_POLL_INTERVAL_S: Final = 0.5
 
 
 def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) -> list[Member]:
@@ -36,27 +36,27 @@ def next_promotions(membership: Membership, is_ready: Callable[[Member], bool]) 
     return joining[:needed] if len(joining) >= needed else []
 
 
-class Promoter:
+class LearnerPromoter:
     """Promotes automatically added learners, and clears the alarms of removed members. Acts only on
     the leader, or on a follower whose leader runs 0.1.0.
     """
 
     def __init__(
         self,
-        reconfiguration: Reconfiguration,
-        pipeline: Proposer,
+        membership_changer: MembershipChanger,
+        proposer: Proposer,
         membership: Membership,
         alarms: Alarms,
         replica: Replica,
         peers: Peers,
-        acts: Acts,
+        remediation_log: Acts,
     ) -> None:
-        self._reconfiguration, self._pipeline = reconfiguration, pipeline
+        self._membership_changer, self._proposer = membership_changer, proposer
         self._membership, self._alarms = membership, alarms
-        self._replica, self._peers, self._acts = replica, peers, acts
+        self._replica, self._peers, self._remediation_log = replica, peers, remediation_log
         self._loop = asyncio.get_running_loop()
-        self._periodic = PeriodicTask(_POLL_S, self._poll)
-        self._promoting: asyncio.Task[None] | None = None
+        self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
+        self._promotion_task: asyncio.Task[None] | None = None
 
     def start(self) -> None:
         """Starts polling the learners."""
@@ -65,8 +65,8 @@ class Promoter:
     def stop(self) -> None:
         """Stops polling, and cancels a promotion in progress."""
         self._periodic.stop()
-        if self._promoting is not None:
-            self._promoting.cancel()
+        if self._promotion_task is not None:
+            self._promotion_task.cancel()
 
     def _poll(self) -> None:
         # A leader that runs 0.1.0 promotes a learner only on a follower's request.
@@ -74,22 +74,22 @@ class Promoter:
             return
         for member, alarm in self._alarms.raised():
             if member in self._membership.removed:
-                self._pipeline.end_alarm(alarm, member)
-        if self._promoting is None or self._promoting.done():
+                self._proposer.end_alarm(alarm, member)
+        if self._promotion_task is None or self._promotion_task.done():
             learners = next_promotions(self._membership, self._is_ready)
             if learners:
-                self._promoting = self._loop.create_task(self._promote(learners))
+                self._promotion_task = self._loop.create_task(self._promote(learners))
 
     def _is_ready(self, learner: Member) -> bool:
-        return bool(learner.name) and self._reconfiguration.is_healthy(learner.ID)
+        return bool(learner.name) and self._membership_changer.is_healthy(learner.ID)
 
     async def _promote(self, learners: list[Member]) -> None:
         for learner in learners:
             try:
-                await self._reconfiguration.promote(learner.ID)
-            except RETRYABLE:
+                await self._membership_changer.promote(learner.ID)
+            except RETRYABLE_CHANGE_ERRORS:
                 return  # it lags, or the leader has changed: the next poll tries again
-            self._acts.note(
+            self._remediation_log.note(
                 "promoted",
                 f"{learner.name} has caught up and was promoted to a voter",
                 **{"member-id": f"{learner.ID:x}"},

@@ -12,12 +12,12 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.membership import Membership
 
-_AGAIN: Final = 0.1
+_RETRY_DELAY_S: Final = 0.1
 """Delay before a rejected proposal is retried."""
 
 
-async def publish(
-    pipeline: Proposer, replica: Replica, membership: Membership, name: str, urls: Sequence[str]
+async def publish_member_attributes(
+    proposer: Proposer, replica: Replica, membership: Membership, name: str, urls: Sequence[str]
 ) -> None:
     """Proposes this member's name and client URLs, and returns once they are applied.
 
@@ -42,8 +42,8 @@ async def publish(
                     proposal.failure.add_done_callback(lambda _: changed.set())
                     wanted = Member(ID=membership.local_id, name=name, clientURLs=urls)
                     message = wanted.SerializeToString()
-                    if not pipeline.propose(Kind.MEMBER, message, wanted, proposal, 0):
-                        await asyncio.sleep(_AGAIN)
+                    if not proposer.propose(Kind.MEMBER, message, wanted, proposal, 0):
+                        await asyncio.sleep(_RETRY_DELAY_S)
                         continue
             await changed.wait()
     finally:

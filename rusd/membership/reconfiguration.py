@@ -32,23 +32,23 @@ from rusd.statemachine.membership import (
     TooManyLearnersError,
 )
 
-HEALTH_INTERVAL: Final = 5.0
+HEALTH_INTERVAL_S: Final = 5.0
 """Seconds for which a member must have been connected to count as healthy."""
 
-_READY: Final = 0.9
+_MIN_CAUGHT_UP_FRACTION: Final = 0.9
 """Fraction of the leader's log that a learner must have replicated to be promoted."""
 
-JOINS: Final = b"rusd-joins"
+JOIN_METADATA_KEY: Final = b"rusd-joins"
 """The gRPC metadata key that marks a MemberAdd call of `--join`, whose learner is promoted
 automatically.
 """
-_JOINING: Final = 2
+_MAX_JOINING_LEARNERS: Final = 2
 """Maximum number of joining learners at a time. They are promoted in pairs, one after the other."""
 
-_DEAD_LEARNER_S: Final = 15.0
+_DEAD_LEARNER_TIMEOUT_S: Final = 15.0
 """A joining learner that is unreachable for this long gives up its slot to one that waits."""
 
-_ID: Final = struct.Struct(">Q")
+_MEMBER_ID: Final = struct.Struct(">Q")
 
 
 class _NotLeaderError(errors.ReconfigurationError):
@@ -57,7 +57,7 @@ class _NotLeaderError(errors.ReconfigurationError):
     """
 
 
-_BY_NAME: Final[dict[str, type[Exception]]] = {
+_PROMOTE_ERRORS_BY_NAME: Final[dict[str, type[Exception]]] = {
     error.__name__: error
     for error in (
         errors.LearnerNotReadyError,
@@ -72,7 +72,7 @@ change.
 """
 
 
-class Reconfiguration:
+class MembershipChanger:
     """Proposes membership changes, one at a time.
 
     Each change returns the new member list in ID order. It raises ReconfigurationError,
@@ -81,7 +81,7 @@ class Reconfiguration:
 
     def __init__(
         self,
-        pipeline: Proposer,
+        proposer: Proposer,
         replica: Replica,
         membership: Membership,
         peers: Peers,
@@ -96,15 +96,15 @@ class Reconfiguration:
         `timeout` is in seconds, `strict` is `--strict-reconfig-check`, and `time` returns Unix
         seconds.
         """
-        self._pipeline, self._replica, self._peers = pipeline, replica, peers
+        self._proposer, self._replica, self._peers = proposer, replica, peers
         self._membership, self._loop = membership, asyncio.get_running_loop()
-        self._timeout, self._time, self._random = timeout, time, random
+        self._timeout_s, self._time, self._random = timeout, time, random
         self._strict, self._max_learners = strict, max_learners
         # Raft accepts one configuration change at a time, and would drop a second one.
-        self._turn = asyncio.Lock()
+        self._change_lock = asyncio.Lock()
         self._unreachable_since: dict[int, float] = {}
         """By joining learner: loop time of the first rejected join at which it was unreachable."""
-        self.promoted = 0
+        self.promotion_count = 0
         """The number of learners that this member has promoted as the leader."""
         peers.serve(Method.MEMBERS, self._serve_members, public=True)
         peers.serve(Method.PROMOTE, self._serve_promote)
@@ -115,13 +115,17 @@ class Reconfiguration:
 
     async def add(self, peer_urls: Sequence[str], is_learner: bool) -> tuple[Member, list[Member]]:
         """Adds a voter or a learner. Returns the new member and the new member list."""
-        urls = _normal(peer_urls)
+        urls = _normalize_urls(peer_urls)
         if self._strict:
-            if not is_learner and not _enough_started([*self._voters(), Member()], joining=True):
+            if not is_learner and not _has_started_quorum(
+                [*self._voters(), Member()], joining=True
+            ):
                 raise errors.NotEnoughStartedError
             self._check_addition()
-        member = Member(ID=self._free_id(urls), peerURLs=urls, isLearner=is_learner)
-        members = await self._change(Action.ADD_LEARNER if is_learner else Action.ADD, member)
+        member = Member(ID=self._unused_member_id(urls), peerURLs=urls, isLearner=is_learner)
+        members = await self._propose_change(
+            Action.ADD_LEARNER if is_learner else Action.ADD, member
+        )
         return member, members
 
     async def remove(self, id_: int) -> list[Member]:
@@ -129,23 +133,23 @@ class Reconfiguration:
         if self._strict:
             self._check_removal(id_)
         try:
-            return await self._change(Action.REMOVE, Member(ID=id_))
+            return await self._propose_change(Action.REMOVE, Member(ID=id_))
         except LastVoterError:
             raise errors.NotEnoughStartedError from None
 
-    async def join(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
+    async def add_joining_learner(self, peer_urls: Sequence[str]) -> tuple[Member, list[Member]]:
         """Adds a learner that will be promoted automatically. Returns it and the new
         member list.
         """
-        urls, membership = _normal(peer_urls), self._membership
+        urls, membership = _normalize_urls(peer_urls), self._membership
         if self._strict:
             self._check_addition()
         joining = [each for each in membership.learners if membership.origin(each) == Origin.JOINS]
-        if len(joining) >= _JOINING:
+        if len(joining) >= _MAX_JOINING_LEARNERS:
             await self._evict_dead_learner(joining)
         member = Member(ID=self._generate_id(urls, Origin.JOINS), peerURLs=urls, isLearner=True)
-        most = len(membership.learners) + 1
-        return member, await self._change(Action.ADD_LEARNER, member, most)
+        learner_limit = len(membership.learners) + 1
+        return member, await self._propose_change(Action.ADD_LEARNER, member, learner_limit)
 
     async def _evict_dead_learner(self, joining: Sequence[Member]) -> None:
         """Removes a joining learner that stays unreachable, or raises TooManyLearnersError.
@@ -159,8 +163,8 @@ class Reconfiguration:
             if self._replica.id != each.ID and self._peers.active_since(each.ID) is None
         }
         for id_, since in self._unreachable_since.items():
-            if now - since >= _DEAD_LEARNER_S:
-                await self._change(Action.REMOVE, Member(ID=id_))
+            if now - since >= _DEAD_LEARNER_TIMEOUT_S:
+                await self._propose_change(Action.REMOVE, Member(ID=id_))
                 return
         raise TooManyLearnersError
 
@@ -178,7 +182,7 @@ class Reconfiguration:
 
     def _has_caught_up(self, id_: int) -> bool:
         progress = self._replica.raw.progress()
-        return progress[id_].match >= _READY * progress[self._replica.id].match
+        return progress[id_].match >= _MIN_CAUGHT_UP_FRACTION * progress[self._replica.id].match
 
     async def replace(self, lost: Member) -> list[Member]:
         """Removes a member that has lost its data, and adds a learner with the same peer URLs.
@@ -190,24 +194,24 @@ class Reconfiguration:
         origin = membership.origin(lost) if lost.isLearner else Origin.REPLACES
         if lost.ID in membership.members:
             row = Member(ID=lost.ID, peerURLs=urls, isLearner=lost.isLearner)
-            await self._change(Action.REMOVE, row)
-        id_ = self._free_id(urls) if origin is None else self._generate_id(urls, origin)
+            await self._propose_change(Action.REMOVE, row)
+        id_ = self._unused_member_id(urls) if origin is None else self._generate_id(urls, origin)
         # It was a member before, so --max-learners does not count it.
-        most = len(membership.learners) + 1
-        return await self._change(
-            Action.ADD_LEARNER, Member(ID=id_, peerURLs=urls, isLearner=True), most
+        learner_limit = len(membership.learners) + 1
+        return await self._propose_change(
+            Action.ADD_LEARNER, Member(ID=id_, peerURLs=urls, isLearner=True), learner_limit
         )
 
     async def update(self, id_: int, peer_urls: Sequence[str]) -> list[Member]:
         """Changes a member's peer URLs. Returns the new member list."""
         try:
-            urls = _normal(peer_urls)
+            urls = _normalize_urls(peer_urls)
         except errors.BadPeerUrlsError:
             # etcd checks only the id, and stores any text as a URL.
             if id_ not in self._membership.members:
                 raise MemberNotFoundError from None
             raise
-        return await self._change(Action.UPDATE, Member(ID=id_, peerURLs=urls))
+        return await self._propose_change(Action.UPDATE, Member(ID=id_, peerURLs=urls))
 
     async def promote(self, id_: int) -> list[Member]:
         """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the
@@ -215,36 +219,38 @@ class Reconfiguration:
         """
         return await by_leader(
             self._replica,
-            self._timeout,
-            lambda: self._promote(id_),
-            lambda leader, left: self._have_promoted(leader, id_, left),
+            self._timeout_s,
+            lambda: self._promote_as_leader(id_),
+            lambda leader, left: self._forward_promotion(leader, id_, left),
             (_NotLeaderError, PeerUnreachableError, TimeoutError),
         )
 
-    async def _promote(self, id_: int) -> list[Member]:
+    async def _promote_as_leader(self, id_: int) -> list[Member]:
         progress = self._replica.raw.progress()
         if self._replica.id not in progress:
             raise _NotLeaderError
         if id_ in progress and not self._has_caught_up(id_):
             raise errors.LearnerNotReadyError
-        if self._strict and not _enough_started([*self._voters(), Member(name="promoted")]):
+        if self._strict and not _has_started_quorum([*self._voters(), Member(name="promoted")]):
             raise errors.NotEnoughStartedError
-        members = await self._change(Action.PROMOTE, Member(ID=id_))
-        self.promoted += 1
+        members = await self._propose_change(Action.PROMOTE, Member(ID=id_))
+        self.promotion_count += 1
         return members
 
-    async def _have_promoted(self, leader: int, id_: int, timeout: float) -> list[Member]:
+    async def _forward_promotion(self, leader: int, id_: int, timeout: float) -> list[Member]:
         try:
-            answer = await self._peers.call(leader, Method.PROMOTE, _ID.pack(id_), timeout)
+            response = await self._peers.call(leader, Method.PROMOTE, _MEMBER_ID.pack(id_), timeout)
         except PeerCallError as error:
-            raise _BY_NAME.get(str(error), _NotLeaderError) from None
-        return list(MemberListResponse.FromString(answer).members)
+            raise _PROMOTE_ERRORS_BY_NAME.get(str(error), _NotLeaderError) from None
+        return list(MemberListResponse.FromString(response).members)
 
-    async def _change(self, action: Action, member: Member, max_learners: int = 0) -> list[Member]:
+    async def _propose_change(
+        self, action: Action, member: Member, max_learners: int = 0
+    ) -> list[Member]:
         change = MemberChange(action, member, max_learners or self._max_learners)
         try:
-            async with asyncio.timeout(self._timeout), self._turn:
-                await self._pipeline.change(change)
+            async with asyncio.timeout(self._timeout_s), self._change_lock:
+                await self._proposer.change(change)
                 return self.members()
         except TimeoutError:
             raise errors.TimedOutError from None
@@ -252,7 +258,7 @@ class Reconfiguration:
     def _generate_id(self, urls: Sequence[str], origin: Origin) -> int:
         return generated_id(urls, origin, self._random.getrandbits(32))
 
-    def _free_id(self, urls: Iterable[str]) -> int:
+    def _unused_member_id(self, urls: Iterable[str]) -> int:
         membership, now = self._membership, int(self._time())
         while True:
             id_ = member_id(urls, "", now)
@@ -274,7 +280,7 @@ class Reconfiguration:
         """
         voters = self._voters()
         quorum = (len(voters) + 1) // 2 + 1
-        if len(voters) > 1 and self._connected(voters) < quorum:
+        if len(voters) > 1 and self._count_connected(voters) < quorum:
             raise errors.UnhealthyError
 
     def _check_removal(self, id_: int) -> None:
@@ -282,38 +288,40 @@ class Reconfiguration:
         if member is not None and member.isLearner:
             return
         voters = self._voters()
-        if not _enough_started([voter for voter in voters if id_ != voter.ID]):
+        if not _has_started_quorum([voter for voter in voters if id_ != voter.ID]):
             raise errors.NotEnoughStartedError
         if self._peers.active_since(id_) is None and id_ != self._replica.id:
             return  # its removal takes no connected voter from the quorum
-        if self._connected(voters) - 1 < 1 + (len(voters) - 1) // 2:
+        if self._count_connected(voters) - 1 < 1 + (len(voters) - 1) // 2:
             raise errors.UnhealthyError
 
-    def _connected(self, members: Iterable[Member]) -> int:
+    def _count_connected(self, members: Iterable[Member]) -> int:
         """Counts the members that have been connected for `HEALTH_INTERVAL_S`, including
         this one.
         """
-        moment = self._loop.time() - HEALTH_INTERVAL
+        cutoff = self._loop.time() - HEALTH_INTERVAL_S
         return sum(
             self._replica.id == member.ID
-            or ((since := self._peers.active_since(member.ID)) is not None and since < moment)
+            or ((since := self._peers.active_since(member.ID)) is not None and since < cutoff)
             for member in members
         )
 
     # Calls from other members, and from processes that are about to join.
 
     async def _serve_members(self, _member: int, _body: bytes) -> bytes:
-        return self.listing(self.members()).SerializeToString()
+        return self.member_list_response(self.members()).SerializeToString()
 
     async def _serve_promote(self, _member: int, body: bytes) -> bytes:
-        if len(body) != _ID.size:
+        if len(body) != _MEMBER_ID.size:
             raise PeerCallError("not the id of a member")
         try:
-            return self.listing(await self._promote(_ID.unpack(body)[0])).SerializeToString()
+            return self.member_list_response(
+                await self._promote_as_leader(_MEMBER_ID.unpack(body)[0])
+            ).SerializeToString()
         except (errors.ReconfigurationError, MembershipError, errors.TimedOutError) as error:
             raise PeerCallError(type(error).__name__) from None
 
-    def listing(self, members: list[Member]) -> MemberListResponse:
+    def member_list_response(self, members: list[Member]) -> MemberListResponse:
         """Returns a member list with the cluster's ID, for a process that is about to join."""
         header = ResponseHeader(
             cluster_id=self._membership.cluster_id, member_id=self._membership.local_id
@@ -321,7 +329,7 @@ class Reconfiguration:
         return MemberListResponse(header=header, members=members)
 
 
-def _enough_started(voters: Sequence[Member], *, joining: bool = False) -> bool:
+def _has_started_quorum(voters: Sequence[Member], *, joining: bool = False) -> bool:
     """Returns whether a quorum of the future voters has been started. A started member has
     a name.
     """
@@ -331,7 +339,7 @@ def _enough_started(voters: Sequence[Member], *, joining: bool = False) -> bool:
     return bool(voters) and started >= len(voters) // 2 + 1
 
 
-def _normal(urls: Sequence[str]) -> list[str]:
+def _normalize_urls(urls: Sequence[str]) -> list[str]:
     """Returns the URLs normalized and sorted. Raises BadPeerUrlsError."""
     try:
         normal = sorted(parse_url(url).text for url in urls)

@@ -10,8 +10,8 @@ from typing import Final
 
 from google.protobuf.message import DecodeError
 
-from rusd.membership.probe import Ask, Urls, urls_of
-from rusd.membership.reconfiguration import Reconfiguration
+from rusd.membership.probe import BootstrapRpc, PeerUrls, sorted_peer_urls
+from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.errors import DivergedError, ReconfigurationError, StoppedError, TimedOutError
 from rusd.node.linearizable_read import UNCONFIRMED, Reads
 from rusd.node.remediation_log import Acts
@@ -27,7 +27,7 @@ from rusd.statemachine.membership import Membership, MembershipError
 _CONFIRM_TIMEOUT_S: Final = 3.0
 """Timeout of the quorum confirmation, and of the request for the token."""
 
-RETRYABLE: Final = (
+RETRYABLE_CHANGE_ERRORS: Final = (
     ReconfigurationError,
     MembershipError,
     ConfChangeError,
@@ -45,26 +45,30 @@ class RejoinServer:
 
     def __init__(
         self,
-        reconfiguration: Reconfiguration,
+        membership_changer: MembershipChanger,
         membership: Membership,
         replica: Replica,
         reads: Reads,
         peers: Peers,
-        ask: Ask,
-        acts: Acts,
+        ask: BootstrapRpc,
+        remediation_log: Acts,
         is_enabled: bool,
-        is_invited: Callable[[Urls], bool],
+        is_invited: Callable[[PeerUrls], bool],
     ) -> None:
         """`is_enabled` is `--auto-rejoin`. `is_invited` tells whether an operator has resolved a
         conflict with the process at some URLs; that one is admitted even if it is no member.
         """
-        self._reconfiguration, self._membership = reconfiguration, membership
-        self._replica, self._reads, self._peers, self._ask = replica, reads, peers, ask
-        self._acts, self._is_enabled, self._is_invited = acts, is_enabled, is_invited
+        self._membership_changer, self._membership = membership_changer, membership
+        self._replica, self._reads, self._peers, self._bootstrap_rpc = replica, reads, peers, ask
+        self._remediation_log, self._is_enabled, self._is_invited = (
+            remediation_log,
+            is_enabled,
+            is_invited,
+        )
         self._lock = asyncio.Lock()
-        peers.serve(Method.REJOIN, self._serve, public=True)
+        peers.serve(Method.REJOIN, self._serve_rejoin, public=True)
 
-    async def _serve(self, _member: int, body: bytes) -> bytes:
+    async def _serve_rejoin(self, _member: int, body: bytes) -> bytes:
         try:
             request = pb.RejoinRequest.FromString(body)
         except DecodeError:
@@ -73,7 +77,7 @@ class RejoinServer:
             return (await self._rejoin(request)).SerializeToString()
 
     async def _rejoin(self, request: pb.RejoinRequest) -> pb.RejoinResponse:
-        urls = urls_of(request.peer_urls)
+        urls = sorted_peer_urls(request.peer_urls)
         if not self._is_enabled and not self._is_invited(urls):
             return pb.RejoinResponse(code=pb.DISABLED, detail="--auto-rejoin is false")
         if not await self._confirm_quorum():
@@ -89,26 +93,26 @@ class RejoinServer:
                 detail = f"member {id_:x} is connected, so its data is not lost"
                 return pb.RejoinResponse(code=pb.MEMBER_CONNECTED, detail=detail)
             if id_ in self._membership.members and not lost.clientURLs:
-                return self._granted()  # the slot is unused: an earlier response was lost
+                return self._granted_response()  # the slot is unused: an earlier response was lost
         if (mismatch := await self._check_token(request.token, urls)) is not None:
             return pb.RejoinResponse(code=pb.TOKEN_MISMATCH, detail=mismatch)
         try:
             if lost is None:
-                await self._reconfiguration.join(urls)
+                await self._membership_changer.add_joining_learner(urls)
             else:
-                await self._reconfiguration.replace(lost)
-        except RETRYABLE as error:
+                await self._membership_changer.replace(lost)
+        except RETRYABLE_CHANGE_ERRORS as error:
             detail = f"the membership cannot be changed now ({type(error).__name__})"
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail=detail)
-        self._acts.note(
+        self._remediation_log.note(
             "replaced",
             "a member has lost its data; added a learner with its peer URLs",
             **{"member-id": f"{lost.ID:x}" if lost else "", "peer-urls": list(urls)},
         )
-        return self._granted()
+        return self._granted_response()
 
-    def _granted(self) -> pb.RejoinResponse:
-        members = self._reconfiguration.listing(self._reconfiguration.members())
+    def _granted_response(self) -> pb.RejoinResponse:
+        members = self._membership_changer.member_list_response(self._membership_changer.members())
         return pb.RejoinResponse(code=pb.GRANTED, members=members)
 
     async def _confirm_quorum(self) -> bool:
@@ -124,16 +128,16 @@ class RejoinServer:
             return False
         return True
 
-    def _member_at(self, urls: Urls) -> Member | None:
+    def _member_at(self, urls: PeerUrls) -> Member | None:
         """Returns the member at `urls`, or the one that was removed from there to be replaced."""
         membership = self._membership
         rows = (*membership.members.values(), *membership.vacant.values())
-        return next((row for row in rows if urls_of(row.peerURLs) == urls), None)
+        return next((row for row in rows if sorted_peer_urls(row.peerURLs) == urls), None)
 
-    async def _check_token(self, token: bytes, urls: Urls) -> str | None:
+    async def _check_token(self, token: bytes, urls: PeerUrls) -> str | None:
         """Returns an error unless the requester is the process that listens at `urls`."""
         try:
-            found = await self._ask(urls, Method.TOKEN, b"", _CONFIRM_TIMEOUT_S)
+            found = await self._bootstrap_rpc(urls, Method.TOKEN, b"", _CONFIRM_TIMEOUT_S)
         except (PeerCallError, PeerUnreachableError, RefusedError, TimeoutError) as error:
             return f"cannot reach the requester at {','.join(urls)}: {str(error) or 'timeout'}"
         if found != token:

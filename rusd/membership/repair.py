@@ -15,9 +15,9 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.config import Config
-from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, Health, HistoryMonitor
-from rusd.membership.reconfiguration import HEALTH_INTERVAL, Reconfiguration
-from rusd.membership.rejoin import RETRYABLE
+from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, DataHealth, HistoryMonitor
+from rusd.membership.reconfiguration import HEALTH_INTERVAL_S, MembershipChanger
+from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.environment import Environment
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
@@ -33,7 +33,7 @@ from rusd.statemachine.ids import Origin
 from rusd.statemachine.membership import Membership
 from rusd.storage.quarantine import blocking_aside
 
-_POLL_S: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 _REPLACE_TIMEOUT_S: Final = 20.0
 
 
@@ -48,20 +48,24 @@ class CorruptionRepair:
         replica: Replica,
         membership: Membership,
         peers: Peers,
-        reconfiguration: Reconfiguration,
-        transfer: Transfer,
+        membership_changer: MembershipChanger,
+        leader_transfer: Transfer,
         monitor: HistoryMonitor,
-        health: Health,
-        acts: Acts,
+        health: DataHealth,
+        remediation_log: Acts,
         environment: Environment,
         log: Logger,
     ) -> None:
         self._config, self._replica, self._membership = config, replica, membership
-        self._peers, self._reconfiguration, self._transfer = peers, reconfiguration, transfer
-        self._monitor, self._health, self._acts = monitor, health, acts
+        self._peers, self._membership_changer, self._leader_transfer = (
+            peers,
+            membership_changer,
+            leader_transfer,
+        )
+        self._monitor, self._health, self._remediation_log = monitor, health, remediation_log
         self._environment, self._log = environment, log
         self._loop = asyncio.get_running_loop()
-        self._periodic = PeriodicTask(_POLL_S, self._poll)
+        self._periodic = PeriodicTask(_POLL_INTERVAL_S, self._poll)
         self._logged_obstacle = ""
         self._lock = asyncio.Lock()
         self._safe_since: dict[int, tuple[float, float]] = {}
@@ -79,17 +83,17 @@ class CorruptionRepair:
     # The corrupt member.
 
     async def _poll(self) -> None:
-        if self._health.damage.found and not self._membership.is_removed:
-            obstacle = await self._attempt()
+        if self._health.corruption_reporter.found and not self._membership.is_removed:
+            obstacle = await self._attempt_repair()
             if obstacle and obstacle != self._logged_obstacle:
                 self._logged_obstacle = obstacle
                 self._log.warn("this member's corrupt data is not replaced yet", reason=obstacle)
 
-    async def _attempt(self) -> str:
+    async def _attempt_repair(self) -> str:
         """Takes the next step of the repair. Returns what prevents it, if anything."""
         replica, config = self._replica, self._config
         if replica.is_leader:
-            return await self._give_up_leadership()
+            return await self._transfer_leadership()
         if not config.auto_rejoin:
             return "--auto-rejoin is false"
         if not replica.raw.position().epoch:
@@ -104,15 +108,17 @@ class CorruptionRepair:
         except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
             return "the leader is unreachable"
 
-    async def _give_up_leadership(self) -> str:
+    async def _transfer_leadership(self) -> str:
         voters = self._replica.raw.conf_state.voters
-        for reply in (await self._monitor.survey()).replies:
+        for reply in (await self._monitor.probe_peers()).replies:
             target = reply.state.member_id
             is_candidate = reply.is_running and not reply.state.is_corrupt and target in voters
-            if is_candidate and self._reconfiguration.is_healthy(target):
+            if is_candidate and self._membership_changer.is_healthy(target):
                 with suppress(TransferError):
-                    await self._transfer.to(target)
-                    self._acts.note("corruption", "found corrupt data; transferred the leadership")
+                    await self._leader_transfer.to(target)
+                    self._remediation_log.note(
+                        "corruption", "found corrupt data; transferred the leadership"
+                    )
                     return ""
         return "no other voter is running without known corruption"
 
@@ -120,11 +126,11 @@ class CorruptionRepair:
 
     async def _serve_replace(self, member: int, _body: bytes) -> bytes:
         async with self._lock:
-            detail = self._obstacle(member) or await self._replace(member)
+            detail = self._removal_obstacle(member) or await self._replace_member(member)
         code = pb.TRY_AGAIN if detail else pb.GRANTED
         return pb.RejoinResponse(code=code, detail=detail).SerializeToString()
 
-    def _obstacle(self, member: int) -> str:
+    def _removal_obstacle(self, member: int) -> str:
         """Returns why `member` must not be removed now; empty if it may."""
         membership, scrubber, now = self._membership, self._health.scrubber, self._loop.time()
         since, last = self._safe_since.pop(member, (now, now))
@@ -140,21 +146,21 @@ class CorruptionRepair:
         if any(membership.origin(each) is Origin.REPLACES for each in membership.learners):
             return "another member is being replaced"
         others = [voter.ID for voter in membership.voters if member != voter.ID]
-        if 2 * sum(map(self._reconfiguration.is_healthy, others)) <= len(others):
+        if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):
             return "the other voters would have no quorum"
-        if now - last > HEALTH_INTERVAL:
+        if now - last > HEALTH_INTERVAL_S:
             since = now
         self._safe_since[member] = since, now
-        return "" if now - since >= HEALTH_INTERVAL else "waiting for the quorum to be stable"
+        return "" if now - since >= HEALTH_INTERVAL_S else "waiting for the quorum to be stable"
 
-    async def _replace(self, member: int) -> str:
+    async def _replace_member(self, member: int) -> str:
         self._safe_since.clear()
         corrupt = self._membership.members[member]
         try:
-            await self._reconfiguration.replace(corrupt)
-        except RETRYABLE as error:
+            await self._membership_changer.replace(corrupt)
+        except RETRYABLE_CHANGE_ERRORS as error:
             return f"the membership cannot be changed now ({type(error).__name__})"
-        self._acts.note(
+        self._remediation_log.note(
             "replaced",
             f"{corrupt.name} has corrupt data; added a learner with its peer URLs",
             **{"member-id": f"{member:x}"},

@@ -27,16 +27,16 @@ from rusd.membership.decision import (
     Wait,
 )
 from rusd.membership.join import JoinClient
-from rusd.membership.local import Disk, Local, RestartError
+from rusd.membership.local import DataDirState, LocalState, RestartError
 from rusd.membership.probe import (
-    MAX_PROBED,
-    Comparison,
-    Outcome,
-    Reply,
-    Urls,
+    MAX_PROBE_TARGETS,
+    HistoryComparison,
+    PeerUrls,
+    ProbeOutcome,
+    ProbeResult,
     find_superseded,
     probe,
-    urls_of,
+    sorted_peer_urls,
 )
 from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
@@ -52,14 +52,14 @@ from rusd.storage import quarantine
 
 _TOKEN_BYTES: Final = 16
 _REJOIN_TIMEOUT_S: Final = 10.0
-_FAST_POLL_S: Final = 0.1
+_FAST_POLL_INTERVAL_S: Final = 0.1
 _FAST_POLL_PERIOD_S: Final = 10.0
-"""For this long, peers are probed every `_FAST_POLL_S`: members often start together."""
-_SLOW_POLL_S: Final = 1.0
+"""For this long, peers are probed every `_FAST_POLL_INTERVAL_S`: members often start together."""
+_SLOW_POLL_INTERVAL_S: Final = 1.0
 _LOG_REPEAT_S: Final = 30.0
 _EMPTY_POSITION: Final = History([EMPTY_EPOCH]).position(EMPTY_EPOCH.index)
-_PHASES: Final = {Disk.EMPTY: pb.EMPTY, Disk.RESTORED: pb.RESTORED}
-_WITH_DATA_TO_REPLACE: Final = (Disk.STALE, Disk.CORRUPT, Disk.SUPERSEDED)
+_PHASE_BY_DISK_STATE: Final = {DataDirState.EMPTY: pb.EMPTY, DataDirState.RESTORED: pb.RESTORED}
+_STATES_TO_QUARANTINE: Final = (DataDirState.STALE, DataDirState.CORRUPT, DataDirState.SUPERSEDED)
 
 
 async def _ignore(_: object) -> None:
@@ -74,18 +74,18 @@ class StartupHooks:
 
     listen: Callable[[Peers], Awaitable[None]] = _ignore
     """Listens at the peer URLs. Raises OSError."""
-    waiting: Callable[[Wait], Awaitable[None]] = _ignore
+    on_wait: Callable[[Wait], Awaitable[None]] = _ignore
     """Called after each decision to wait."""
 
 
-class Startup:
+class StartupProcedure:
     """Determines how a process starts: resume, bootstrap, join or rejoin. The caller holds the data
     directory's lock.
     """
 
     def __init__(
         self,
-        local: Local,
+        local: LocalState,
         config: Config,
         environment: Environment,
         hooks: StartupHooks,
@@ -95,12 +95,12 @@ class Startup:
         self._local, self._config, self._environment = local, config, environment
         self._hooks, self._log = hooks, log
         self._loop = asyncio.get_running_loop()
-        self._token = b""
-        self._join = JoinClient(config, environment)
-        self._targets: dict[Urls, None] = {}
+        self._rejoin_token = b""
+        self._join_client = JoinClient(config, environment)
+        self._probe_targets: dict[PeerUrls, None] = {}
         """The peers to probe. None is ever dropped: one that fails may have had the only copy."""
-        self._listed_by: set[Urls] = set()
-        self._logged: tuple[object, float] = None, 0.0
+        self._listed_by: set[PeerUrls] = set()
+        self._last_logged_wait: tuple[object, float] = None, 0.0
 
     async def run(self) -> Identity | None:
         """Returns the identity of a new member, or None if the existing data is to be opened.
@@ -108,44 +108,44 @@ class Startup:
         Raises BootstrapError, ConfigError, OSError and RestartError.
         """
         local, config = self._local, self._config
-        if local.disk in (Disk.EMPTY, Disk.QUARANTINED):
+        if local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED):
             if not config.join:
                 check_bootstrap(config)
                 self._add_targets(decision.initial_peers(config))
-        elif local.disk is not Disk.ACTIVE:
+        elif local.disk is not DataDirState.ACTIVE:
             self._add_targets(local.summary.peers)
-        if not self._targets:
+        if not self._probe_targets:
             # Most starts need no peer, and do not open the peer port twice.
-            match decision.decide(local, config, (), 0.0):
+            match decision.decide_startup_action(local, config, (), 0.0):
                 case Resume() if not decision.must_check_join(local, config):
                     return None
                 case Bootstrap(identity):
                     return identity
                 case Refuse(reason):
                     raise BootstrapError(reason)
-        self._token = self._environment.random.randbytes(_TOKEN_BYTES)
+        self._rejoin_token = self._environment.random.randbytes(_TOKEN_BYTES)
         async with self._listening():
             identity_or_none = await self._decide_until_done()
-        if self._local.disk in _WITH_DATA_TO_REPLACE:
+        if self._local.disk in _STATES_TO_QUARANTINE:
             self._quarantine()
         return identity_or_none
 
     async def _decide_until_done(self) -> Identity | None:
-        started, mounts = self._loop.time(), self._mounts()
+        started, mounts = self._loop.time(), self._mount_identities()
         while True:
             elapsed = self._loop.time() - started
             replies = await self._probe_all()
-            if self._becomes_superseded(replies):
+            if self._adopt_operator_choice(replies):
                 continue
-            if not self._targets.keys() <= {reply.urls for reply in replies}:
+            if not self._probe_targets.keys() <= {reply.urls for reply in replies}:
                 continue  # a member made contact during the probes
-            action = decision.decide(self._local, self._config, replies, elapsed)
+            action = decision.decide_startup_action(self._local, self._config, replies, elapsed)
             while isinstance(action, Rejoin):
                 replies = await self._rejoin(replies, action.target)
-                action = decision.decide(self._local, self._config, replies, elapsed)
+                action = decision.decide_startup_action(self._local, self._config, replies, elapsed)
             if isinstance(action, AddMember):
                 action = await self._add_member(action.via, replies)
-            if self._mounts() != mounts:
+            if self._mount_identities() != mounts:
                 self._log.warn("a volume was mounted or replaced; inspecting the data again")
                 raise RestartError
             match action:
@@ -156,15 +156,15 @@ class Startup:
                 case Refuse(reason):
                     raise BootstrapError(reason)
                 case MarkStale():
-                    self._local = replace(self._local, disk=Disk.STALE)
+                    self._local = replace(self._local, disk=DataDirState.STALE)
                     continue
                 case Wait():
                     self._log_wait(action, replies)
-                    await self._hooks.waiting(action)
+                    await self._hooks.on_wait(action)
             is_early = elapsed < _FAST_POLL_PERIOD_S and not self._config.join
-            await asyncio.sleep(_FAST_POLL_S if is_early else _SLOW_POLL_S)
+            await asyncio.sleep(_FAST_POLL_INTERVAL_S if is_early else _SLOW_POLL_INTERVAL_S)
 
-    def _mounts(self) -> list[tuple[int, int] | None]:
+    def _mount_identities(self) -> list[tuple[int, int] | None]:
         """Returns device and inode of the data and WAL directories, which a mount changes."""
         found: list[tuple[int, int] | None] = []
         for path in filter(None, (self._config.data_dir, self._config.wal_dir)):
@@ -178,87 +178,100 @@ class Startup:
     # Probing.
 
     @property
-    def _own(self) -> Urls:
-        return decision.own_urls(self._local, self._config)
+    def _own_urls(self) -> PeerUrls:
+        return decision.own_peer_urls(self._local, self._config)
 
-    def _add_targets(self, targets: Iterable[Urls]) -> None:
+    def _add_targets(self, targets: Iterable[PeerUrls]) -> None:
         for urls in targets:
-            if urls and urls != self._own and len(self._targets) < MAX_PROBED:
-                self._targets[urls] = None
+            if urls and urls != self._own_urls and len(self._probe_targets) < MAX_PROBE_TARGETS:
+                self._probe_targets[urls] = None
 
     def _on_contact(self, urls: Iterable[str]) -> None:
         """Adds a probe target when a member with data dials this process: it expects a
         member here.
         """
-        if self._local.disk not in (Disk.ACTIVE, Disk.SUPERSEDED):
-            self._add_targets([urls_of(urls)])
+        if self._local.disk not in (DataDirState.ACTIVE, DataDirState.SUPERSEDED):
+            self._add_targets([sorted_peer_urls(urls)])
 
-    async def _probe_all(self) -> list[Reply]:
+    async def _probe_all(self) -> list[ProbeResult]:
         """Probes the targets, then the other members of the clusters that they belong to."""
-        replies = list(await asyncio.gather(*map(self._probe, self._targets)))
-        if self._local.disk in (Disk.EMPTY, Disk.QUARANTINED, Disk.ACTIVE):
+        replies = list(await asyncio.gather(*map(self._probe, self._probe_targets)))
+        if self._local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED, DataDirState.ACTIVE):
             replies += await asyncio.gather(*(self._probe_join(u.text) for u in self._config.join))
         for reply in replies:
-            if (reply.slot is not None or self._config.join) and self._may_follow(reply):
+            if (reply.slot is not None or self._config.join) and self._should_probe_members_of(
+                reply
+            ):
                 members = (each for each in reply.state.members if each != reply.slot)
-                self._add_targets(urls_of(each.peerURLs) for each in members)
+                self._add_targets(sorted_peer_urls(each.peerURLs) for each in members)
         probed = {reply.urls for reply in replies}
-        replies += await asyncio.gather(*(self._probe(u) for u in self._targets if u not in probed))
+        replies += await asyncio.gather(
+            *(self._probe(u) for u in self._probe_targets if u not in probed)
+        )
         return replies
 
-    def _may_follow(self, reply: Reply) -> bool:
+    def _should_probe_members_of(self, reply: ProbeResult) -> bool:
         """Returns whether to probe the members that a peer lists.
 
         A superseded member contacts only the chosen history: its former peers would grant it a slot
         in the rejected one.
         """
-        return self._local.disk is not Disk.SUPERSEDED and (
-            reply.comparison is not Comparison.CONFLICTS or not self._local.summary.cluster_id
+        return self._local.disk is not DataDirState.SUPERSEDED and (
+            reply.comparison is not HistoryComparison.CONFLICTS
+            or not self._local.summary.cluster_id
         )
 
-    async def _probe(self, urls: Urls) -> Reply:
+    async def _probe(self, urls: PeerUrls) -> ProbeResult:
         summary, disk = self._local.summary, self._local.disk
         request = pb.ProbeRequest(
             position=encode_position(summary.position if summary.cluster_id else _EMPTY_POSITION),
-            peer_urls=self._own if summary.cluster_id and disk is not Disk.ACTIVE else (),
-            verify=disk in (Disk.STALE, Disk.CORRUPT),
+            peer_urls=self._own_urls
+            if summary.cluster_id and disk is not DataDirState.ACTIVE
+            else (),
+            verify=disk in (DataDirState.STALE, DataDirState.CORRUPT),
         )
         ask = self._environment.ask
         return self._with_slot(await probe(ask, urls, request, summary.cluster_id, summary.compare))
 
-    async def _probe_join(self, url: str) -> Reply:
+    async def _probe_join(self, url: str) -> ProbeResult:
         """Probes a URL of `--join`, which is either a peer URL or a client URL."""
         reply = await self._probe((url,))
-        if reply.outcome in (Outcome.UNREACHABLE, Outcome.TIMED_OUT):
-            return self._with_slot(await self._join.list_members(url))
+        if reply.outcome in (ProbeOutcome.UNREACHABLE, ProbeOutcome.TIMED_OUT):
+            return self._with_slot(await self._join_client.list_members(url))
         return reply
 
-    def _with_slot(self, reply: Reply) -> Reply:
-        slot = decision.find_slot(reply.state.members, self._own)
+    def _with_slot(self, reply: ProbeResult) -> ProbeResult:
+        slot = decision.find_slot(reply.state.members, self._own_urls)
         if slot is not None:
             self._listed_by.add(reply.urls)
-        return replace(reply, slot=slot, has_listed=reply.urls in self._listed_by)
+        return replace(reply, slot=slot, had_slot=reply.urls in self._listed_by)
 
-    def _becomes_superseded(self, replies: Sequence[Reply]) -> bool:
+    def _adopt_operator_choice(self, replies: Sequence[ProbeResult]) -> bool:
         """Marks the local data as superseded if an operator has chosen a peer's history while this
         process was waiting. Returns whether it did.
         """
         summary = self._local.summary
         found = find_superseded(replies, summary.member_id, summary.compare)
-        if found is None or self._local.disk not in (Disk.RESTORED, Disk.STALE, Disk.CORRUPT):
+        if found is None or self._local.disk not in (
+            DataDirState.RESTORED,
+            DataDirState.STALE,
+            DataDirState.CORRUPT,
+        ):
             return False
         chosen, own = found
-        self._local = Local(Disk.SUPERSEDED, replace(summary, own_urls=own))
-        self._targets = {chosen.urls: None}
+        self._local = LocalState(DataDirState.SUPERSEDED, replace(summary, own_urls=own))
+        self._probe_targets = {chosen.urls: None}
         return True
 
     # Acting.
 
-    async def _rejoin(self, replies: Sequence[Reply], target: Reply) -> list[Reply]:
+    async def _rejoin(
+        self, replies: Sequence[ProbeResult], target: ProbeResult
+    ) -> list[ProbeResult]:
         """Sends a rejoin request to a member. Returns the replies with its response."""
         request = pb.RejoinRequest(
-            token=self._token,
-            peer_urls=self._own,
+            token=self._rejoin_token,
+            peer_urls=self._own_urls,
             incarnation=target.state.position.incarnation
             if self._local.summary.cluster_id
             else b"",
@@ -278,8 +291,10 @@ class Startup:
             response = pb.RejoinResponse(code=pb.NO_RESPONSE, detail=str(error) or "timeout")
         return [replace(each, rejoin=response) if each is target else each for each in replies]
 
-    async def _add_member(self, via: Reply, replies: Sequence[Reply]) -> Join | Wait | Refuse:
-        action = await self._join.add_member(via, replies, self._own)
+    async def _add_member(
+        self, via: ProbeResult, replies: Sequence[ProbeResult]
+    ) -> Join | Wait | Refuse:
+        action = await self._join_client.add_member(via, replies, self._own_urls)
         if isinstance(action, Join):
             self._log.info(
                 "added to the cluster as a learner; it is promoted when it has caught up and the "
@@ -296,12 +311,12 @@ class Startup:
             reason=self._local.error or self._local.disk.name.lower(),
         )
 
-    def _log_wait(self, wait: Wait, replies: Sequence[Reply]) -> None:
+    def _log_wait(self, wait: Wait, replies: Sequence[ProbeResult]) -> None:
         """Logs why the process waits, when that changes and otherwise every `_LOG_REPEAT_S`."""
-        reasons = {",".join(reply.urls): _describe(reply) for reply in replies}
-        last, at = self._logged
+        reasons = {",".join(reply.urls): _describe_probe_result(reply) for reply in replies}
+        last, at = self._last_logged_wait
         if (wait, reasons) != last or self._loop.time() > at + _LOG_REPEAT_S:
-            self._logged = (wait, reasons), self._loop.time()
+            self._last_logged_wait = (wait, reasons), self._loop.time()
             write = self._log.warn if reasons or wait.needs_attention else self._log.info
             write(wait.reason, reasons=reasons)
 
@@ -315,15 +330,15 @@ class Startup:
             lambda _: None,
             lambda _: None,
             SILENT,
-            peer_urls=self._own,
+            peer_urls=self._own_urls,
             on_contact=self._on_contact,
         )
 
         async def serve_token(_member: int, _body: bytes) -> bytes:
-            return self._token
+            return self._rejoin_token
 
         peers.serve(Method.TOKEN, serve_token, public=True)
-        if self._local.disk is not Disk.ACTIVE:
+        if self._local.disk is not DataDirState.ACTIVE:
             peers.serve(Method.PROBE, self._serve_probe, public=True)
         try:
             await self._hooks.listen(peers)
@@ -337,16 +352,18 @@ class Startup:
             request.ParseFromString(body)
         self._on_contact(request.peer_urls)
         disk, summary = self._local.disk, self._local.summary
-        state = pb.ProcessState(phase=_PHASES.get(disk, pb.RETIRED), name=self._config.name)
+        state = pb.ProcessState(
+            phase=_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED), name=self._config.name
+        )
         if summary.cluster_id:
             state.cluster_id, state.member_id = summary.cluster_id, summary.member_id
             state.position.CopyFrom(encode_position(summary.position))
             state.relation = summary.compare(decode_position(request.position))
-            state.revision, state.is_corrupt = summary.revision, disk is Disk.CORRUPT
+            state.revision, state.is_corrupt = summary.revision, disk is DataDirState.CORRUPT
         return state.SerializeToString()
 
 
-def _describe(reply: Reply) -> str:
+def _describe_probe_result(reply: ProbeResult) -> str:
     """Returns what a peer has replied, for the log."""
     if reply.rejoin is not None:
         return reply.rejoin.detail or pb.RejoinCode.Name(reply.rejoin.code)

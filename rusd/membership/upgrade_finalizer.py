@@ -28,9 +28,9 @@ from rusd.statemachine.feature_level import Level
 from rusd.statemachine.membership import Membership
 from rusd.storage.format_version import raise_format
 
-_LOOK: Final = 1.0
+_POLL_INTERVAL_S: Final = 1.0
 """Interval between checks of the members' feature levels."""
-_PATIENCE: Final = 10.0
+_PREPARE_TIMEOUT_S: Final = 10.0
 """Timeout for each member to mark its data directory."""
 
 
@@ -38,20 +38,20 @@ class FinalizationError(Exception):
     """The upgrade cannot be finalized now. The message says what must happen first."""
 
 
-class Finalization:
+class UpgradeFinalizer:
     """Raises the cluster's feature level after an upgrade, and serves the PREPARE peer RPC."""
 
     def __init__(
         self,
-        data: Path,
-        known: int,
-        wait: float,
-        pipeline: Proposer,
+        data_dir: Path,
+        supported_level: int,
+        delay_s: float,
+        proposer: Proposer,
         replica: Replica,
         membership: Membership,
         level: Level,
         peers: Peers,
-        run: Callable[[Callable[[], None]], "asyncio.Future[None]"],
+        run_blocking: Callable[[Callable[[], None]], "asyncio.Future[None]"],
         log: Logger,
     ) -> None:
         """`supported_level` is the highest feature level of this version.
@@ -59,116 +59,123 @@ class Finalization:
         `delay_s` is `--upgrade-finalize`; with 0, only `finalize` raises the level. `run_blocking`
         runs a function on a thread.
         """
-        self._data, self.known, self._wait = data, known, wait
-        self._pipeline, self._replica, self._peers = pipeline, replica, peers
+        self._data_dir, self.supported_level, self._delay_s = data_dir, supported_level, delay_s
+        self._proposer, self._replica, self._peers = proposer, replica, peers
         self._level, self._membership = level, membership
-        self._run, self._log = run, log
+        self._run_blocking, self._log = run_blocking, log
         self._loop = asyncio.get_running_loop()
-        self._able_since: float | None = None
+        self._ready_since: float | None = None
         """Loop time since which this member has been the leader and all members have supported a
         higher level.
         """
         self._task: asyncio.Task[None] | None = None
-        self._periodic = PeriodicTask(_LOOK, self._poll_until_finalized, run_at_start=True)
-        peers.serve(Method.PREPARE, self._prepare)
-        replica.on_lead.append(self._look)
+        self._periodic = PeriodicTask(
+            _POLL_INTERVAL_S, self._poll_until_finalized, run_at_start=True
+        )
+        peers.serve(Method.PREPARE, self._prepare_data_dir)
+        replica.on_lead.append(self._update_countdown)
 
     def start(self) -> None:
         """Starts polling the members' levels, until the cluster is at this member's
         highest level.
         """
-        if self._level.number < self.known:
+        if self._level.number < self.supported_level:
             self._periodic.start()
 
     def stop(self) -> None:
         """Disables automatic finalization, and cancels an attempt in progress."""
         self._periodic.stop()
-        self._wait = 0.0
+        self._delay_s = 0.0
         if self._task is not None:
             self._task.cancel()
 
     @property
-    def left(self) -> float | None:
+    def remaining_s(self) -> float | None:
         """Seconds until this member, as the leader, finalizes the upgrade; None if no countdown is
         running.
         """
-        if self._able_since is None or not self._wait:
+        if self._ready_since is None or not self._delay_s:
             return None
-        return max(0.0, self._able_since + self._wait - self._loop.time())
+        return max(0.0, self._ready_since + self._delay_s - self._loop.time())
 
     def _poll_until_finalized(self) -> None:
-        if self._level.number < self.known:
-            self._look()
+        if self._level.number < self.supported_level:
+            self._update_countdown()
         else:
-            self._able_since = None
+            self._ready_since = None
             self._periodic.stop()
 
-    def _look(self) -> None:
-        if not self._replica.in_charge or self._attainable() <= self._level.number:
-            self._able_since = None
-        elif self._able_since is None:
-            self._able_since = self._loop.time()
-        elif self.left == 0 and (self._task is None or self._task.done()):
-            self._task = self._loop.create_task(self._try())
+    def _update_countdown(self) -> None:
+        if not self._replica.in_charge or self._common_level() <= self._level.number:
+            self._ready_since = None
+        elif self._ready_since is None:
+            self._ready_since = self._loop.time()
+        elif self.remaining_s == 0 and (self._task is None or self._task.done()):
+            self._task = self._loop.create_task(self._try_finalize())
 
-    async def _try(self) -> None:
+    async def _try_finalize(self) -> None:
         try:
             await self.finalize()
         except FinalizationError as error:
             self._log.warn("failed to finalize the upgrade; will retry", reason=str(error))
 
-    def _others(self) -> list[int]:
+    def _other_member_ids(self) -> list[int]:
         return [member for member in self._membership.members if member != self._replica.id]
 
-    def _attainable(self) -> int:
+    def _common_level(self) -> int:
         """Returns the highest level that all members support; 0 while a member is unreachable."""
-        known = [self._peers.level_of(member) or 0 for member in self._others()]
-        return min([self.known, *known])
+        peer_levels = [self._peers.level_of(member) or 0 for member in self._other_member_ids()]
+        return min([self.supported_level, *peer_levels])
 
     async def finalize(self) -> int:
         """Raises the feature level to the highest that all members support, and returns it.
 
         Raises FinalizationError.
         """
-        number = self._attainable()
-        if not number:
+        level = self._common_level()
+        if not level:
             raise FinalizationError("not all members are reachable")
-        if number <= self._level.number:
-            if number < self.known:
+        if level <= self._level.number:
+            if level < self.supported_level:
                 members = self._membership.members
-                older = [each for each in self._others() if self._peers.level_of(each) == number]
+                older = [
+                    each for each in self._other_member_ids() if self._peers.level_of(each) == level
+                ]
                 names = ", ".join(members[each].name for each in older)
                 raise FinalizationError(f"{names} must be upgraded first")
             return self._level.number
-        others = self._others()
-        body = bytes((number,))
-        self._log.info("finalizing the upgrade", level=number)
+        others = self._other_member_ids()
+        body = bytes((level,))
+        self._log.info("finalizing the upgrade", level=level)
         try:
             await asyncio.gather(
-                self._prepare(self._replica.id, body),
-                *[self._peers.call(each, Method.PREPARE, body, _PATIENCE) for each in others],
+                self._prepare_data_dir(self._replica.id, body),
+                *[
+                    self._peers.call(each, Method.PREPARE, body, _PREPARE_TIMEOUT_S)
+                    for each in others
+                ],
             )
         except (PeerCallError, PeerUnreachableError, TimeoutError, OSError) as error:
             reason = str(error) or "a member did not respond in time"
             raise FinalizationError(f"not all members are prepared: {reason}") from None
-        if self._others() != others:
+        if self._other_member_ids() != others:
             raise FinalizationError("the membership changed during finalization; try again")
         proposal = Proposal()
-        self._pipeline.propose(Kind.LEVEL, body, number, proposal, 0)
+        self._proposer.propose(Kind.LEVEL, body, level, proposal, 0)
         status = await proposal.failure
         if status is not None:
             raise FinalizationError(f"the proposal to raise the feature level failed: {status}")
         return self._level.number
 
-    async def _prepare(self, _member: int, body: bytes) -> bytes:
+    async def _prepare_data_dir(self, _member: int, body: bytes) -> bytes:
         """Durably marks the data directory with the format of the level in `body`. Raises
         PeerCallError.
         """
-        (number,) = body
-        if number > self.known:
-            raise PeerCallError(f"level {number} needs {release_for(number)}")
+        (level,) = body
+        if level > self.supported_level:
+            raise PeerCallError(f"level {level} needs {release_for(level)}")
         try:
-            await self._run(partial(raise_format, self._data, number))
+            await self._run_blocking(partial(raise_format, self._data_dir, level))
         except OSError as error:
             raise PeerCallError(str(error)) from None
         return b""

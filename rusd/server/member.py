@@ -45,16 +45,22 @@ from rusd.maintenance.quota import QuotaMonitor
 from rusd.maintenance.quota_recovery import QuotaRecovery
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.maintenance.scrub import Scrubber
-from rusd.membership.discovery import discovered
-from rusd.membership.local import Disk, IdentityFile, Local, Restart, inspect
-from rusd.membership.monitor import Health, HistoryMonitor
-from rusd.membership.promotion import Promoter
-from rusd.membership.publish import publish
-from rusd.membership.reconfiguration import Reconfiguration
+from rusd.membership.discovery import discover_initial_cluster
+from rusd.membership.local import (
+    DataDirState,
+    IdentityFile,
+    LocalState,
+    RestartRequest,
+    inspect_data_dir,
+)
+from rusd.membership.monitor import DataHealth, HistoryMonitor
+from rusd.membership.promotion import LearnerPromoter
+from rusd.membership.publish import publish_member_attributes
+from rusd.membership.reconfiguration import MembershipChanger
 from rusd.membership.rejoin import RejoinServer
 from rusd.membership.repair import CorruptionRepair
-from rusd.membership.startup import Startup, StartupHooks
-from rusd.membership.upgrade_finalizer import Finalization
+from rusd.membership.startup import StartupHooks, StartupProcedure
+from rusd.membership.upgrade_finalizer import UpgradeFinalizer
 from rusd.mvcc.watch import Watchers
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.divergence import report_divergence
@@ -112,7 +118,7 @@ class Ends(NamedTuple):
     """Called when writing to disk or applying an entry has failed."""
     removed: Callable[[], None]
     """Called when the cluster has removed the member."""
-    restart: Callable[[Restart], None] = lambda _: None
+    restart: Callable[[RestartRequest], None] = lambda _: None
     """Called when the member must be closed and opened again with this request."""
 
 
@@ -132,7 +138,7 @@ class Member:
         environment: Environment = REAL,
         limits: ProposalLimits | None = None,
         hooks: StartupHooks | None = None,
-        restart: Restart | None = None,
+        restart: RestartRequest | None = None,
     ) -> Self:
         """Opens the data directory and returns the member. An empty directory becomes the member
         that the flags describe.
@@ -144,7 +150,7 @@ class Member:
         Raises OSError, DamagedLogError, DamagedDataError, BootstrapError, ConfigError or
         RestartError, after closing whatever it has opened.
         """
-        data, restart = Path(config.data_dir), restart or Restart()
+        data, restart = Path(config.data_dir), restart or RestartRequest()
         keyring = load_keyring(config)  # before anything is created or joined
         with ExitStack() as opened:
             opened.callback(os.close, lock_directory(data))
@@ -154,18 +160,18 @@ class Member:
                 log.info("opened a data directory of an older format", format=older)
             forced = data / _FORCED
             force = restart.force_new_cluster or (config.force_new_cluster and not forced.exists())
-            local = inspect(config, restart, environment.time())
-            if force and local.disk is Disk.RESTORED:
-                local = Local(Disk.ACTIVE)
+            local = inspect_data_dir(config, restart, environment.time())
+            if force and local.disk is DataDirState.RESTORED:
+                local = LocalState(DataDirState.ACTIVE)
             found = config
-            if local.disk in (Disk.EMPTY, Disk.QUARANTINED):
-                found = await discovered(config, log)
+            if local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED):
+                found = await discover_initial_cluster(config, log)
                 if dial and config.discovery_srv and not config.peer_trusted_ca_file:
                     # As in etcd. Forged DNS records can name hosts with valid certificates, but
                     # not for the domain. Later starts have the hosts from the data directory.
                     dial = dial.expecting(config.discovery_srv.removesuffix("."))
             own = _dialing(environment, config, dial)
-            identity = await Startup(local, found, own, hooks or StartupHooks(), log).run()
+            identity = await StartupProcedure(local, found, own, hooks or StartupHooks(), log).run()
             force = force and identity is None
             if force or restart.resume or identity is not None:
                 quarantine.forget_divergence(data)
@@ -227,7 +233,7 @@ class Member:
         engine: Engine,
         wal: Wal,
         recovered: Recovered,
-        restart: Restart,
+        restart: RestartRequest,
         keyring: "Keyring | None",
         opened: ExitStack,
     ) -> None:
@@ -288,7 +294,7 @@ class Member:
         peers.accept(Purpose.SNAPSHOT, self.snapshot_receiver.receive)
         self.reads = reads = Reads(replica, timeout, environment)
         self.transfer = Transfer(replica, membership, timeout, self.connections.is_reachable)
-        self.reconfiguration = Reconfiguration(
+        self.reconfiguration = MembershipChanger(
             pipeline,
             replica,
             membership,
@@ -443,13 +449,13 @@ class Member:
             )
             self.compactor.on_finished.append(self._reclaiming.defragment_if_needed)
 
-    def _create_membership_jobs(self, restart: Restart) -> list[BackgroundJob]:
+    def _create_membership_jobs(self, restart: RestartRequest) -> list[BackgroundJob]:
         """Creates the components that finalize upgrades, detect history conflicts, and replace and
         promote members. Returns those that `start` runs as background jobs.
         """
         config, environment, log = self._config, self._environment, self._log
         replica, peers, changes = self.replica, self.peers, self.reconfiguration
-        self.finalization = Finalization(
+        self.finalization = UpgradeFinalizer(
             Path(config.data_dir),
             environment.level,
             config.upgrade_finalize,
@@ -461,7 +467,7 @@ class Member:
             partial(self._loop.run_in_executor, self.threads),
             log,
         )
-        health = Health(self.damage, self.scrubber, self.times)
+        health = DataHealth(self.damage, self.scrubber, self.times)
         self.monitor = monitor = HistoryMonitor(
             config,
             replica,
@@ -485,7 +491,7 @@ class Member:
             config.auto_rejoin,
             monitor.is_invited,
         )
-        promoter = Promoter(
+        promoter = LearnerPromoter(
             changes, self.pipeline, self.membership, self.alarms, replica, peers, self.acts
         )
         repair = CorruptionRepair(
@@ -582,7 +588,7 @@ class Member:
             replica.hasten(self._election_ticks - 2)
         replica.run()
         urls = [url.text for url in config.advertise_client_urls]
-        await publish(self.pipeline, replica, self.membership, config.name, urls)
+        await publish_member_attributes(self.pipeline, replica, self.membership, config.name, urls)
         await self.reads.barrier()
         if self._reclaiming is not None:
             self._add_job(self._reclaiming)
@@ -767,7 +773,7 @@ class Member:
 
     async def _leave(self) -> None:
         """Exits, unless this member was replaced or the removal belongs to another history."""
-        if await self.monitor.explain_removal():
+        if await self.monitor.handle_removal():
             self._leaving = None
             return
         error = "the member has been permanently removed from the cluster"

@@ -19,7 +19,7 @@ from rusd.api.errors import status_of
 from rusd.auth.token_provider import TokenOptionsError, parse_auth_token_flag
 from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
-from rusd.membership.local import Restart, restart_after
+from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
 from rusd.node.error_reporter import advice
 from rusd.node.errors import BootstrapError, DamagedDataError, DivergedError
@@ -65,11 +65,11 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
                 )
 
                 convert_etcd_data_dir(data, config.wal_dir, log)
-            outcome: int | Restart = Restart()
-            while isinstance(outcome, Restart):
+            outcome: int | RestartRequest = RestartRequest()
+            while isinstance(outcome, RestartRequest):
                 outcome = _run_once(config, log, greet, outcome)
                 # The database closes only when the last reference to it is freed.
-                if isinstance(outcome, Restart):
+                if isinstance(outcome, RestartRequest):
                     gc.unfreeze()
                     gc.collect()
             return outcome
@@ -89,15 +89,15 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
 
 
 def _run_once(
-    config: Config, log: Logger, greet: Callable[[], None], restart: Restart
-) -> int | Restart:
+    config: Config, log: Logger, greet: Callable[[], None], restart: RestartRequest
+) -> int | RestartRequest:
     """Runs `_serve` in a new event loop. Also returns a restart request if opening the member fails
     in a way that a restart can handle.
     """
     try:
         return uvloop.run(_serve(config, log, greet, restart))
     except Exception as error:
-        again = restart_after(error, None)
+        again = restart_request_for(error, None)
         if again is None or (again.disk is not None and again.disk is restart.disk):
             raise
         return again
@@ -116,16 +116,16 @@ async def _serve(
     config: Config,
     log: Logger,
     greet: Callable[[], None] = lambda: None,
-    restart: Restart | None = None,
-) -> int | Restart:
+    restart: RestartRequest | None = None,
+) -> int | RestartRequest:
     """Opens the member, serves, and shuts it down. Returns the exit code or a restart request."""
     loop = asyncio.get_running_loop()
     log_loop_exceptions(loop, log)
     raise_limit()
-    stopped: asyncio.Future[int | Restart | Exception] = loop.create_future()
+    stopped: asyncio.Future[int | RestartRequest | Exception] = loop.create_future()
     signals: list[int] = []
 
-    def stop(reason: int | Restart | Exception) -> None:
+    def stop(reason: int | RestartRequest | Exception) -> None:
         if isinstance(reason, int) and reason < 0:
             signals.append(reason)
         if not stopped.done():
@@ -172,9 +172,9 @@ async def _serve(
             reason = await stopped
             failed = isinstance(reason, Exception)
             if isinstance(reason, Exception):
-                reason = restart_after(reason, member.monitor.summary()) or 1
+                reason = restart_request_for(reason, member.monitor.summary()) or 1
             log.info("closing etcd server")
-            if not isinstance(reason, Restart):
+            if not isinstance(reason, RestartRequest):
                 _tell(STOPPING, log)
         finally:
             await ports.stop(failed=failed)

@@ -128,7 +128,7 @@ class Services:
             replica,
             reads,
             member.damage,
-            lambda: member.monitor.problem,
+            lambda: member.monitor.blocking_problem,
         )
         self._gate = AdmissionInterceptor(
             replica, reads, membership, identities, dispatcher, config.election_timeout

@@ -11,7 +11,7 @@ import pytest
 
 from rusd.cli.ctl import ctl
 from rusd.config import Config, ConfigError, load
-from rusd.membership.discovery import discovered
+from rusd.membership.discovery import discover_initial_cluster
 from rusd.node.errors import BootstrapError
 from rusd.node.identity import founder
 from rusd.runtime.log import SILENT
@@ -52,7 +52,7 @@ def member(number: int, *given: str) -> Config:
 async def found(*configs: Config) -> list[Config]:
     """Runs discovery for several members concurrently, and returns the resulting configs."""
     async with asyncio.timeout(SECONDS):
-        return await asyncio.gather(*(discovered(each, SILENT) for each in configs))
+        return await asyncio.gather(*(discover_initial_cluster(each, SILENT) for each in configs))
 
 
 @pytest.mark.timeout(900)  # the first run may have to build etcd
@@ -82,7 +82,7 @@ def test_the_first_to_register_are_the_cluster(server: Member) -> None:
     one, two, late = (member(number, *flags(server, token)) for number in (1, 2, 3))
 
     async def test() -> None:
-        first = asyncio.ensure_future(discovered(one, SILENT))
+        first = asyncio.ensure_future(discover_initial_cluster(one, SILENT))
         await asyncio.wait([first], timeout=0.01)
         first.cancel()
         both = [founder(each) for each in await found(one, two)]

@@ -100,7 +100,10 @@ MUTATIONS: Final = {
     ),
     # Bootstrap.
     "wiped-bootstrap": Mutation(
-        "membership/decision.py", "if local.disk is Disk.QUARANTINED:", "if False:", (_DECISION,)
+        "membership/decision.py",
+        "if local.disk is DataDirState.QUARANTINED:",
+        "if False:",
+        (_DECISION,),
     ),
     "half-bootstraps": Mutation(
         "membership/decision.py",
@@ -119,8 +122,8 @@ MUTATIONS: Final = {
     ),
     "quarantined-counts-as-empty": Mutation(
         "membership/startup.py",
-        "_PHASES.get(disk, pb.RETIRED)",
-        "_PHASES.get(disk, pb.EMPTY)",
+        "_PHASE_BY_DISK_STATE.get(disk, pb.RETIRED)",
+        "_PHASE_BY_DISK_STATE.get(disk, pb.EMPTY)",
         (f"{_STARTUP}::test_corrupt_member_and_an_empty_one_do_not_bootstrap",),
     ),
     "bootstraps-beside-data": Mutation(
@@ -131,14 +134,14 @@ MUTATIONS: Final = {
     ),
     "quarantine-forgotten": Mutation(
         "membership/local.py",
-        "Disk.QUARANTINED if quarantine.was_put_aside(data) else Disk.EMPTY",
-        "Disk.EMPTY",
+        "DataDirState.QUARANTINED if quarantine.was_put_aside(data_dir) else DataDirState.EMPTY",
+        "DataDirState.EMPTY",
         ("tests/unit/membership/test_startup.py",),
     ),
     "wal-without-data-bootstraps": Mutation(
         "membership/local.py",
-        "        if _has_voted_or_logged(log):\n            return Disk.CORRUPT",
-        "        if False:\n            return Disk.CORRUPT",
+        "        if _has_voted_or_logged(log):\n            return DataDirState.CORRUPT",
+        "        if False:\n            return DataDirState.CORRUPT",
         (
             f"{_STARTUP_SLOW}::test_members_with_a_wal_do_not_bootstrap_while_their_data_disk_is_missing",
         ),
@@ -150,7 +153,7 @@ MUTATIONS: Final = {
         (_DECISION,),
     ),
     "no-contact-window": Mutation(
-        "membership/decision.py", "is_reachable and elapsed < window", "False", (_DECISION,)
+        "membership/decision.py", "is_reachable and elapsed_s < window", "False", (_DECISION,)
     ),
     "contact-is-forgotten": Mutation(
         "membership/decision.py", "    if silent:\n", "    if False:\n", (_DECISION,)
@@ -163,7 +166,7 @@ MUTATIONS: Final = {
     ),
     "bootstraps-beside-restored": Mutation(
         "membership/decision.py",
-        "        reply.comparison is Comparison.COVERS\n        and reply.slot is not None\n",
+        "        reply.comparison is HistoryComparison.COVERS\n        and reply.slot is not None\n",
         "        reply.slot is not None\n",
         (_DECISION,),
     ),
@@ -280,7 +283,7 @@ MUTATIONS: Final = {
     ),
     "evicts-learner-at-once": Mutation(
         "membership/reconfiguration.py",
-        "if now - since >= _DEAD_LEARNER_S:",
+        "if now - since >= _DEAD_LEARNER_TIMEOUT_S:",
         "if True:",
         ("tests/unit/membership/test_rejoin.py",),
     ),
@@ -335,14 +338,14 @@ MUTATIONS: Final = {
     ),
     "foreign-wal-is-replayed": Mutation(
         "membership/local.py",
-        " or is_foreign_log(data, wal):",
+        " or is_foreign_log(data_dir, wal):",
         ":",
         ("tests/unit/membership/test_startup.py",),
     ),
     "resumes-on-silence": Mutation(
         "membership/conflicts.py",
-        "        and _has_live_quorum(view)\n        and assess",
-        "        and assess",
+        "        and _has_live_quorum(view)\n        and assess_conflict",
+        "        and assess_conflict",
         (_CONFLICTS,),
     ),
     "only-voter-resumes": Mutation(
@@ -401,7 +404,7 @@ MUTATIONS: Final = {
     ),
     "quarantine-uncovered": Mutation(
         "membership/decision.py",
-        "if reply.comparison is Comparison.COVERS and reply.state.is_verified",
+        "if reply.comparison is HistoryComparison.COVERS and reply.state.is_verified",
         "if reply.state.is_verified",
         (_DECISION,),
     ),
@@ -422,7 +425,7 @@ MUTATIONS: Final = {
     ),
     "repair-costs-quorum": Mutation(
         "membership/repair.py",
-        "if 2 * sum(map(self._reconfiguration.is_healthy, others)) <= len(others):",
+        "if 2 * sum(map(self._membership_changer.is_healthy, others)) <= len(others):",
         "if False:",
         ("tests/unit/membership/test_repair.py",),
     ),
@@ -616,24 +619,24 @@ MUTATIONS: Final = {
     # Finalization.
     "manual-finalize": Mutation(
         "membership/upgrade_finalizer.py",
-        "elif self.left == 0 and",
-        "elif not self.left and",
+        "elif self.remaining_s == 0 and",
+        "elif not self.remaining_s and",
         (
             f"{_FINALIZATION}::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
         ),
     ),
     "finalize-when-disabled": Mutation(
         "membership/upgrade_finalizer.py",
-        "if self._able_since is None or not self._wait:",
-        "if self._able_since is None:",
+        "if self._ready_since is None or not self._delay_s:",
+        "if self._ready_since is None:",
         (
             f"{_FINALIZATION}::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
         ),
     ),
     "finalize-before-delay": Mutation(
         "membership/upgrade_finalizer.py",
-        "self._able_since + self._wait -",
-        "self._able_since -",
+        "self._ready_since + self._delay_s -",
+        "self._ready_since -",
         (
             f"{_FINALIZATION}::test_upgrade_is_not_finalized_automatically_when_disabled_or_before_the_delay",
         ),
@@ -646,27 +649,27 @@ MUTATIONS: Final = {
     ),
     "finalize-countdown-continues": Mutation(
         "membership/upgrade_finalizer.py",
-        " or self._attainable() <= self._level.number:",
+        " or self._common_level() <= self._level.number:",
         ":",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-with-member-down": Mutation(
         "membership/upgrade_finalizer.py",
         "self._peers.level_of(member) or 0",
-        "self._peers.level_of(member) or self.known",
+        "self._peers.level_of(member) or self.supported_level",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-with-old-member": Mutation(
         "membership/upgrade_finalizer.py",
-        "min([self.known, *known])",
-        "max([self.known, *known])",
+        "min([self.supported_level, *peer_levels])",
+        "max([self.supported_level, *peer_levels])",
         (
             f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version",
         ),
     ),
     "finalize-unknown-level": Mutation(
         "membership/upgrade_finalizer.py",
-        "if number > self.known:",
+        "if level > self.supported_level:",
         "if False:",
         (
             f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version",
@@ -680,7 +683,7 @@ MUTATIONS: Final = {
     ),
     "finalize-race": Mutation(
         "membership/upgrade_finalizer.py",
-        "if self._others() != others:",
+        "if self._other_member_ids() != others:",
         "if False:",
         (f"{_FINALIZATION}::test_level_is_not_raised_if_a_member_is_added_meanwhile",),
     ),

@@ -244,7 +244,9 @@ class MatrixRun(Site):
                 for name, each in self.members.items()
                 if not serves(each)
                 and not (
-                    each.member.monitor.problem if each.member else each.waiting or each.failure
+                    each.member.monitor.blocking_problem
+                    if each.member
+                    else each.waiting or each.failure
                 )
             ]
 

@@ -17,7 +17,7 @@ from rusd.api.errors import status_of
 from rusd.client.errors import StatusError
 from rusd.config import load
 from rusd.membership.decision import Wait
-from rusd.membership.local import Restart, restart_after
+from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
 from rusd.node.environment import Environment, Thread
 from rusd.node.errors import DivergedError
@@ -180,7 +180,7 @@ class SimulatedMember:
     def directory(self) -> Path:
         return self.folder / f"{self.name}.{self.lives}"
 
-    def start(self, restart: Restart | None = None) -> None:
+    def start(self, restart: RestartRequest | None = None) -> None:
         """Starts the process. With `restart`, the same process opens the member again."""
         self.machine = Machine(self.network.world, self.name)
         self.machine.turn, self.machine.rate = self.turn, self.rate
@@ -189,12 +189,12 @@ class SimulatedMember:
         require(self.lives < _MAX_LIVES, self, "restarts in a loop")
         self.machine.post(self._begin, restart)
 
-    def _begin(self, restart: Restart | None) -> None:
+    def _begin(self, restart: RestartRequest | None) -> None:
         loop = self.machine.loop
         log_loop_exceptions(loop, self.log.of(self.machine))
         self._task = loop.create_task(self._run(self.machine, restart))
 
-    async def _run(self, machine: Machine, restart: Restart | None) -> None:
+    async def _run(self, machine: Machine, restart: RestartRequest | None) -> None:
         """Opens and starts the member, as `rusd.server.run` does."""
         log = self.log.of(machine)
 
@@ -206,7 +206,7 @@ class SimulatedMember:
             reopen = partial(self.network.world.after, 0.0, self._reopen, machine)
             ends = Ends(partial(self._failed, machine), partial(self._removed, machine), reopen)
             environment = environment_of(machine, self.network, self.level)
-            hooks = StartupHooks(waiting=waiting)
+            hooks = StartupHooks(on_wait=waiting)
             self.member = member = await Member.open(
                 config, log, ends, status_of, environment=environment, hooks=hooks, restart=restart
             )
@@ -226,7 +226,9 @@ class SimulatedMember:
         if machine is self.machine and self.failure is None:
             self.failure = error
             self.log.write("warn", f"exits: {type(error).__name__}: {error}", {}, "", 0)
-            restart = restart_after(error, self.member.monitor.summary() if self.member else None)
+            restart = restart_request_for(
+                error, self.member.monitor.summary() if self.member else None
+            )
             if restart is None:
                 self.network.world.after(0.0, self._exit, machine)
             else:
@@ -237,7 +239,7 @@ class SimulatedMember:
             self.was_removed = True
             self.network.world.after(0.0, self._exit, machine)
 
-    def _reopen(self, machine: Machine, restart: Restart) -> None:
+    def _reopen(self, machine: Machine, restart: RestartRequest) -> None:
         """Closes the member and opens it again. Closing is simulated as a crash."""
         if machine is self.machine and self.up:
             self.kill()

@@ -9,7 +9,7 @@ from typing import Final
 from rusd.auth.store import AuthStore
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.quota import QuotaMonitor
-from rusd.membership.upgrade_finalizer import Finalization
+from rusd.membership.upgrade_finalizer import UpgradeFinalizer
 from rusd.mvcc.watch import Watchers
 from rusd.node.lease_expiry import LeaseExpiry
 from rusd.node.lease_renewal import Renewals
@@ -107,8 +107,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "watches-and-leases-across-snapshots",
     ),
     "finalize-an-upgrade-that-can-be-undone": Mutation(
-        Finalization._prepare,
-        "partial(raise_format, self._data, number)",
+        UpgradeFinalizer._prepare_data_dir,
+        "partial(raise_format, self._data_dir, level)",
         "lambda: None",
         "upgrade-and-rollback",
     ),

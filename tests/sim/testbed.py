@@ -318,8 +318,10 @@ class Site:
         self.counts["resolutions"] += 1
         return "" if result is not None and result.is_applied else "the situation has changed"
 
-    def _exchange(self, name: str, steps: tuple[str, ...] | None) -> control.Response | None:
-        member, request = self.members[name], control.Request(START + self.world.now, steps)
+    def _exchange(
+        self, name: str, steps: tuple[str, ...] | None
+    ) -> control.ConflictResponse | None:
+        member, request = self.members[name], control.ConflictRequest(START + self.world.now, steps)
         control.send_request(member.directory, request)
         for _ in range(60):
             self.world.run(self.world.now + 0.1)

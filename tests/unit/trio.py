@@ -18,7 +18,7 @@ from unittest.mock import AsyncMock, patch
 
 import uvloop
 
-from rusd.membership.startup import Startup, StartupHooks
+from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import Environment
 from rusd.node.identity import Identity
 from rusd.node.proposer import ProposalLimits
@@ -336,7 +336,7 @@ async def _start(
     local = trio.rows[id_]
     others = tuple(row for row in trio.rows.values() if row is not local)
     identity = None if (directory / "member").exists() else Identity(CLUSTER_ID, local, others)
-    with patch.object(Startup, "run", AsyncMock(return_value=identity)):
+    with patch.object(StartupProcedure, "run", AsyncMock(return_value=identity)):
         member = await Member.at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",

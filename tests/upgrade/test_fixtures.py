@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import pytest
 
-from rusd.membership.local import Disk, Local
+from rusd.membership.local import DataDirState, LocalState
 from rusd.mvcc.backend import Tables, rows
 from rusd.node.environment import REAL
 from rusd.peers import protocol
@@ -93,7 +93,9 @@ def test_the_log_gives_the_same_rows_again(
 ) -> None:
     """All members must have the same state, whichever release has applied an entry."""
     # A WAL without a database is otherwise refused as corrupt.
-    monkeypatch.setattr("rusd.server.member.inspect", lambda *_: Local(Disk.EMPTY))
+    monkeypatch.setattr(
+        "rusd.server.member.inspect_data_dir", lambda *_: LocalState(DataDirState.EMPTY)
+    )
     kept = data_of(release, tmp_path)
     level = level_of(release)
     with tables_of(current(kept / "member")) as tables:

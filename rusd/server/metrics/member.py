@@ -6,9 +6,9 @@ from typing import Final
 import rusd
 from rusd.config.feature_gates import IMPLEMENTED_GATES
 from rusd.maintenance.quota import DEFAULT_QUOTA_BYTES
-from rusd.membership.conflicts import Verdict
+from rusd.membership.conflicts import ConflictVerdict
 from rusd.membership.monitor import HistoryMonitor
-from rusd.membership.reconfiguration import Reconfiguration
+from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.entry_applier import EntryApplier
 from rusd.node.linearizable_read import Reads
 from rusd.node.proposer import Proposer
@@ -34,7 +34,7 @@ def member_families(
     alarms: Alarms,
     level: Level,
     reads: Reads,
-    reconfiguration: Reconfiguration,
+    reconfiguration: MembershipChanger,
     acts: Acts,
     quota: int,
     features: Collection[str],
@@ -68,7 +68,7 @@ def member_families(
         counter(
             "etcd_server_learner_promote_successes",
             "Total number of learners that this member promoted as the leader.",
-            lambda: reconfiguration.promoted,
+            lambda: reconfiguration.promotion_count,
         ),
         gauge(
             "etcd_server_snapshot_apply_in_progress_total",
@@ -253,11 +253,11 @@ def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[Famil
         gauge(
             "rusd_history_conflict",
             "Whether this member knows of a member with a conflicting history (1) or not (0).",
-            lambda: monitor.verdict in (Verdict.PEER_CONFLICTS, Verdict.STOP),
+            lambda: monitor.verdict in (ConflictVerdict.PEER_CONFLICTS, ConflictVerdict.STOP),
         ),
         gauge(
             "rusd_blocked",
             "Whether this member stopped serving to protect data (1) or not (0). See /health.",
-            lambda: bool(monitor.problem) or replica.divergence is not None,
+            lambda: bool(monitor.blocking_problem) or replica.divergence is not None,
         ),
     ]

@@ -27,7 +27,7 @@ POLL_S = 0.01
 @pytest.fixture(autouse=True)
 def _poll_often(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(quota_recovery, "_POLL_INTERVAL_S", POLL_S)
-    monkeypatch.setattr(promotion, "_POLL_S", POLL_S)
+    monkeypatch.setattr(promotion, "_POLL_INTERVAL_S", POLL_S)
 
 
 async def alarms_after_polls(member: Running) -> set[tuple[int, int]]:

@@ -8,8 +8,14 @@ from typing import Any
 import pytest
 
 from rusd.membership import control
-from rusd.membership.conflicts import Verdict, View, assess, may_resume, plan_resolution
-from rusd.membership.probe import Comparison, Reply, find_superseded
+from rusd.membership.conflicts import (
+    ClusterView,
+    ConflictVerdict,
+    assess_conflict,
+    may_resume,
+    plan_resolution,
+)
+from rusd.membership.probe import HistoryComparison, ProbeResult, find_superseded
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.peer_pb2 import Position
 from rusd.pb.rpc_pb2 import Member
@@ -33,21 +39,25 @@ IDS = {1: M1, 2: M2, 7: 7}
 
 
 def peer(
-    number: int, comparison: Comparison, members: Sequence[Member], index: int = 9, **state: Any
-) -> Reply:
+    number: int,
+    comparison: HistoryComparison,
+    members: Sequence[Member],
+    index: int = 9,
+    **state: Any,
+) -> ProbeResult:
     state = {"member_id": IDS[number], "last_index": index, **state}
     return running(number, members, comparison, position=Position(index=index, epoch=b"e"), **state)
 
 
-def rival(number: int, members: Sequence[Member] = STARTED, **state: Any) -> Reply:
-    return peer(number, Comparison.CONFLICTS, members, **state)
+def rival(number: int, members: Sequence[Member] = STARTED, **state: Any) -> ProbeResult:
+    return peer(number, HistoryComparison.CONFLICTS, members, **state)
 
 
-def ally(number: int, members: Sequence[Member] = STARTED, **state: Any) -> Reply:
-    return peer(number, Comparison.COVERS, members, **state)
+def ally(number: int, members: Sequence[Member] = STARTED, **state: Any) -> ProbeResult:
+    return peer(number, HistoryComparison.COVERS, members, **state)
 
 
-def view(*replies: Reply, members: Sequence[Member] = STARTED, **state: Any) -> View:
+def view(*replies: ProbeResult, members: Sequence[Member] = STARTED, **state: Any) -> ClusterView:
     """Returns the view of m3."""
     own = pb.ProcessState(
         phase=pb.RUNNING,
@@ -57,7 +67,7 @@ def view(*replies: Reply, members: Sequence[Member] = STARTED, **state: Any) -> 
         members=members,
         **{"position": Position(index=9, epoch=b"e"), "last_index": 9, **state},
     )
-    return View(own, (url(3),), tuple(STARTED[2].clientURLs), frozenset(), replies)
+    return ClusterView(own, (url(3),), tuple(STARTED[2].clientURLs), frozenset(), replies)
 
 
 REUSED_PEER_URL = (*WITHOUT_M3, Member(ID=8, peerURLs=[url(3)], clientURLs=["http://elsewhere:1"]))
@@ -67,69 +77,72 @@ ELSEWHERE = (member(4, 4), member(7, 7), member(M3, 9))
 VERDICTS = {
     "a member was forced, and its cluster has grown to the same size": (
         view(rival(1, REGROWN, has_leader=True), ally(2)),
-        Verdict.STOP,
+        ConflictVerdict.STOP,
     ),
     "a member was forced, and its cluster is smaller": (
         view(rival(1, REGROWN[:2], has_leader=True), ally(2)),
-        Verdict.PEER_CONFLICTS,
+        ConflictVerdict.PEER_CONFLICTS,
     ),
     "a member has the disk of a running clone of this cluster": (
         view(rival(1, (member(M1, 8), *REGROWN[1:]), has_leader=True), ally(2)),
-        Verdict.PEER_CONFLICTS,
+        ConflictVerdict.PEER_CONFLICTS,
     ),
     "a forced learner meets the only voter": (
         view(rival(1, SOLO_WITH_LEARNER, has_leader=True), members=ALONE),
-        Verdict.STOP,
+        ConflictVerdict.STOP,
     ),
     "the disk of another running cluster": (
         view(ally(7, ELSEWHERE), rival(1, has_leader=True, cluster_id=1), members=ELSEWHERE),
-        Verdict.STOP,
+        ConflictVerdict.STOP,
     ),
     "leaderless beside a member that awaits the operator": (
         replace(view(ally(1, awaits_operator=True), down(2)), leaderless_s=6),
-        Verdict.PEER_BLOCKED,
+        ConflictVerdict.PEER_BLOCKED,
     ),
     "leaderless beside a member that waits to start": (
-        replace(view(waiting(1, pb.RESTORED, Comparison.COVERS), down(2)), leaderless_s=6),
-        Verdict.PEER_BLOCKED,
+        replace(view(waiting(1, pb.RESTORED, HistoryComparison.COVERS), down(2)), leaderless_s=6),
+        ConflictVerdict.PEER_BLOCKED,
     ),
     "another member's disk": (
         replace(view(down(1), down(2)), peer_urls=(url(2),), leaderless_s=6),
-        Verdict.MISPLACED,
+        ConflictVerdict.MISPLACED,
     ),
     "one emptied, one runs under a replaced ID": (
         view(waiting(1), ally(2, member_id=99)),
-        Verdict.QUORUM_LOST,
+        ConflictVerdict.QUORUM_LOST,
     ),
     "one emptied, one was replaced without this member knowing": (
         view(waiting(1), ally(2, member_id=99, index=12)),
-        Verdict.NO_CONFLICT,
+        ConflictVerdict.NO_CONFLICT,
     ),
-    "peers are down": (view(down(1), down(2)), Verdict.NO_CONFLICT),
-    "one stray": (view(rival(1), ally(2)), Verdict.PEER_CONFLICTS),
-    "one stray, one down": (view(rival(1), down(2)), Verdict.PEER_CONFLICTS),
+    "peers are down": (view(down(1), down(2)), ConflictVerdict.NO_CONFLICT),
+    "one stray": (view(rival(1), ally(2)), ConflictVerdict.PEER_CONFLICTS),
+    "one stray, one down": (view(rival(1), down(2)), ConflictVerdict.PEER_CONFLICTS),
     "a stray that elected itself": (
         view(rival(1, SOLO_WITH_LEARNER, has_leader=True), down(2)),
-        Verdict.PEER_CONFLICTS,
+        ConflictVerdict.PEER_CONFLICTS,
     ),
-    "outvoted": (view(rival(1), rival(2)), Verdict.STOP),
-    "two voters": (view(rival(1), members=STARTED[::2]), Verdict.STOP),
-    "two emptied": (view(waiting(1), waiting(2)), Verdict.QUORUM_LOST),
-    "one emptied, one stray": (view(waiting(1), rival(2)), Verdict.QUORUM_LOST),
-    "one emptied, one down": (view(waiting(1), down(2)), Verdict.NO_CONFLICT),
-    "alone, claimed by a quorum": (view(rival(1, has_leader=True), members=ALONE), Verdict.STOP),
-    "alone, claimed by one stray": (view(rival(1), members=ALONE), Verdict.PEER_CONFLICTS),
+    "outvoted": (view(rival(1), rival(2)), ConflictVerdict.STOP),
+    "two voters": (view(rival(1), members=STARTED[::2]), ConflictVerdict.STOP),
+    "two emptied": (view(waiting(1), waiting(2)), ConflictVerdict.QUORUM_LOST),
+    "one emptied, one stray": (view(waiting(1), rival(2)), ConflictVerdict.QUORUM_LOST),
+    "one emptied, one down": (view(waiting(1), down(2)), ConflictVerdict.NO_CONFLICT),
+    "alone, claimed by a quorum": (
+        view(rival(1, has_leader=True), members=ALONE),
+        ConflictVerdict.STOP,
+    ),
+    "alone, claimed by one stray": (view(rival(1), members=ALONE), ConflictVerdict.PEER_CONFLICTS),
     "alone, claimed by a foreign quorum": (
         view(rival(1, has_leader=True, cluster_id=1), members=ALONE),
-        Verdict.STOP,
+        ConflictVerdict.STOP,
     ),
     "alone, at a peer URL that an unrelated cluster lists": (
         view(rival(1, REUSED_PEER_URL, has_leader=True, cluster_id=1), members=ALONE),
-        Verdict.NO_CONFLICT,
+        ConflictVerdict.NO_CONFLICT,
     ),
     "a live quorum is not stopped by one of equal size": (
         view(ally(1), ally(2), rival(7, has_leader=True)),
-        Verdict.PEER_CONFLICTS,
+        ConflictVerdict.PEER_CONFLICTS,
     ),
     "alone, chosen by the operator": (
         view(
@@ -137,12 +150,12 @@ VERDICTS = {
             members=ALONE,
             superseded=[pb.Superseded(peer_urls=[url(1)], member_id=M1)],
         ),
-        Verdict.PEER_CONFLICTS,
+        ConflictVerdict.PEER_CONFLICTS,
     ),
-    "not listed yet": (view(ally(1, WITHOUT_M3, has_leader=True)), Verdict.NO_CONFLICT),
+    "not listed yet": (view(ally(1, WITHOUT_M3, has_leader=True)), ConflictVerdict.NO_CONFLICT),
     "not listed": (
         replace(view(ally(1, WITHOUT_M3, has_leader=True)), leaderless_s=6),
-        Verdict.UNLISTED,
+        ConflictVerdict.UNLISTED,
     ),
 }
 
@@ -150,7 +163,7 @@ VERDICTS = {
 @pytest.mark.parametrize("name", VERDICTS)
 def test_verdict(name: str) -> None:
     given, expected = VERDICTS[name]
-    assert assess(given) is expected
+    assert assess_conflict(given) is expected
 
 
 def test_stopped_member_resumes_only_on_evidence_of_a_compatible_quorum() -> None:
@@ -178,7 +191,7 @@ def test_stopped_member_resumes_only_on_evidence_of_a_compatible_quorum() -> Non
         ),
     ],
 )
-def test_resolution_is_refused(given: View, obstacle: str) -> None:
+def test_resolution_is_refused(given: ClusterView, obstacle: str) -> None:
     plan = plan_resolution(given)
     assert obstacle in plan.obstacle
     assert not plan.force_new_cluster
@@ -204,7 +217,7 @@ def test_choice_applies_only_to_the_member_and_history_that_it_names() -> None:
 
 
 def test_request_of_a_killed_command_expires(tmp_path: Path) -> None:
-    request = control.Request(1000.0, ("step",))
+    request = control.ConflictRequest(1000.0, ("step",))
     control.send_request(tmp_path, request)
     assert control.take_request(tmp_path, 1001.0) == request
     assert control.take_request(tmp_path, 1001.0) is None

@@ -10,8 +10,8 @@ import pytest
 from rusd.config import load
 from rusd.membership import decision
 from rusd.membership.decision import AddMember, Bootstrap, Join, Refuse, Rejoin, Resume, Wait
-from rusd.membership.local import Disk, Local, Summary
-from rusd.membership.probe import Comparison, Outcome, Reply
+from rusd.membership.local import DataDirState, DataSummary, LocalState
+from rusd.membership.probe import HistoryComparison, ProbeOutcome, ProbeResult
 from rusd.node.identity import founder
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
@@ -44,28 +44,30 @@ NONE_STARTED = tuple(member(id_, n, started=False) for n, id_ in enumerate((M1, 
 M3_ADDED = (*WITHOUT_M3, member(77, 3, started=False, learner=True))
 
 
-def down(number: int, outcome: Outcome = Outcome.UNREACHABLE) -> Reply:
-    return Reply((url(number),), outcome, error="no")
+def down(number: int, outcome: ProbeOutcome = ProbeOutcome.UNREACHABLE) -> ProbeResult:
+    return ProbeResult((url(number),), outcome, error="no")
 
 
 def waiting(
-    number: int, phase: Any = pb.EMPTY, comparison: Comparison = Comparison.UNKNOWN
-) -> Reply:
-    return Reply((url(number),), Outcome.RESPONDED, pb.ProcessState(phase=phase), comparison)
+    number: int, phase: Any = pb.EMPTY, comparison: HistoryComparison = HistoryComparison.UNKNOWN
+) -> ProbeResult:
+    return ProbeResult(
+        (url(number),), ProbeOutcome.RESPONDED, pb.ProcessState(phase=phase), comparison
+    )
 
 
 def running(
     number: int,
     members: Sequence[Member] = STARTED,
-    comparison: Comparison = Comparison.COVERS,
+    comparison: HistoryComparison = HistoryComparison.COVERS,
     code: Any = None,
     **state: Any,
-) -> Reply:
+) -> ProbeResult:
     """Returns the reply of a running member. `code` is its response to a rejoin request."""
     granted = MemberListResponse(header=ResponseHeader(cluster_id=CLUSTER_ID), members=M3_ADDED)
-    return Reply(
+    return ProbeResult(
         (url(number),),
-        Outcome.RESPONDED,
+        ProbeOutcome.RESPONDED,
         pb.ProcessState(phase=pb.RUNNING, members=members, **{"cluster_id": CLUSTER_ID, **state}),
         comparison,
         slot=decision.find_slot(members, (url(3),)),
@@ -73,24 +75,31 @@ def running(
     )
 
 
-def legacy(number: int, members: Sequence[Member]) -> Reply:
-    reply = running(number, members, Comparison.UNKNOWN, pb.NO_RESPONSE)
-    return replace(reply, outcome=Outcome.LISTED)
+def legacy(number: int, members: Sequence[Member]) -> ProbeResult:
+    reply = running(number, members, HistoryComparison.UNKNOWN, pb.NO_RESPONSE)
+    return replace(reply, outcome=ProbeOutcome.LISTED)
 
 
-DATA = Summary(
+DATA = DataSummary(
     CLUSTER_ID, M3, Position(9, b"e", b"i"), (url(3),), ((url(1),), (url(2),)), (), True, 5
 )
 SOLO_DATA = replace(DATA, cluster_id=5, peers=(), ever_had_peers=False)
-EMPTY, QUARANTINED = Local(Disk.EMPTY), Local(Disk.QUARANTINED)
+EMPTY, QUARANTINED = LocalState(DataDirState.EMPTY), LocalState(DataDirState.QUARANTINED)
 ACTIVE, SOLO, RESTORED = (
-    Local(Disk.ACTIVE, DATA),
-    Local(Disk.ACTIVE, SOLO_DATA),
-    Local(Disk.RESTORED, DATA),
+    LocalState(DataDirState.ACTIVE, DATA),
+    LocalState(DataDirState.ACTIVE, SOLO_DATA),
+    LocalState(DataDirState.RESTORED, DATA),
 )
-CORRUPT, STALE = Local(Disk.CORRUPT, DATA, "bad block"), Local(Disk.STALE, DATA)
-SUPERSEDED = Local(Disk.SUPERSEDED, DATA)
-CONFLICTS, BEHIND, COVERS = Comparison.CONFLICTS, Comparison.BEHIND, Comparison.COVERS
+CORRUPT, STALE = (
+    LocalState(DataDirState.CORRUPT, DATA, "bad block"),
+    LocalState(DataDirState.STALE, DATA),
+)
+SUPERSEDED = LocalState(DataDirState.SUPERSEDED, DATA)
+CONFLICTS, BEHIND, COVERS = (
+    HistoryComparison.CONFLICTS,
+    HistoryComparison.BEHIND,
+    HistoryComparison.COVERS,
+)
 
 ALONE = f"--initial-cluster=m3={url(3)}"
 TWO = f"--initial-cluster=m1={url(1)},m3={url(3)}"
@@ -102,8 +111,8 @@ JOIN, JOIN_UNKNOWN = f"--join={url(1)}", f"--join={url(7)}"
 
 @dataclass(frozen=True)
 class Row:
-    local: Local
-    replies: Sequence[Reply]
+    local: LocalState
+    replies: Sequence[ProbeResult]
     action: type
     flags: Sequence[str] = ()
     elapsed: float = 60.0
@@ -112,10 +121,10 @@ class Row:
     member_id: int = 0
 
 
-def act(row: Row) -> decision.Action:
+def act(row: Row) -> decision.StartupAction:
     flags = ["--name=m3", f"--initial-advertise-peer-urls={url(3)}", f"--listen-peer-urls={url(3)}"]
     config = load([*flags, f"--initial-cluster={CLUSTER}", *row.flags], {})
-    return decision.decide(row.local, config, row.replies, row.elapsed)
+    return decision.decide_startup_action(row.local, config, row.replies, row.elapsed)
 
 
 EXISTING = (
@@ -138,7 +147,7 @@ TABLE = {
     # Bootstrap.
     "all empty": Row(EMPTY, [waiting(1), waiting(2)], Bootstrap, member_id=M3),
     "one down": Row(EMPTY, [waiting(1), down(2)], Wait, text=f"missing: {url(2)}"),
-    "one slow": Row(EMPTY, [waiting(1), down(2, Outcome.TIMED_OUT)], Wait),
+    "one slow": Row(EMPTY, [waiting(1), down(2, ProbeOutcome.TIMED_OUT)], Wait),
     "quorum flag, one down": Row(EMPTY, [waiting(1), down(2)], Bootstrap, [QUORUM]),
     "quorum flag, two down": Row(EMPTY, [down(1), down(2)], Wait, [QUORUM]),
     "quorum flag, half": Row(EMPTY, [down(1)], Wait, [QUORUM, TWO]),
@@ -149,7 +158,7 @@ TABLE = {
     ),
     "quarantined, all empty": Row(QUARANTINED, [waiting(1), waiting(2)], Wait, text="quarantined"),
     "quarantined, alone": Row(QUARANTINED, [], Wait, [ALONE], text="--join"),
-    "needs a newer release": Row(EMPTY, [waiting(1), down(2, Outcome.REJECTED)], Refuse),
+    "needs a newer release": Row(EMPTY, [waiting(1), down(2, ProbeOutcome.REJECTED)], Refuse),
     "alone, at first": Row(EMPTY, [], Wait, [ALONE], elapsed=0.9),
     "alone, after an election timeout": Row(EMPTY, [], Bootstrap, [ALONE], elapsed=1.0),
     "alone, quorum flag": Row(EMPTY, [], Bootstrap, [ALONE, QUORUM], elapsed=0.0),
@@ -162,7 +171,7 @@ TABLE = {
         EMPTY, [waiting(1), waiting(2), running(7, cluster_id=1)], Bootstrap
     ),
     "alone, removed while waiting": Row(
-        EMPTY, [replace(running(1, WITHOUT_M3), has_listed=True)], Rejoin, [ALONE]
+        EMPTY, [replace(running(1, WITHOUT_M3), had_slot=True)], Rejoin, [ALONE]
     ),
     "contacted by later members of its cluster": Row(EMPTY, [down(1), down(2), running(7)], Rejoin),
     # An initial member that starts after others.
@@ -213,7 +222,9 @@ TABLE = {
         EMPTY, [running(1, M3_ADDED[::2])], Join, [EXISTING_FLAG, TWO], member_id=77
     ),
     "added, peer lags": Row(EMPTY, [running(1, WITHOUT_M3)], Wait, [EXISTING_FLAG], elapsed=1),
-    "existing, slow": Row(EMPTY, [down(1, Outcome.TIMED_OUT)], Wait, [EXISTING_FLAG], elapsed=3),
+    "existing, slow": Row(
+        EMPTY, [down(1, ProbeOutcome.TIMED_OUT)], Wait, [EXISTING_FLAG], elapsed=3
+    ),
     "existing, unreachable": Row(
         EMPTY,
         [waiting(1), waiting(2)],
@@ -331,7 +342,7 @@ def test_startup_decision(name: str) -> None:
 
 
 def test_member_without_flags_bootstraps_at_once() -> None:
-    assert isinstance(decision.decide(EMPTY, load([], {}), [], 0.0), Bootstrap)
+    assert isinstance(decision.decide_startup_action(EMPTY, load([], {}), [], 0.0), Bootstrap)
 
 
 def test_initial_members_agree_with_etcd_on_all_ids() -> None:

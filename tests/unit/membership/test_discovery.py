@@ -8,7 +8,7 @@ import pytest
 
 from cluster.tls.authority import CertificateAuthority
 from rusd.config import Config, ConfigError, load
-from rusd.membership.discovery import discovered
+from rusd.membership.discovery import discover_initial_cluster
 from rusd.node.identity import founder
 from rusd.runtime.log import SILENT
 from tests.certificates import Certificates
@@ -36,12 +36,14 @@ def member(host: str, *flags: str) -> Config:
 async def test_members_agree_on_the_cluster_in_dns(zone: Callable[[Zone], None]) -> None:
     """The cluster ID is derived from the URLs of all members."""
     zone({PLAIN: [ONE, TWO], "_etcd-server-two._tcp.example.test": [TWO]})
-    one, two = [founder(await discovered(member(f"127.0.0.{n}"), SILENT)) for n in (1, 2)]
+    one, two = [
+        founder(await discover_initial_cluster(member(f"127.0.0.{n}"), SILENT)) for n in (1, 2)
+    ]
     assert one.cluster_id == two.cluster_id
     assert [each.peerURLs for each in one.others] == [["http://127.0.0.2:2380"]]
     assert (one.member, one.others[0].ID) != (two.member, two.member.ID)
     assert [one.others[0].ID, two.others[0].ID] == [two.member.ID, one.member.ID]
-    alone = await discovered(member("127.0.0.2", "--discovery-srv-name=two"), SILENT)
+    alone = await discover_initial_cluster(member("127.0.0.2", "--discovery-srv-name=two"), SILENT)
     assert founder(alone).others == ()
 
 
@@ -49,7 +51,7 @@ async def test_where_a_cluster_is_listed_twice_the_own_url_decides(
     zone: Callable[[Zone], None],
 ) -> None:
     zone({PLAIN: [ONE, TWO], SECURE: [ONE, TWO]})
-    found = (await discovered(member("127.0.0.1"), SILENT)).initial_cluster
+    found = (await discover_initial_cluster(member("127.0.0.1"), SILENT)).initial_cluster
     assert [str(each.peer_urls[0]) for each in found] == [
         "http://127.0.0.1:2380",
         "http://127.0.0.2:2380",
@@ -73,7 +75,7 @@ async def test_a_member_that_dns_does_not_name_does_not_start(
 ) -> None:
     zone(records)
     with pytest.raises(ConfigError, match=f"--discovery-srv: error setting up .*{reason}"):
-        await discovered(member("127.0.0.1"), SILENT)
+        await discover_initial_cluster(member("127.0.0.1"), SILENT)
 
 
 def test_members_that_dns_names_form_a_cluster(

@@ -65,7 +65,7 @@ async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version
     tmp_path: Path,
 ) -> None:
     async with upgraded(tmp_path, 1, 2) as trio:
-        assert trio[1].finalization.left is None
+        assert trio[1].finalization.remaining_s is None
         with pytest.raises(FinalizationError):
             await trio[1].finalization.finalize()
         with pytest.raises(PeerCallError):
@@ -78,10 +78,10 @@ async def test_upgrade_is_not_finalized_while_a_member_is_down(tmp_path: Path) -
     async with upgraded(tmp_path, *IDS) as trio:
         for member in trio:
             member.finalization.start()
-        counting = [member.id for member in trio if member.finalization.left is not None]
+        counting = [member.id for member in trio if member.finalization.remaining_s is not None]
         assert counting == [1], "only the leader finalizes automatically"
         await stop(trio.members.pop(3))
-        await until(lambda: trio[1].finalization.left is None, "the countdown is cancelled")
+        await until(lambda: trio[1].finalization.remaining_s is None, "the countdown is cancelled")
         with pytest.raises(FinalizationError):
             await trio[1].finalization.finalize()
         assert_can_roll_back(*trio)

@@ -5,7 +5,7 @@ changes.
 import asyncio
 from collections.abc import Sequence
 
-from rusd.membership.publish import publish
+from rusd.membership.publish import publish_member_attributes
 from tests.unit.trio import Member, Trio
 
 
@@ -16,7 +16,9 @@ def known(trio: Trio, of: int) -> list[tuple[str, list[str]]]:
 
 
 async def published(member: Member, name: str, client_urls: Sequence[str] = ()) -> None:
-    await publish(member.pipeline, member.replica, member.membership, name, client_urls)
+    await publish_member_attributes(
+        member.pipeline, member.replica, member.membership, name, client_urls
+    )
 
 
 async def test_all_members_know_what_was_published(trio: Trio) -> None:

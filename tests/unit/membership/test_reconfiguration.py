@@ -8,7 +8,11 @@ from typing import Any, cast
 
 import pytest
 
-from rusd.membership.reconfiguration import _BY_NAME, HEALTH_INTERVAL, Reconfiguration
+from rusd.membership.reconfiguration import (
+    _PROMOTE_ERRORS_BY_NAME,
+    HEALTH_INTERVAL_S,
+    MembershipChanger,
+)
 from rusd.node.errors import (
     LearnerNotReadyError,
     NoLeaderError,
@@ -46,7 +50,7 @@ class Cluster:
     ) -> None:
         self.membership = Membership(77, 1, {each.ID: each for each in members})
         self.loop = asyncio.get_running_loop()
-        long_ago = self.loop.time() - HEALTH_INTERVAL - 1
+        long_ago = self.loop.time() - HEALTH_INTERVAL_S - 1
         self.since: dict[int, float] = {each.ID: long_ago for each in members if each.ID != 1}
         self.match = {each.ID: 100 for each in members}
         self.replica = SimpleNamespace(
@@ -57,7 +61,7 @@ class Cluster:
         self.hold.set()
         self.turn = asyncio.Lock()
         self.handlers: dict[int, Callable[[int, bytes], Awaitable[bytes]]] = {}
-        self.reconfiguration = Reconfiguration(
+        self.reconfiguration = MembershipChanger(
             cast(Proposer, SimpleNamespace(change=self._change)),
             cast(Replica, self.replica),
             self.membership,
@@ -150,7 +154,7 @@ async def test_a_change_leaves_a_quorum_that_is_connected(voters: int, down: int
         await cluster().reconfiguration.remove(voters)
 
 
-@pytest.mark.parametrize("ago", [0.0, HEALTH_INTERVAL - 2])
+@pytest.mark.parametrize("ago", [0.0, HEALTH_INTERVAL_S - 2])
 async def test_a_voter_that_was_connected_a_moment_ago_does_not_count(ago: float) -> None:
     cluster = Cluster(member(1), member(2), member(3))
     cluster.since[3] = cluster.loop.time() - ago
@@ -213,4 +217,4 @@ async def test_one_change_at_a_time_is_proposed_and_who_waits_is_told_in_time() 
 def test_promotion_errors_keep_the_names_that_peers_send() -> None:
     """The PROMOTE RPC identifies an error by its class name, also between different versions."""
     names = "LearnerNotReady MemberNotFound NotEnoughStarted NotLearner TimedOut"
-    assert set(_BY_NAME) == {f"{name}Error" for name in names.split()}
+    assert set(_PROMOTE_ERRORS_BY_NAME) == {f"{name}Error" for name in names.split()}

@@ -83,11 +83,14 @@ async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -
     async with three(tmp_path) as trio:
         changes = trio[1].reconfiguration
         changes._strict = False
-        dead = [(await changes.join([f"http://127.0.0.1:{port}"]))[0].ID for port in (1, 2)]
+        dead = [
+            (await changes.add_joining_learner([f"http://127.0.0.1:{port}"]))[0].ID
+            for port in (1, 2)
+        ]
         with pytest.raises(TooManyLearnersError):
-            await changes.join(["http://127.0.0.1:3"])
-        with patch.object(reconfiguration, "_DEAD_LEARNER_S", 0.0):
-            joined_, _ = await changes.join(["http://127.0.0.1:3"])
+            await changes.add_joining_learner(["http://127.0.0.1:3"])
+        with patch.object(reconfiguration, "_DEAD_LEARNER_TIMEOUT_S", 0.0):
+            joined_, _ = await changes.add_joining_learner(["http://127.0.0.1:3"])
         learners = {each.ID for each in trio[1].membership.learners}
         assert joined_.ID in learners
         assert len(learners & set(dead)) == 1

@@ -14,7 +14,7 @@ from tests.unit.trio import Trio, stop, three
 
 @pytest.fixture(autouse=True)
 def _without_waiting_period(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(repair, "HEALTH_INTERVAL", 0.0)
+    monkeypatch.setattr(repair, "HEALTH_INTERVAL_S", 0.0)
 
 
 async def request_replacement(trio: Trio, id_: int) -> str:

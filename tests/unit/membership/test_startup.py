@@ -8,8 +8,14 @@ import pytest
 
 from rusd.config import load
 from rusd.membership import startup
-from rusd.membership.local import Disk, Local, Restart, inspect, restart_after
-from rusd.membership.startup import Startup, StartupHooks
+from rusd.membership.local import (
+    DataDirState,
+    LocalState,
+    RestartRequest,
+    inspect_data_dir,
+    restart_request_for,
+)
+from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import REAL
 from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
@@ -23,12 +29,14 @@ from tests.unit.running import running, until
 async def test_waiting_process_repeats_its_reason(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(startup, "_SLOW_POLL_S", 0)
+    monkeypatch.setattr(startup, "_SLOW_POLL_INTERVAL_S", 0)
     monkeypatch.setattr(startup, "_LOG_REPEAT_S", 0)
     config = load([f"--join=http://127.0.0.1:{free_ports(1)[0]}"], {})
     path = tmp_path / "log"
     log = Logger(outputs=[str(path)])
-    task = asyncio.create_task(Startup(Local(Disk.EMPTY), config, REAL, StartupHooks(), log).run())
+    task = asyncio.create_task(
+        StartupProcedure(LocalState(DataDirState.EMPTY), config, REAL, StartupHooks(), log).run()
+    )
     try:
         await until(lambda: path.read_text().count("cannot join yet") > 1, "the second line")
     finally:
@@ -54,14 +62,16 @@ async def test_corrupt_data_is_identified_by_whatever_is_readable(
     for pattern in patterns.get(lost, ()):
         for path in (tmp_path / "data" / "member").glob(pattern):
             path.unlink()
-    position = inspect(config, Restart(Disk.CORRUPT), 0).summary.position
+    position = inspect_data_dir(config, RestartRequest(DataDirState.CORRUPT), 0).summary.position
     assert replace(position, index=expected.index) == expected
     # The log records an entry's commit with the next entry, and the file only each new epoch.
     assert position.index == {"tables": expected.index - 1, "all but the file": 2}.get(
         lost, expected.index
     )
     if lost == "tables":
-        assert inspect(config, Restart(), 0).disk is Disk.CORRUPT, "it would start as a new member"
+        assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.CORRUPT, (
+            "it would start as a new member"
+        )
 
 
 async def test_log_supplies_the_commits_after_an_outdated_summary(tmp_path: Path) -> None:
@@ -71,31 +81,36 @@ async def test_log_supplies_the_commits_after_an_outdated_summary(tmp_path: Path
             await member.propose(Kind.PUT, PutRequest(key=b"k"))
         expected = replace(member.raw.position(), index=member.wal.hard_state.commit)
         config = member.config._replace(data_dir=str(member.crash_copy(tmp_path / "copy")))
-    assert inspect(config, Restart(Disk.CORRUPT), 0).summary.position == expected
+    assert (
+        inspect_data_dir(config, RestartRequest(DataDirState.CORRUPT), 0).summary.position
+        == expected
+    )
 
 
-@pytest.mark.parametrize("disk", [None, Disk.CORRUPT])
-async def test_wal_of_another_database_is_refused(tmp_path: Path, disk: Disk | None) -> None:
+@pytest.mark.parametrize("disk", [None, DataDirState.CORRUPT])
+async def test_wal_of_another_database_is_refused(
+    tmp_path: Path, disk: DataDirState | None
+) -> None:
     configs = []
     for name in "ab":
         async with running(tmp_path / name, f"--wal-dir={tmp_path / name}.wal") as member:
             await member.propose(Kind.PUT, PutRequest(key=name.encode()))
             configs.append(member.config)
-    assert inspect(configs[0], Restart(), 0).disk is Disk.ACTIVE
+    assert inspect_data_dir(configs[0], RestartRequest(), 0).disk is DataDirState.ACTIVE
     with pytest.raises(BootstrapError, match="belongs to another database"):
-        inspect(configs[0]._replace(wal_dir=configs[1].wal_dir), Restart(disk), 0)
+        inspect_data_dir(configs[0]._replace(wal_dir=configs[1].wal_dir), RestartRequest(disk), 0)
 
 
 def test_directory_with_only_quarantined_data_is_not_taken_for_a_new_one(tmp_path: Path) -> None:
     config = load([f"--data-dir={tmp_path}"], {})
-    assert inspect(config, Restart(), 0).disk is Disk.EMPTY
+    assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.EMPTY
     put_aside(tmp_path, "", 0)
-    assert inspect(config, Restart(), 0).disk is Disk.QUARANTINED
+    assert inspect_data_dir(config, RestartRequest(), 0).disk is DataDirState.QUARANTINED
 
 
 def test_only_corruption_leads_to_a_replacement() -> None:
-    assert restart_after(OSError("Input/output error"), None) is None
-    assert restart_after(BootstrapError("Corruption: in an earlier start"), None) is None
-    assert restart_after(OSError("Corruption: x"), None) == Restart(
-        Disk.CORRUPT, None, "Corruption: x"
+    assert restart_request_for(OSError("Input/output error"), None) is None
+    assert restart_request_for(BootstrapError("Corruption: in an earlier start"), None) is None
+    assert restart_request_for(OSError("Corruption: x"), None) == RestartRequest(
+        DataDirState.CORRUPT, None, "Corruption: x"
     )

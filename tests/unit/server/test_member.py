@@ -8,8 +8,8 @@ from typing import Any
 
 import pytest
 
-from rusd.membership.local import inspect, restart_after
-from rusd.membership.startup import Startup
+from rusd.membership.local import inspect_data_dir, restart_request_for
+from rusd.membership.startup import StartupProcedure
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.node.recovery import recover
 from rusd.node.replica import Replica
@@ -20,7 +20,7 @@ from rusd.storage.format_version import claim
 from rusd.storage.wal import Wal
 from tests.unit.running import running
 
-STEPS = (lock_directory, claim, Engine, Wal, inspect, Startup, recover, Replica)
+STEPS = (lock_directory, claim, Engine, Wal, inspect_data_dir, StartupProcedure, recover, Replica)
 """The steps of `Member.open`, in order."""
 
 
@@ -94,7 +94,7 @@ async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_p
     with pytest.raises(DamagedDataError) as damage:
         async with running(tmp_path / "data", f"--wal-dir={log}"):
             pass
-    restart = restart_after(damage.value, None)
+    restart = restart_request_for(damage.value, None)
     del damage  # its traceback keeps the database open
     gc.collect()
     with pytest.raises(BootstrapError, match="only the WAL is lost, start once with --force-new"):
