@@ -132,7 +132,7 @@ MALFORMED_REQUEST: Final = Status(
 )
 
 _STATUS_BY_EXCEPTION: Final[dict[type[Exception], Status]] = {
-    mvcc.AnswerTooLargeError: RESPONSE_TOO_LARGE,
+    mvcc.ResponseTooLargeError: RESPONSE_TOO_LARGE,
     mvcc.CompactedError: COMPACTED,
     mvcc.TooManyKeysError: TOO_MANY_OPS,
     mvcc.TooManyGroupsError: Status(

@@ -27,14 +27,14 @@ from rusd.api.validate import (
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthIdentity
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint
-from rusd.mvcc.errors import AnswerTooLargeError, KeyspaceError
-from rusd.mvcc.fast_path import Txn, known_txn
-from rusd.mvcc.incremental_txn import compares_many
+from rusd.mvcc.errors import KeyspaceError, ResponseTooLargeError
+from rusd.mvcc.fast_path import ParsedTxn, parse_fast_path_txn
+from rusd.mvcc.incremental_txn import has_large_compares
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import Slices, read_range, stream_range
-from rusd.mvcc.txn import PlainPut, Plan, read_only_txn
+from rusd.mvcc.ranges import ReadSteps, read_range, stream_range
+from rusd.mvcc.txn import PlainPut, TxnPlan, read_only_txn
 from rusd.node.linearizable_read import Reads
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
@@ -182,8 +182,8 @@ class KVService:
                     retry = partial(self._serve_ranges, [(connection, stream, head, message)])
                     connection.defer(stream, retry)
                     continue
-            except DamagedTableError as error:
-                keyspace.on_damage(error)
+            except CorruptBackendError as error:
+                keyspace.on_corruption(error)
                 connection.fail(stream, errors.CORRUPT)
                 continue
             connection.reply(
@@ -222,15 +222,15 @@ class KVService:
 
         keyspace = self._keyspace
         run_incremental_read(
-            self._read_range(request), connection, stream, done, keyspace.on_damage
+            self._read_range(request), connection, stream, done, keyspace.on_corruption
         )
 
-    def _read_range(self, request: RangeRequest) -> Slices:
+    def _read_range(self, request: RangeRequest) -> ReadSteps:
         # Built when the read starts, which may be later, so that it has the revision being read.
         header = self._headers.at(self._keyspace.revision)
         return (yield from read_range(self._keyspace, request, header=header))
 
-    def _with_header(self, read: Slices) -> Slices:
+    def _with_header(self, read: ReadSteps) -> ReadSteps:
         """Runs a read, and prepends a header with the revision at which the read started."""
         header = self._headers.at(self._keyspace.revision)
         return header + (yield from read)
@@ -271,21 +271,21 @@ class KVService:
         max_request_bytes, max_txn_ops = self._max_request_bytes, self._max_txn_ops
         for connection, stream, _, message in calls:
             # Like `parse_txn`, but a message that would be slow to parse is rejected first.
-            plan: Txn | None = known_txn(message, max_txn_ops)
+            plan: ParsedTxn | None = parse_fast_path_txn(message, max_txn_ops)
             if plan is None:
                 if len(message) > SMALL_TXN_BYTES and has_too_many_fields(message, max_txn_ops):
                     connection.fail(stream, errors.TOO_MANY_OPS)
                     continue
                 try:
-                    plan = Plan(TxnRequest.FromString(message))
+                    plan = TxnPlan(TxnRequest.FromString(message))
                 except DecodeError:
                     connection.fail(stream, errors.MALFORMED_REQUEST)
                     continue
-            error = check_txn(plan, max_txn_ops) if isinstance(plan, Plan) else None
+            error = check_txn(plan, max_txn_ops) if isinstance(plan, TxnPlan) else None
             if error is not None:
                 connection.fail(stream, error)
-            elif isinstance(plan, Plan) and plan.read_only:
-                if compares_many(self._keyspace, plan):
+            elif isinstance(plan, TxnPlan) and plan.read_only:
+                if has_large_compares(self._keyspace, plan):
                     propose(Kind.TXN, message, plan, connection, stream)
                 elif plan.serializable or self._replica.is_only_voter:
                     self._read_only_txn(connection, stream, plan)
@@ -298,14 +298,14 @@ class KVService:
         self._pipeline.flush()
 
     def _on_txn_read_index(
-        self, connection: Client, stream: int, plan: Plan, error: Exception | None
+        self, connection: Client, stream: int, plan: TxnPlan, error: Exception | None
     ) -> None:
         if error is None:
             self._read_only_txn(connection, stream, plan)
         else:
             connection.fail(stream, errors.status_of(error))
 
-    def _read_only_txn(self, connection: Client, stream: int, plan: Plan) -> None:
+    def _read_only_txn(self, connection: Client, stream: int, plan: TxnPlan) -> None:
         if self._auth_store.enabled:
             try:
                 self._authorizer.txn(identity_of(connection), plan)
@@ -315,7 +315,7 @@ class KVService:
         keyspace = self._keyspace
         read = self._with_header(read_only_txn(keyspace, plan))
         reply = partial(connection.reply, stream)
-        run_incremental_read(read, connection, stream, reply, keyspace.on_damage)
+        run_incremental_read(read, connection, stream, reply, keyspace.on_corruption)
 
     def compact(self, calls: list[Call]) -> None:
         """Proposes Compact calls. With `physical`, the response waits for physical compaction."""
@@ -438,12 +438,12 @@ class _RangeStream:
             self._chunks = None
             self._send(self._header + finished.value)
             self._stream.finish()
-        except (KeyspaceError, AnswerTooLargeError) as error:
+        except (KeyspaceError, ResponseTooLargeError) as error:
             self._chunks = None
             self._stream.finish(errors.status_of(error))
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             self._chunks = None
-            self._keyspace.on_damage(error)
+            self._keyspace.on_corruption(error)
             self._stream.finish(errors.CORRUPT)
         except Exception as unexpected:
             self._chunks = None

@@ -157,7 +157,7 @@ class LeaseService:
         the call.
         """
         check = self.authorizer.shown(identity_of(connection), keys)
-        run_incremental_read(check, connection, stream, respond, self._keyspace.on_damage)
+        run_incremental_read(check, connection, stream, respond, self._keyspace.on_corruption)
 
     def list_leases(self, calls: list[Call]) -> None:
         """Serves LeaseLeases calls with a linearizable list of all lease IDs."""
@@ -180,7 +180,7 @@ class LeaseService:
 
         def show(_: None) -> None:
             run_incremental_read(
-                _encode_lease_list(ids), connection, stream, reply, self._keyspace.on_damage
+                _encode_lease_list(ids), connection, stream, reply, self._keyspace.on_corruption
             )
 
         if self.auth_store.enabled:

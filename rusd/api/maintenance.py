@@ -13,7 +13,7 @@ from rusd.api.read_scheduler import run_incremental_read
 from rusd.maintenance.compactor import Compactor
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.quota import DEFAULT_QUOTA_BYTES
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import reason
@@ -99,7 +99,7 @@ class MaintenanceService:
             leader=raw.leader,
             raftIndex=raw.commit,
             raftTerm=raw.term,
-            raftAppliedIndex=self._keyspace.log_extent.position,
+            raftAppliedIndex=self._keyspace.consistent_index.position,
             errors=[*problems, *self._alarms.texts(replica.alarms)],
             dbSizeInUse=self._engine.size_in_use(),
             isLearner=self._membership.is_learner,
@@ -180,7 +180,7 @@ class MaintenanceService:
             client.reply(tag, self._header() + respond(result).SerializeToString())
 
         return partial(
-            run_incremental_read, hash_steps, client, tag, done, self._keyspace.on_damage
+            run_incremental_read, hash_steps, client, tag, done, self._keyspace.on_corruption
         )
 
     def defragment(self, calls: list[Call]) -> None:
@@ -220,7 +220,7 @@ def _hash_kv_response(result: HashResult) -> rpc.HashKVResponse:
     )
 
 
-def _fail_corrupt(caller: Caller, tag: int, _: DamagedTableError) -> None:
+def _fail_corrupt(caller: Caller, tag: int, _: CorruptBackendError) -> None:
     caller.fail(tag, errors.CORRUPT)
 
 

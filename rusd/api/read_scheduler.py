@@ -10,8 +10,8 @@ from weakref import WeakKeyDictionary
 
 from rusd.api.errors import CANCELED, CORRUPT, INTERNAL, status_of
 from rusd.auth.errors import AuthError
-from rusd.mvcc.backend import DamagedTableError
-from rusd.mvcc.errors import AnswerTooLargeError, KeyspaceError
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.errors import KeyspaceError, ResponseTooLargeError
 from rusd.wire.service import Client
 
 T = TypeVar("T")
@@ -85,7 +85,7 @@ def run_incremental_read(
     client: Client,
     tag: int,
     done: Callable[[T], None],
-    on_corruption: Callable[[DamagedTableError], None],
+    on_corruption: Callable[[CorruptBackendError], None],
 ) -> None:
     """Runs an incremental read for the call `tag`, and passes its result to `done`.
 
@@ -103,7 +103,7 @@ def _run_step(
     client: Client,
     tag: int,
     done: Callable[[T], None],
-    on_corruption: Callable[[DamagedTableError], None],
+    on_corruption: Callable[[CorruptBackendError], None],
 ) -> None:
     if not client.wants(tag):
         steps.close()
@@ -113,9 +113,9 @@ def _run_step(
         next(steps)
     except StopIteration as finished:
         done(finished.value)
-    except (KeyspaceError, AuthError, AnswerTooLargeError) as error:
+    except (KeyspaceError, AuthError, ResponseTooLargeError) as error:
         client.fail(tag, status_of(error))
-    except DamagedTableError as error:
+    except CorruptBackendError as error:
         on_corruption(error)
         client.fail(tag, CORRUPT)
     except Exception as unexpected:

@@ -7,7 +7,7 @@ from sortedcontainers import SortedList
 
 from rusd.api import errors
 from rusd.mvcc.encoding import varint_at
-from rusd.mvcc.txn import DELETE_RANGE, PUT, RANGE, TXN, Operation, Plan
+from rusd.mvcc.txn import DELETE_RANGE, PUT, RANGE, TXN, TxnOp, TxnPlan
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.wire.grpc import Status
 
@@ -78,7 +78,7 @@ _FIXED_FIELD_BYTES: Final = {1: 8, 5: 4}
 """Size in bytes by protobuf wire type. The fields of a group are counted individually."""
 
 
-def check_txn(plan: Plan, max_operations: int) -> Status | None:
+def check_txn(plan: TxnPlan, max_operations: int) -> Status | None:
     """Checks a transaction's size and operations, and that none of them conflict.
 
     Operations conflict if one execution could put a key twice, or put and delete it.
@@ -86,7 +86,7 @@ def check_txn(plan: Plan, max_operations: int) -> Status | None:
     return _check_operations(plan, max_operations) or _check_overlaps(plan)
 
 
-def _check_operations(plan: Plan, max_operations: int) -> Status | None:
+def _check_operations(plan: TxnPlan, max_operations: int) -> Status | None:
     compares, success, failure = plan.compares, plan.success, plan.failure
     operations = max(len(compares), len(success), len(failure))
     if operations > max_operations:
@@ -123,9 +123,9 @@ class _WriteSet:
         self.deletes: list[tuple[bytes, bytes | None]] = []
 
 
-def _check_overlaps(plan: Plan) -> Status | None:
+def _check_overlaps(plan: TxnPlan) -> Status | None:
     # A single operation cannot conflict, unless it is a nested transaction.
-    if len(plan.success) < 2 and len(plan.failure) < 2 and not plan.nests:
+    if len(plan.success) < 2 and len(plan.failure) < 2 and not plan.has_nested_txn:
         return None
     try:
         _collect_write_set(plan.success)
@@ -139,7 +139,7 @@ class _OverlapError(Exception):
     """One execution of a transaction could put a key twice, or put and delete it."""
 
 
-def _collect_write_set(operations: list[Operation]) -> _WriteSet:
+def _collect_write_set(operations: list[TxnOp]) -> _WriteSet:
     """Collects the puts and deletes of a branch. Raises `_OverlapError` if they conflict."""
     total = _WriteSet()
     total.deletes = [

@@ -12,8 +12,8 @@ from rusd.api.authenticator import Authenticator, StreamIdentity
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.watch import Watcher, Watchers
-from rusd.mvcc.watch_events import Piece, Selection, fragments
+from rusd.mvcc.watch import Watcher, WatchHub
+from rusd.mvcc.watch_events import EventChunk, WatchFilter, split_into_fragments
 from rusd.node.response_header import Headers
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.statemachine.authorizer import READ
@@ -36,7 +36,7 @@ class WatchService:
     def __init__(
         self,
         keyspace: Keyspace,
-        hub: Watchers,
+        hub: WatchHub,
         headers: Headers,
         max_response_bytes: int,
         progress_interval: float,
@@ -151,7 +151,7 @@ class WatchStream:
         self._remove_all_watchers()
 
     def writable(self) -> None:
-        self._hub.writable(self)
+        self._hub.on_writable(self)
 
     def _remove_all_watchers(self) -> None:
         self._progress_requested_at_revision = None
@@ -187,7 +187,7 @@ class WatchStream:
             return
         watcher = Watcher(
             self._allocate_watch_id(request.watch_id),
-            Selection(
+            WatchFilter(
                 key,
                 end,
                 WatchCreateRequest.NOPUT not in request.filters,
@@ -201,7 +201,7 @@ class WatchStream:
         )
         self._watchers_by_id[watcher.id] = watcher
         self._id_fields[watcher.id] = b"\x10" + signed_varint(watcher.id) if watcher.id else b""
-        if request.start_revision > self._hub.settled:
+        if request.start_revision > self._hub.synced_revision:
             self._future_start_revisions[watcher.id] = request.start_revision
         self._respond(WatchResponse(watch_id=watcher.id, created=True))
         self._hub.add(watcher)
@@ -249,7 +249,7 @@ class WatchStream:
         try:
             identity = self._user.identity()
             for watcher in list(self._watchers_by_id.values()):
-                event_filter = watcher.selection
+                event_filter = watcher.event_filter
                 end = b"\x00" if event_filter.end is None else event_filter.end
                 try:
                     self._auth_store.check(identity, READ, event_filter.start, end)
@@ -276,28 +276,28 @@ class WatchStream:
             self._header = self._headers.at(revision)
         return self._header
 
-    def deliver_alike(self, watchers: list[Watcher], piece: Piece, /) -> None:
+    def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
         """Sends the same events to several watchers."""
-        if len(piece.events) > self._service.max_response_bytes:
+        if len(chunk.events) > self._service.max_response_bytes:
             for watcher in watchers:
-                self.deliver(watcher, piece)
+                self.deliver(watcher, chunk)
             return
-        header, id_fields = self._header_at(piece.revision), self._id_fields
+        header, id_fields = self._header_at(chunk.revision), self._id_fields
         starts = [header + id_fields[watcher.id] for watcher in watchers]
-        self._stream.send_alike(starts, piece.events)
+        self._stream.send_alike(starts, chunk.events)
 
-    def deliver(self, watcher: Watcher, piece: Piece, /) -> None:
-        header = self._header_at(piece.revision)
+    def deliver(self, watcher: Watcher, chunk: EventChunk, /) -> None:
+        header = self._header_at(chunk.revision)
         id_field = self._id_fields[watcher.id]
-        if watcher.fragment and len(piece.events) > self._service.max_response_bytes:
-            *parts, last = fragments(piece.events, self._service.max_response_bytes)
+        if watcher.fragment and len(chunk.events) > self._service.max_response_bytes:
+            *parts, last = split_into_fragments(chunk.events, self._service.max_response_bytes)
             for part in parts:
                 self._stream.send(header, id_field, _FRAGMENT_FIELD, part)
             self._stream.send(header, id_field, last)
         else:
-            self._stream.send(header, id_field, piece.events)
+            self._stream.send(header, id_field, chunk.events)
 
-    def compacted(self, watcher: Watcher, revision: int, /) -> None:
+    def on_compacted(self, watcher: Watcher, revision: int, /) -> None:
         """Cancels a watcher whose next events were compacted."""
         del self._watchers_by_id[watcher.id]
         self._release_watch_id(watcher.id)
@@ -305,14 +305,14 @@ class WatchStream:
         response = WatchResponse(watch_id=watcher.id, canceled=True, compact_revision=revision)
         self._respond(response, revision=0)
 
-    def damaged(self, watcher: Watcher, /) -> None:
+    def on_corruption(self, watcher: Watcher, /) -> None:
         """Cancels a watcher whose next events are corrupt in the backend."""
         del self._watchers_by_id[watcher.id]
         self._release_watch_id(watcher.id)
         reason = errors.CORRUPT.message
         self._respond(WatchResponse(watch_id=watcher.id, canceled=True, cancel_reason=reason))
 
-    def caught_up(self) -> None:
+    def on_caught_up(self) -> None:
         """Retries a progress request that was waiting for the stream's watchers, if any."""
         self._respond_to_progress_request()
 
@@ -320,29 +320,29 @@ class WatchStream:
         """Sends the synced revision to each idle watcher with `progress_notify`. Yields per
         watcher.
         """
-        self._drop_reached_start_revisions(self._hub.settled)
+        self._drop_reached_start_revisions(self._hub.synced_revision)
         for watcher in list(self._watchers_by_id.values()):
-            synced_revision = self._hub.settled
+            synced_revision = self._hub.synced_revision
             if (
-                watcher.progress
-                and watcher.live
-                and not watcher.active
+                watcher.progress_notify
+                and watcher.synced
+                and not watcher.sent_since_progress
                 and watcher.next_revision <= synced_revision + 1
                 and watcher.id not in self._future_start_revisions
             ):
                 self._respond(WatchResponse(watch_id=watcher.id), synced_revision)
-            watcher.active = False
+            watcher.sent_since_progress = False
             yield
 
     def _respond_to_progress_request(self) -> None:
         """Responds to a pending progress request, once all watchers have received all earlier
         events.
         """
-        if self._progress_requested_at_revision is None or self._hub.lags(self):
+        if self._progress_requested_at_revision is None or self._hub.has_unsynced(self):
             return
-        synced_revision = self._hub.settled
-        if synced_revision < self._progress_requested_at_revision or self._hub.delivering:
-            self._hub.ask(self)
+        synced_revision = self._hub.synced_revision
+        if synced_revision < self._progress_requested_at_revision or self._hub.is_broadcasting:
+            self._hub.notify_after_broadcast(self)
             return
         self._progress_requested_at_revision = None
         self._drop_reached_start_revisions(synced_revision)

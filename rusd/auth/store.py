@@ -12,7 +12,7 @@ from rocksdict import Rdict
 
 from rusd.auth import errors
 from rusd.auth.permissions import UNBOUNDED_END, IntervalSet, is_valid_range
-from rusd.mvcc.backend import rows_under
+from rusd.mvcc.backend import scan_prefix
 from rusd.pb.auth_pb2 import Permission, Role, User, UserAddOptions
 
 M = TypeVar("M", User, Role)
@@ -105,13 +105,13 @@ class AuthStore:
         self.enabled = state.get(AUTH_ENABLED_ROW) is not None
         revision: bytes | None = state.get(AUTH_REVISION_ROW)
         self.revision = _FIRST_REVISION if revision is None else _REVISION.unpack(revision)[0]
-        users = (User.FromString(row) for _, row in rows_under(state, USER_PREFIX))
+        users = (User.FromString(row) for _, row in scan_prefix(state, USER_PREFIX))
         before, self._users = self._users, {user.name.decode(): user for user in users}
         for name, user in before.items():
             now = self._users.get(name)
             if now is None or now.password != user.password:
                 self._invalidated_users.append(name)
-        roles = (Role.FromString(row) for _, row in rows_under(state, ROLE_PREFIX))
+        roles = (Role.FromString(row) for _, row in scan_prefix(state, ROLE_PREFIX))
         self._roles = {role.name.decode(): role for role in roles}
         self._mark_changed()
 

@@ -11,7 +11,7 @@ from time import sleep
 from typing import Final
 
 from rusd.backup.writer import ExportError, export
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import U64
 
 SIZE_PREFIX: Final = U64
@@ -34,7 +34,7 @@ def main(arguments: list[str]) -> int:
                 target.flush()
 
             export(Path(*arguments), target, write_size)
-    except (OSError, ExportError, DamagedTableError) as error:
+    except (OSError, ExportError, CorruptBackendError) as error:
         print(error, file=sys.stderr)
         return 1
     return 0

@@ -16,9 +16,9 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.schema import SchemaError
 from rusd.backup.sst_builder import SstBuilder
-from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, new_batch, rows
+from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, new_batch, scan
 from rusd.mvcc.encoding import U64
-from rusd.mvcc.metadata import LogExtent, Marks
+from rusd.mvcc.metadata import ConsistentIndex, StoreMetadata
 from rusd.node.identity import Identity, founded_by
 from rusd.node.recovery import FIRST
 from rusd.pb.rpc_pb2 import AlarmResponse
@@ -61,7 +61,7 @@ def restore(
     wal: str,
     bump: RevisionBump,
     advance: ProgressCallback,
-) -> Marks:
+) -> StoreMetadata:
     """Creates the data directory `data` from a snapshot, and returns the restored store's metadata.
 
     The directory is built under a temporary name and then renamed, so it appears complete or not at
@@ -128,7 +128,7 @@ def populate_member_dir(
     identity: Identity,
     bump: RevisionBump,
     advance: ProgressCallback,
-) -> Marks:
+) -> StoreMetadata:
     """Creates a database from a snapshot in the directory `member`, and a new WAL in `wal_dir`.
 
     `wal_dir` must not contain a WAL of rusd. Returns the restored store's metadata. Raises
@@ -142,7 +142,7 @@ def populate_member_dir(
     # Open RocksDB only now: loading forks, which is unsafe once RocksDB has started threads.
     engine = Engine(member, directory)
     try:
-        for table in (EVENTS, LATEST, HISTORY):
+        for table in (EVENTS_TABLE, LATEST_TABLE, HISTORY_TABLE):
             for path in builder.files(table):
                 engine.take(table, path)
         sst_dir.rmdir()
@@ -158,7 +158,7 @@ def populate_member_dir(
             *founded_by(identity).rows(),
             level_row(LEVEL),
             *state,
-            epoch_row(initial_epoch(chain(state, rows(engine.tables.events, b"", None)))),
+            epoch_row(initial_epoch(chain(state, scan(engine.tables.events, b"", None)))),
             *backup.extra_state_rows(),
         ):
             if row is not None:
@@ -172,7 +172,9 @@ def populate_member_dir(
     return metadata
 
 
-def _restored_metadata(backup: BackupReader, last_revision: int, bump: RevisionBump) -> Marks:
+def _restored_metadata(
+    backup: BackupReader, last_revision: int, bump: RevisionBump
+) -> StoreMetadata:
     meta = backup.meta()
     finished, scheduled = (
         schema.unpack_revision(stored).main if (stored := meta.get(name)) is not None else -1
@@ -183,7 +185,7 @@ def _restored_metadata(backup: BackupReader, last_revision: int, bump: RevisionB
     revision = max(max(last_revision, compacted, 1) + bump.revisions, bump.min_revision)
     if bump.mark_compacted:
         compacted = revision
-    return Marks(revision, compacted, finished, LogExtent(FIRST.term, FIRST.index))
+    return StoreMetadata(revision, compacted, finished, ConsistentIndex(FIRST.term, FIRST.index))
 
 
 def _restored_lessor(backup: BackupReader) -> Lessor:

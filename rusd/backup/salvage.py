@@ -28,29 +28,35 @@ from rusd.backup.wal_replay import quote_key, replay_wal
 from rusd.backup.writer import export
 from rusd.mvcc import tombstone_blocks
 from rusd.mvcc.backend import (
-    EVENTS,
-    HISTORY,
-    LATEST,
-    DamagedTableError,
-    Tables,
+    EVENTS_TABLE,
+    HISTORY_TABLE,
+    LATEST_TABLE,
+    Backend,
+    CorruptBackendError,
     get,
     new_batch,
-    rows,
-    rows_under,
+    scan,
+    scan_prefix,
 )
 from rusd.mvcc.encoding import (
-    DELETED,
+    DELETE_EVENT_TAG,
     META,
     META_SIZE,
     NO_REVISION,
     REVISION,
     U64,
-    escape,
+    encode_kv,
+    escape_key,
     event_key,
-    item_of,
 )
-from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, REVISION_ROW, SWEPT_ROW, marks_in
-from rusd.mvcc.read_view import parse
+from rusd.mvcc.metadata import (
+    COMPACTED_ROW,
+    CONSISTENT_INDEX_ROW,
+    PHYSICALLY_COMPACTED_ROW,
+    REVISION_ROW,
+    read_store_metadata,
+)
+from rusd.mvcc.read_view import decode_kv
 from rusd.runtime.feature_levels import LEVEL, release_for
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
@@ -145,7 +151,7 @@ def _sst_files(database: Path, report: SalvageReport) -> list[LiveFile]:
     """Returns the SST files that the MANIFEST lists, or all SST files if it is unreadable."""
     try:
         return live_files(database)
-    except DamagedTableError as error:
+    except CorruptBackendError as error:
         report.corruption.append(str(error))
     report.losses.append(
         "the list of table files (MANIFEST). All files in the directory were used. If the member "
@@ -156,7 +162,7 @@ def _sst_files(database: Path, report: SalvageReport) -> list[LiveFile]:
     for path in sorted(database.glob("*.sst")):
         try:
             files.append(describe_file(path))
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             report.corruption.append(str(error))
             report.losses.append(f"{path.name}, with unknown contents. CHECK AUTHENTICATION")
     return [file for file in files if file is not None]
@@ -171,7 +177,7 @@ class _SalvagedDatabase:
         self,
         database: Path,
         files: list[LiveFile],
-        tables: Tables,
+        tables: Backend,
         report: SalvageReport,
         advance: ProgressCallback,
     ) -> None:
@@ -182,14 +188,14 @@ class _SalvagedDatabase:
         """The META of each unverified row of `latest`. These rows are not copied."""
         self._state, self._latest, self._events, self._history = readers = [
             TableReader(database, [file for file in files if file.table == table])
-            for table in (STATE, LATEST, EVENTS, HISTORY)
+            for table in (STATE, LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
         ]
         families = None, tables.latest_family, tables.events_family, tables.history_family
         for reader, family in zip(readers, families, strict=True):
             report.corruption += dict.fromkeys(reader.errors)
             self._write(family, self._rows_to_copy(reader, advance))
         self._has_lost_metadata = any(
-            map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, SWEPT_ROW))
+            map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW))
         )
         level = Level(get(tables.state, Level.ROW)).number
         if level > LEVEL:
@@ -217,7 +223,7 @@ class _SalvagedDatabase:
 
     def replay_blocker(self) -> str:
         """Returns why no WAL entry can be applied correctly, or "" if entries can be applied."""
-        if self._state.is_unverified(APPLIED_ROW):
+        if self._state.is_unverified(CONSISTENT_INDEX_ROW):
             return "the applied index is lost"
         if self._state.gaps:
             return "their results depend on lost leases or permissions"
@@ -232,8 +238,8 @@ class _SalvagedDatabase:
             if (get(tables.latest, key) or b"").startswith(meta):
                 self._write(tables.latest_family, [(key, None)])
                 losses.append(f"key {quote_key(key)}: its value of revision {_main_revision(meta)}")
-        revision = self._report.revision = marks_in(tables.state).revision
-        self._report.keys = sum(1 for _ in rows(tables.latest, b"", None))
+        revision = self._report.revision = read_store_metadata(tables.state).revision
+        self._report.keys = sum(1 for _ in scan(tables.latest, b"", None))
         if not self._events.gaps and not self._has_lost_metadata:
             return
         losses += [
@@ -241,17 +247,20 @@ class _SalvagedDatabase:
             for gap in self._events.gaps
         ]
         losses.append(f"the history: the snapshot is compacted at revision {revision}")
-        live = {row[: REVISION.size] for _, row in rows(tables.latest, b"", None)}
+        live = {row[: REVISION.size] for _, row in scan(tables.latest, b"", None)}
         old = (
             (position, None)
-            for position, _ in rows(tables.events, b"", None)
+            for position, _ in scan(tables.events, b"", None)
             if position not in live
         )
         self._write(tables.events_family, old)
-        small = (row for _, row in rows(tables.latest, b"", None) if len(row) > META_SIZE)
+        small = (row for _, row in scan(tables.latest, b"", None) if len(row) > META_SIZE)
         events = ((row[: REVISION.size], NO_REVISION + row[META_SIZE:]) for row in small)
         self._write(tables.events_family, events)
-        self._write(None, [(COMPACTED_ROW, U64.pack(revision)), (SWEPT_ROW, U64.pack(revision))])
+        self._write(
+            None,
+            [(COMPACTED_ROW, U64.pack(revision)), (PHYSICALLY_COMPACTED_ROW, U64.pack(revision))],
+        )
 
     def _repair_state(self) -> None:
         tables = self._tables
@@ -259,12 +268,12 @@ class _SalvagedDatabase:
             self._write(None, Membership(0, 0).rows())
         if self._state.is_unverified(REVISION_ROW):
             revision = max(
-                marks_in(tables.state).revision,
+                read_store_metadata(tables.state).revision,
                 max(
-                    (_main_revision(position) for position, _ in rows(tables.events, b"", None)),
+                    (_main_revision(position) for position, _ in scan(tables.events, b"", None)),
                     default=1,
                 ),
-                max((_main_revision(row) for _, row in rows(tables.latest, b"", None)), default=1),
+                max((_main_revision(row) for _, row in scan(tables.latest, b"", None)), default=1),
             )
             self._write(None, [(REVISION_ROW, U64.pack(revision))])
             self._report.losses.append(f"the current revision: it was at least {revision}")
@@ -272,19 +281,23 @@ class _SalvagedDatabase:
     def _rebuilt_latest(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields the unverified rows of `latest` that the events prove, and reports the others."""
         tables, losses = self._tables, self._report.losses
-        metadata, large_deletes = marks_in(tables.state), tombstone_blocks.places(tables.state)
+        metadata, large_deletes = (
+            read_store_metadata(tables.state),
+            tombstone_blocks.read_handles(tables.state),
+        )
         newest: dict[bytes, tuple[bytes, bool]] = {}
-        for position, row in tombstone_blocks.events_in(
+        for position, row in tombstone_blocks.scan_events(
             tables.events, b"", REVISION.pack(metadata.revision + 1, 0)
         ):
             key = event_key(row[REVISION.size :])
             if self._latest.is_unverified(key):
-                newest[key] = position, row[REVISION.size] != DELETED
+                newest[key] = position, row[REVISION.size] != DELETE_EVENT_TAG
         for key in sorted(newest.keys() | self._unverified_latest.keys()):
             position, is_put = newest.get(key, (NO_REVISION, False))
             indexed = self._unverified_latest.get(key, NO_REVISION)[: REVISION.size]
             if (indexed > position and self._events.has_gap(indexed, indexed)) or (
-                is_put and self._may_be_replaced(key, position, metadata.compacted, large_deletes)
+                is_put
+                and self._may_be_replaced(key, position, metadata.compacted_revision, large_deletes)
             ):
                 losses.append(
                     f"key {quote_key(key)}: it existed at revision {_main_revision(max(position, indexed))}; "
@@ -292,7 +305,7 @@ class _SalvagedDatabase:
                 )
             elif is_put:
                 item = (get(tables.events, position) or b"")[REVISION.size :]
-                kv = parse(item)
+                kv = decode_kv(item)
                 # A restored key may name a lease that is gone. It then has none.
                 name = Lessor.row_name(kv.lease)
                 is_gone = get(tables.state, name) is None and not self._state.is_unverified(name)
@@ -311,7 +324,7 @@ class _SalvagedDatabase:
         key: bytes,
         position: bytes,
         compacted: int,
-        large_deletes: list[tombstone_blocks.Place],
+        large_deletes: list[tombstone_blocks.BlockHandle],
     ) -> bool:
         """Returns whether a lost event may follow the newest readable event of a key."""
         may_be_compacted = self._has_lost_metadata or _main_revision(position) <= compacted
@@ -320,14 +333,14 @@ class _SalvagedDatabase:
         if not any(gap.last > position for gap in self._events.gaps):
             return False
         # Each replaced event has a row in `history`, unless a large delete replaced it.
-        replacement = escape(key) + position[: U64.size]
+        replacement = escape_key(key) + position[: U64.size]
         return (
             self._history.is_unverified(replacement)
             or get(self._tables.history, replacement) is not None
             or bool(self._state.gaps)
             or any(
                 block.row > position
-                and block.first <= key <= block.last
+                and block.first_key <= key <= block.last_key
                 and self._events.is_unverified(block.row)
                 for block in large_deletes
             )
@@ -335,11 +348,11 @@ class _SalvagedDatabase:
 
     def _placeholders(self) -> Iterator[tuple[bytes, bytes]]:
         """Yields a row with an empty value for each key whose only copy was in a lost event."""
-        for key, row in rows(self._tables.latest, b"", None):
+        for key, row in scan(self._tables.latest, b"", None):
             if len(row) == META_SIZE and get(self._tables.events, row[: REVISION.size]) is None:
                 self.lost_values[key] = row
                 mod, _, create, version, lease = META.unpack(row)
-                yield key, row + item_of(key, create, mod, version, b"", lease)
+                yield key, row + encode_kv(key, create, mod, version, b"", lease)
 
     def _repair_auth(self) -> None:
         state, losses = self._tables.state, self._report.losses
@@ -348,7 +361,7 @@ class _SalvagedDatabase:
                 losses.append(f"{kind}s may be missing")
             losses += [
                 f"{kind} {quote_key(name.removeprefix(prefix))} was kept, but may be obsolete"
-                for name, _ in rows_under(state, prefix)
+                for name, _ in scan_prefix(state, prefix)
                 if self._state.is_unverified(name)
             ]
         is_known = not self._state.is_unverified(AUTH_ENABLED_ROW)
@@ -370,7 +383,7 @@ class _SalvagedDatabase:
         tables, losses, lessor = self._tables, self._report.losses, Lessor(lambda: 0.0)
         if self._state.has_gap(ROW_PREFIX, ROW_PREFIX + b"\xff" * 8):
             losses.append("leases without keys may be missing, and revoked leases may be back")
-        used = {META.unpack_from(row)[4] for _, row in rows(tables.latest, b"", None)}
+        used = {META.unpack_from(row)[4] for _, row in scan(tables.latest, b"", None)}
         for lease in sorted(used - {0}):
             if get(tables.state, lessor.row_name(lease)) is None:
                 lessor.grant(lease, _REPLACEMENT_LEASE_TTL_S, 0)

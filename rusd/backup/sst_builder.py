@@ -15,8 +15,16 @@ from rusd.backup.process_pool import ProcessPool
 from rusd.backup.reader import BackupReader, ProgressCallback
 from rusd.backup.records import RecordBatch, format_revision
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
-from rusd.mvcc.encoding import LARGE, NO_REVISION, U64, delete_event, escape, field, varint
+from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
+from rusd.mvcc.encoding import (
+    LARGE_KV_BYTES,
+    NO_REVISION,
+    U64,
+    delete_event,
+    encode_field,
+    escape_key,
+    varint,
+)
 from rusd.runtime import syscalls
 from rusd.statemachine.lessor import Lessor
 from rusd.storage.engine import SortedFile
@@ -99,11 +107,11 @@ def _write_run(run: list[RecordChunk], leases: Lessor, path: Path) -> None:
     events: SortedFile | None = None
     for chunk in run:
         if rows := _convert_chunk(chunk, leases, latest, history):
-            events = events or SortedFile(path.with_suffix(f".{EVENTS}"))
+            events = events or SortedFile(path.with_suffix(f".{EVENTS_TABLE}"))
             events.write(rows)
     if events is not None:
         events.finish()
-    for name, table in ((LATEST, latest), (HISTORY, history)):
+    for name, table in ((LATEST_TABLE, latest), (HISTORY_TABLE, history)):
         if table:
             file = SortedFile(path.with_suffix(f".{name}"))
             # Comparing keys is three times as fast as comparing whole items.
@@ -128,7 +136,7 @@ def _convert_chunk(
         if not key:
             continue  # a placeholder from --bump-revision
         if replaced != NO_REVISION:
-            history[escape(key) + replaced[:8]] = row[:8] + replaced[8:]
+            history[escape_key(key) + replaced[:8]] = row[:8] + replaced[8:]
         if is_tombstone:
             events.append((row, replaced + delete_event(key, *U64.unpack_from(row))))
             if replaced != NO_REVISION:
@@ -139,12 +147,12 @@ def _convert_chunk(
             create, version, lease = fields[number]
         else:
             kv = kvs[number]
-            item = field(b"\x12", kv.SerializeToString())
+            item = encode_field(b"\x12", kv.SerializeToString())
             create, version, lease = kv.create_revision, kv.version, kv.lease
         events.append((row, replaced + item))
         # As in etcd, a key whose lease no longer exists is kept, without a lease.
         if lease and lease not in leases:
             lease = 0
         meta = row + _META_SUFFIX.pack(create, version, lease)
-        latest[key] = meta + item if len(item) < LARGE else meta
+        latest[key] = meta + item if len(item) < LARGE_KV_BYTES else meta
     return events

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping
 from itertools import chain, count, takewhile
 from pathlib import Path
 
-from rusd.mvcc.backend import DamagedTableError, Tables, rows_under
+from rusd.mvcc.backend import Backend, CorruptBackendError, scan_prefix
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import extent_in
+from rusd.mvcc.metadata import read_consistent_index
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, PutRequest, TxnRequest
 from rusd.raft.message import Entry, EntryKind
 from rusd.statemachine.apply import Applier
@@ -20,7 +20,7 @@ _Operation = PutRequest | DeleteRangeRequest | Compare
 
 def replay_wal(
     directory: Path,
-    tables: Tables,
+    tables: Backend,
     lost_values: Mapping[bytes, bytes],
     corruption: list[str],
     *,
@@ -39,7 +39,7 @@ def replay_wal(
     """
     if not any(directory.glob("*.log")):
         return [f"the latest writes, if any: there is no WAL in {directory} (see --wal-dir)"]
-    term, applied, requests = extent_in(tables.state)
+    term, applied, requests = read_consistent_index(tables.state)
     log = read_past_corruption(directory, applied)
     corruption += log.errors
     losses = []
@@ -56,7 +56,7 @@ def replay_wal(
         blocker = _apply_entries(
             log, log.last_index if include_uncommitted else commit, tables, lost_values
         )
-    first = extent_in(tables.state).position + 1
+    first = read_consistent_index(tables.state).position + 1
     skipped = [entry for index, entry in log.entries.items() if index >= first]
     if len(skipped) <= log.last_index - first or any(entry.data for entry in skipped):
         losses.append(f"WAL entries {first} to {log.last_index} were not applied: {blocker}")
@@ -76,21 +76,21 @@ def quote_key(key: bytes) -> str:
 
 
 def _apply_entries(
-    log: ReadableLog, commit: int, tables: Tables, lost: Mapping[bytes, bytes]
+    log: ReadableLog, commit: int, tables: Backend, lost: Mapping[bytes, bytes]
 ) -> str:
     """Applies entries in order, and returns why the next one was not applied."""
     lessor, membership = Lessor(lambda: 0.0), Membership.load(tables.state)
     assert membership is not None
-    lessor.load(rows_under(tables.state, ROW_PREFIX))
+    lessor.load(scan_prefix(tables.state, ROW_PREFIX))
     keyspace = Keyspace(tables, lessor)
     applier = Applier(keyspace, lessor, membership, _stop_at_failure)
     is_only_voter = membership.conf_state.voters == (membership.local_id,)
-    for index in takewhile(log.entries.__contains__, count(keyspace.log_extent.position + 1)):
+    for index in takewhile(log.entries.__contains__, count(keyspace.consistent_index.position + 1)):
         entry = log.entries[index]
         # The only voter commits an entry by writing it.
         if index > commit and not is_only_voter:
             return "they are not known to be committed (see --include-uncommitted)"
-        if entry.term < keyspace.log_extent.term:
+        if entry.term < keyspace.consistent_index.term:
             return "they do not continue the tables"
         if entry.kind != EntryKind.NORMAL:  # a restore replaces the membership and the epochs
             is_only_voter &= entry.kind != EntryKind.CONF_CHANGE
@@ -100,7 +100,7 @@ def _apply_entries(
             return "the first one depends on a lost value"
         try:
             applier.replay(entry.term, index, entry.data)
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             return f"the first one cannot be applied ({error})"
     return "the first one is unreadable"
 
@@ -110,7 +110,7 @@ def _stop_at_failure(error: Exception, _kind: int, _message: bytes) -> None:
 
     The request may have needed lost rows, and may have succeeded in the cluster.
     """
-    raise DamagedTableError(repr(error))
+    raise CorruptBackendError(repr(error))
 
 
 def _reads_lost_value(

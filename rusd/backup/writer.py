@@ -11,10 +11,10 @@ import rusd
 from rusd.auth.store import AUTH_ENABLED_ROW, AUTH_REVISION_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.backup import schema
 from rusd.backup.bbolt import BucketItems, Buckets, measure, write
-from rusd.mvcc.backend import Tables, rows_under
-from rusd.mvcc.encoding import DELETED, REVISION, U64, event_key, varint
-from rusd.mvcc.metadata import Marks, marks_in
-from rusd.mvcc.tombstone_blocks import events_in
+from rusd.mvcc.backend import Backend, scan_prefix
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION, U64, event_key, varint
+from rusd.mvcc.metadata import StoreMetadata, read_store_metadata
+from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmResponse, Member
 from rusd.statemachine.alarms import Alarms
@@ -32,7 +32,7 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
     """Writes a checkpoint to `target` as a bbolt file, without the trailing SHA-256.
 
     `on_size` is called with the file's size in bytes before the first byte is written. Raises
-    DamagedTableError if data that the snapshot needs is corrupt, ExportError and OSError.
+    CorruptBackendError if data that the snapshot needs is corrupt, ExportError and OSError.
     """
     live_files(checkpoint)  # with a corrupt MANIFEST, RocksDB may silently open an older state
     with tables_of(checkpoint) as tables:
@@ -44,8 +44,8 @@ def export(checkpoint: Path, target: BinaryIO, on_size: Callable[[int], object])
         write(target, _buckets(tables, membership), layout)
 
 
-def _buckets(tables: Tables, membership: Membership) -> Buckets:
-    metadata = marks_in(tables.state)
+def _buckets(tables: Backend, membership: Membership) -> Buckets:
+    metadata = read_store_metadata(tables.state)
     yield schema.KEY, _key_bucket(tables, metadata.revision)
     yield schema.META, _meta_bucket(metadata, membership)
     yield schema.LEASE, _lease_bucket(tables.state)
@@ -60,10 +60,10 @@ def _buckets(tables: Tables, membership: Membership) -> Buckets:
     yield schema.MEMBERS_REMOVED, removed
 
 
-def _key_bucket(tables: Tables, last_revision: int) -> Iterator[tuple[bytes, bytes]]:
+def _key_bucket(tables: Backend, last_revision: int) -> Iterator[tuple[bytes, bytes]]:
     """Yields the `key` bucket: all events up to `last_revision`, in revision order."""
     main_end = 8
-    for row, value in events_in(tables.events, b"", REVISION.pack(last_revision + 1, 0)):
+    for row, value in scan_events(tables.events, b"", REVISION.pack(last_revision + 1, 0)):
         revision = row[:main_end] + b"_\0\0\0\0" + row[main_end:]
         is_tombstone, record = event_to_record(value)
         yield (revision + schema.TOMBSTONE if is_tombstone else revision), record
@@ -74,7 +74,7 @@ def event_to_record(value: bytes) -> tuple[bool, bytes]:
     KeyValue.
     """
     # The event follows the 12-byte revision of the event that it replaced.
-    if value[12] == DELETED:
+    if value[12] == DELETE_EVENT_TAG:
         key = event_key(value[12:])
         return True, b"\x0a" + varint(len(key)) + key
     start = 13
@@ -83,7 +83,7 @@ def event_to_record(value: bytes) -> tuple[bool, bytes]:
     return False, value[start + 1 :]
 
 
-def _meta_bucket(metadata: Marks, membership: Membership) -> BucketItems:
+def _meta_bucket(metadata: StoreMetadata, membership: Membership) -> BucketItems:
     voters, learners, outgoing, learners_next, auto_leave = membership.conf_state
     lists = {
         "voters": voters,
@@ -93,20 +93,22 @@ def _meta_bucket(metadata: Marks, membership: Membership) -> BucketItems:
     }
     conf_state = {name: ids for name, ids in lists.items() if ids} | {"auto_leave": auto_leave}
     items = {
-        schema.CONSISTENT_INDEX: U64.pack(metadata.log_extent.position),
-        schema.TERM: U64.pack(metadata.log_extent.term),
+        schema.CONSISTENT_INDEX: U64.pack(metadata.consistent_index.position),
+        schema.TERM: U64.pack(metadata.consistent_index.term),
         schema.CONF_STATE: _compact_json(conf_state),
         schema.STORAGE_VERSION: schema.SCHEMA_VERSION.encode(),
     }
-    if metadata.compacted >= 0:
-        items[schema.SCHEDULED_COMPACTION] = schema.pack_revision(metadata.compacted)
-    if metadata.swept >= 0:
-        items[schema.FINISHED_COMPACTION] = schema.pack_revision(metadata.swept)
+    if metadata.compacted_revision >= 0:
+        items[schema.SCHEDULED_COMPACTION] = schema.pack_revision(metadata.compacted_revision)
+    if metadata.physically_compacted_revision >= 0:
+        items[schema.FINISHED_COMPACTION] = schema.pack_revision(
+            metadata.physically_compacted_revision
+        )
     return sorted(items.items())
 
 
 def _lease_bucket(state: Rdict) -> BucketItems:
-    for lease in leases_from_rows(rows_under(state, ROW_PREFIX)):
+    for lease in leases_from_rows(scan_prefix(state, ROW_PREFIX)):
         yield lease.ID.to_bytes(8, "big", signed=True), lease.SerializeToString()
 
 
@@ -135,7 +137,7 @@ def _auth_bucket(state: Rdict) -> BucketItems:
 
 def _users_or_roles_bucket(state: Rdict, prefix: bytes) -> BucketItems:
     """Yields the users or the roles by name. etcd and rusd serialize them identically."""
-    for name, row in rows_under(state, prefix):
+    for name, row in scan_prefix(state, prefix):
         yield name.removeprefix(prefix), row
 
 

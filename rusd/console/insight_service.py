@@ -118,7 +118,7 @@ class InsightService:
             header = self._headers.at(self._keyspace.revision)
             caller.reply(tag, header + response.SerializeToString())
 
-        run_incremental_read(steps, caller, tag, reply, self._keyspace.on_damage)
+        run_incremental_read(steps, caller, tag, reply, self._keyspace.on_corruption)
 
     def _run_linearizable(
         self, caller: Client, tag: int, steps: Generator[None, None, Message]
@@ -217,7 +217,7 @@ class InsightService:
                 remote = getattr(sample.client, "remote", "")  # internal calls have none
                 _add_sample(sample, weight, (total, group, clients[address(remote)], users[user]))
                 continue
-            watchers = self._watch.hub.at(sample.key)
+            watchers = self._watch.hub.watchers_of(sample.key)
             attributed = list(islice(watchers, _MAX_ATTRIBUTED_WATCHERS))
             watcher_count = len(attributed) + sum(1 for _ in watchers)
             _add_sample(sample, weight * watcher_count, (total, group))
@@ -235,7 +235,7 @@ class InsightService:
                 index += 1
                 if index % _SAMPLES_PER_YIELD == 0:
                     yield
-                start = watcher.selection.start
+                start = watcher.event_filter.start
                 if start.startswith(grouping.prefix):
                     remote, name = stream.client
                     for load in (
@@ -286,14 +286,14 @@ class InsightService:
             min(request.limit or _DEFAULT_HISTORY_LIMIT, _MAX_HISTORY_LIMIT),
         )
         before = request.before if request.before > 0 else keyspace.revision + 1
-        compacted = max(0, keyspace.compacted)
+        compacted = max(0, keyspace.compacted_revision)
         page = yield from read_key_history(keyspace, request.key, before, limit)
         response = pb.HistoryResponse(more=page.more, compact_revision=compacted)
         for index, event in enumerate(map(Event.FromString, page.events)):
             if index % _AUTHOR_LOOKUPS_PER_YIELD == _AUTHOR_LOOKUPS_PER_YIELD - 1:
                 yield
             revision = event.kv.mod_revision
-            user = writer_of(keyspace.tables.state, revision) if shows_users else ""
+            user = writer_of(keyspace.backend.state, revision) if shows_users else ""
             created = event.kv.create_revision
             if request.keys_only:
                 event.kv.ClearField("value")

@@ -6,20 +6,20 @@ from heapq import merge
 from typing import Final, NamedTuple
 
 from rusd.mvcc import tombstone_blocks
-from rusd.mvcc.backend import backwards, get, row_if_any, row_in
+from rusd.mvcc.backend import get, get_from_snapshot, require_from_snapshot, scan_reverse
 from rusd.mvcc.encoding import (
     META_SIZE,
     NO_REVISION,
     REVISION,
     U64,
     delete_event,
-    escape,
+    escape_key,
 )
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import check_revision
-from rusd.mvcc.read_view import parse, past
-from rusd.mvcc.revision_delta import Changed
-from rusd.mvcc.state import Content
+from rusd.mvcc.read_view import decode_kv, open_historical_view
+from rusd.mvcc.revision_delta import ChangedKeys
+from rusd.mvcc.state import KeyspaceState
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.ranges import prefix_range
 
@@ -48,10 +48,14 @@ def read_key_history(
     The generator yields between batches of reads. Compacted revisions are omitted.
     """
     content = keyspace.content
-    tables, current_revision, compacted = content.tables, content.revision, content.compacted
+    tables, current_revision, compacted = (
+        content.backend,
+        content.revision,
+        content.compacted_revision,
+    )
     # Both read a snapshot, so writes and compactions between the yields do not affect them.
-    events, start = tables.events.snapshot(), escape(key)
-    replaced = backwards(tables.history, start, start + U64.pack(before - 1))
+    events, start = tables.events.snapshot(), escape_key(key)
+    replaced = scan_reverse(tables.history, start, start + U64.pack(before - 1))
     live = content.index.get(key)
     newest = [] if live is None else [(live[: REVISION.size], _NOT_REPLACED)]
     deleted = yield from _range_deleted_event_rows(content, key)
@@ -64,7 +68,7 @@ def read_key_history(
             continue
         if replaced_at != _NOT_REPLACED and replaced_at <= compacted:
             break
-        row_events = [row_in(events, row)[REVISION.size :]]
+        row_events = [require_from_snapshot(events, row)[REVISION.size :]]
         if replaced_at != _NOT_REPLACED and replaced_at != newer_revision and replaced_at < before:
             row_events.insert(0, delete_event(key, replaced_at))
         newer_revision = main
@@ -87,22 +91,22 @@ def _replaced_event_rows(replaced: Iterator[tuple[bytes, bytes]]) -> Iterator[tu
 
 
 def _range_deleted_event_rows(
-    content: Content, key: bytes
+    content: KeyspaceState, key: bytes
 ) -> Generator[None, None, list[tuple[bytes, int]]]:
     """Returns (event row key, delete revision) for each large range delete that removed `key`,
     newest first.
     """
     rows = []
-    events = content.tables.events
-    for block in reversed(content.packs):
-        if block.first <= key <= block.last:
+    events = content.backend.events
+    for block in reversed(content.tombstone_blocks):
+        if block.first_key <= key <= block.last_key:
             row = get(events, block.row)
             keys, metas = (
-                tombstone_blocks.unpack(row) if row is not None else ([], b"")
+                tombstone_blocks.decode_block(row) if row is not None else ([], b"")
             )  # just removed by a compaction
             index = bisect_left(keys, key)
             if keys[index : index + 1] == [key]:
-                rows.append((metas[index * META_SIZE :][: REVISION.size], block.main))
+                rows.append((metas[index * META_SIZE :][: REVISION.size], block.revision))
             yield
     return rows
 
@@ -127,7 +131,7 @@ def diff_revisions(
     check_revision(keyspace, newer)
     start, end = prefix_range(prefix)
     start = max(start, after and after + b"\0")
-    tables = keyspace.tables
+    tables = keyspace.backend
     latest, events = tables.latest.snapshot(), tables.events.snapshot()
     since_newer = dict(
         zip(*(yield from _keys_changed_since(keyspace, start, end, newer)), strict=True)
@@ -144,12 +148,14 @@ def diff_revisions(
         older_row = since_older.get(key, NO_REVISION)
         # For keys unchanged since the newer revision, the snapshot has the row.
         newer_row = (
-            since_newer.get(key) or (row_if_any(latest, key) or NO_REVISION)[: REVISION.size]
+            since_newer.get(key) or (get_from_snapshot(latest, key) or NO_REVISION)[: REVISION.size]
         )
         if older_row == newer_row:
             continue
         items = [
-            None if each == NO_REVISION else parse(row_in(events, each)[REVISION.size :])
+            None
+            if each == NO_REVISION
+            else decode_kv(require_from_snapshot(events, each)[REVISION.size :])
             for each in (older_row, newer_row)
         ]
         if _same_value_and_lease(*items):
@@ -163,12 +169,12 @@ def diff_revisions(
 
 def _keys_changed_since(
     keyspace: Keyspace, start: bytes, end: bytes | None, revision: int
-) -> Generator[None, None, Changed]:
+) -> Generator[None, None, ChangedKeys]:
     """Returns the keys in [start, end) that were modified after `revision`."""
     check_revision(keyspace, revision)
     if revision >= keyspace.revision:
-        return Changed([], [])
-    return (yield from past(keyspace, start, end, revision)).changed
+        return ChangedKeys([], [])
+    return (yield from open_historical_view(keyspace, start, end, revision)).changed
 
 
 def _same_value_and_lease(left: KeyValue | None, right: KeyValue | None) -> bool:

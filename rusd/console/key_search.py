@@ -40,7 +40,7 @@ def search_keys(
     needles = [needle.lower() for needle in substrings]
     matches: list[bytes] = []
     size = scanned = 0
-    while chunk := list(islice(keyspace.live(start, end), _CHUNK_KEYS)):
+    while chunk := list(islice(keyspace.live_keys(start, end), _CHUNK_KEYS)):
         while len(chunk) > 1 and sum(map(len, chunk)) > _CHUNK_BYTES:
             del chunk[len(chunk) // 2 :]
         # Test the whole chunk first: most chunks lack one of the substrings.

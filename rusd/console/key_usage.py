@@ -13,8 +13,15 @@ from random import randrange
 from typing import Final, NamedTuple
 
 from rusd.mvcc import tombstone_blocks
-from rusd.mvcc.backend import Tables, get, get_all, rows
-from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, history_range, range_end, unescape
+from rusd.mvcc.backend import Backend, get, get_many, scan
+from rusd.mvcc.encoding import (
+    META_SIZE,
+    NO_REVISION,
+    REVISION,
+    history_range,
+    range_end,
+    unescape_key,
+)
 from rusd.mvcc.errors import TooManyGroupsError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.pb.ranges import prefix_end, prefix_range
@@ -109,15 +116,15 @@ def compute_usage(
     """Returns the usage of each group under the grouping's prefix. Concurrent writes may be missed.
 
     With `keys_only`, only live keys are counted and the disk is not read. `random_below(n)` picks
-    the offset of the first sample in a chunk. Raises TooManyGroupsError and DamagedTableError.
+    the offset of the first sample in a chunk. Raises TooManyGroupsError and CorruptBackendError.
     """
     start, end = prefix_range(grouping.prefix)
     by_prefix: defaultdict[bytes, PrefixUsage] = defaultdict(PrefixUsage)
-    tables, blocks = keyspace.tables, list(keyspace.content.packs)
+    tables, blocks = keyspace.backend, list(keyspace.content.tombstone_blocks)
     # The iterator reads a snapshot of the history table.
-    history = rows(tables.history, *history_range(start, end))
+    history = scan(tables.history, *history_range(start, end))
     step = -(-keyspace.content.count(start, end) // _MAX_SAMPLED_KEYS)
-    while chunk := list(islice(keyspace.live(start, end), _ROWS_PER_CHUNK)):
+    while chunk := list(islice(keyspace.live_keys(start, end), _ROWS_PER_CHUNK)):
         start = chunk[-1] + b"\0"
         offset = random_below(min(step, len(chunk)))
         sizes = [] if keys_only else (yield from _live_sizes(tables, chunk[offset::step]))
@@ -135,7 +142,7 @@ def compute_usage(
         offset = random_below(min(step, len(replaced)))
         events = [row[-8:] + value[8:] for row, value in replaced[offset::step]]
         sizes = yield from _event_sizes(tables, events)
-        for group, first, last in grouping.split_runs([row for row, _ in replaced], unescape):
+        for group, first, last in grouping.split_runs([row for row, _ in replaced], unescape_key):
             _add_old_revisions(
                 by_prefix[group],
                 last - first,
@@ -143,12 +150,12 @@ def compute_usage(
             )
         yield from _check_limit_and_yield(by_prefix)
     for block in blocks:
-        if block.last < grouping.prefix or (end is not None and block.first >= end):
+        if block.last_key < grouping.prefix or (end is not None and block.first_key >= end):
             continue
         encoded_block = get(tables.events, block.row)
         if encoded_block is None:
             continue  # just removed by a compaction
-        keys, metas = tombstone_blocks.unpack(encoded_block)
+        keys, metas = tombstone_blocks.decode_block(encoded_block)
         first = bisect_left(keys, grouping.prefix)
         keys = keys[first : None if end is None else bisect_left(keys, end)]
         meta_offsets = [
@@ -180,12 +187,12 @@ def _check_limit_and_yield(groups: Sized) -> Generator[None, None, None]:
     yield
 
 
-def _live_sizes(tables: Tables, keys: list[bytes]) -> Generator[None, None, list[int]]:
+def _live_sizes(tables: Backend, keys: list[bytes]) -> Generator[None, None, list[int]]:
     """Returns the size in bytes of each live key's encoded KeyValue."""
     sizes: list[int] = []
     for first in range(0, len(keys), _READS_PER_YIELD):
         metas = [
-            row or b"" for row in get_all(tables.latest, keys[first : first + _READS_PER_YIELD])
+            row or b"" for row in get_many(tables.latest, keys[first : first + _READS_PER_YIELD])
         ]
         large = [row[: REVISION.size] for row in metas if len(row) == META_SIZE]
         events = iter((yield from _event_sizes(tables, large)))
@@ -196,13 +203,13 @@ def _live_sizes(tables: Tables, keys: list[bytes]) -> Generator[None, None, list
     return sizes
 
 
-def _event_sizes(tables: Tables, events: list[bytes]) -> Generator[None, None, list[int]]:
+def _event_sizes(tables: Backend, events: list[bytes]) -> Generator[None, None, list[int]]:
     """Returns the size in bytes of each event, given its row key; 0 if a compaction just removed
     it.
     """
     sizes: list[int] = []
     for first in range(0, len(events), _READS_PER_YIELD):
-        values = get_all(tables.events, events[first : first + _READS_PER_YIELD])
+        values = get_many(tables.events, events[first : first + _READS_PER_YIELD])
         sizes += [len(event or NO_REVISION) - REVISION.size for event in values]
         yield
     return sizes

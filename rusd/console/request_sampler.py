@@ -135,7 +135,7 @@ class RequestSampler:
 
     def _sample_changes(self) -> None:
         """Samples the changes that are about to be sent to watchers."""
-        transactions = self._keyspace.transactions
+        transactions = self._keyspace.undelivered_txns
         index, count = self._txns_to_skip, len(transactions)
         while index < count:
             _, changes = transactions[index]

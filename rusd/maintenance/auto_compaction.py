@@ -130,7 +130,7 @@ class AutoCompactor:
         target = self._policy.due_revision(now, keyspace.revision)
         if not target:
             return
-        if target <= keyspace.compacted:
+        if target <= keyspace.compacted_revision:
             self._policy.record_compaction(now, target)
             return
         self._propose(now, target)
@@ -141,7 +141,7 @@ class AutoCompactor:
         """
         now, keyspace = self._loop.time(), self._keyspace
         target = self._policy.max_compactable_revision(now, keyspace.revision)
-        if target > keyspace.compacted and not self._is_in_flight:
+        if target > keyspace.compacted_revision and not self._is_in_flight:
             self._propose(now, target)
 
     def _propose(self, now: float, target: int) -> None:

@@ -5,8 +5,8 @@ background.
 import asyncio
 from collections.abc import Callable, Iterator
 
-from rusd.mvcc.backend import DamagedTableError
-from rusd.mvcc.compaction import SLICE, sweep
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.compaction import EVENTS_PER_STEP, compact_physically
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import REAL, Environment
 from rusd.runtime.histogram import Histogram, exponential
@@ -17,7 +17,7 @@ class Compactor:
     """Runs the physical compaction (the sweep) after each logical one, with a pause between
     batches.
 
-    A sweep that reads corrupt data reports it to `Keyspace.on_damage`, and sweeping is suspended
+    A sweep that reads corrupt data reports it to `Keyspace.on_corruption`, and sweeping is suspended
     until `restart`. The member keeps running, because its exit could cost the cluster its quorum.
     """
 
@@ -27,7 +27,7 @@ class Compactor:
         pause_s: float,
         log: Logger,
         on_failure: Callable[[Exception], None],
-        batch_limit: int = SLICE,
+        batch_limit: int = EVENTS_PER_STEP,
         environment: Environment = REAL,
     ) -> None:
         """`pause_s` is the pause per `batch_limit` events; a smaller batch pauses proportionally
@@ -36,13 +36,13 @@ class Compactor:
         `on_failure` is called when the backend cannot be written. The member must then stop.
         """
         self._on_failure, self._environment = on_failure, environment
-        self._batch_limit = max(1, min(batch_limit, SLICE))
+        self._batch_limit = max(1, min(batch_limit, EVENTS_PER_STEP))
         self._keyspace, self._log = keyspace, log
         self._pause_per_event_s = pause_s / max(1, batch_limit)
         """Pause per swept event, in seconds."""
         self._loop = asyncio.get_running_loop()
         self._sweep: Iterator[int] | None = None
-        self._waiters: list[tuple[Callable[[], None], Callable[[DamagedTableError], None]]] = []
+        self._waiters: list[tuple[Callable[[], None], Callable[[CorruptBackendError], None]]] = []
         self._corruption_error: str | None = None
         """The text of the error that suspended sweeping."""
         self.on_finished: list[Callable[[], None]] = []
@@ -60,9 +60,12 @@ class Compactor:
         """Starts a sweep, unless one is in progress or nothing is left to sweep."""
         if self._corruption_error is not None or self._is_stopped:
             return
-        if self._sweep is None and self._keyspace.swept < self._keyspace.compacted:
+        if (
+            self._sweep is None
+            and self._keyspace.physically_compacted_revision < self._keyspace.compacted_revision
+        ):
             self._started_at = self._loop.time()
-            self._sweep = sweep(self._keyspace, self._batch_limit)
+            self._sweep = compact_physically(self._keyspace, self._batch_limit)
             self._loop.call_soon(self._sweep_batch, self._sweep)
 
     def stop(self) -> None:
@@ -79,15 +82,15 @@ class Compactor:
             self._notify_waiters()
 
     def call_when_finished(
-        self, on_done: Callable[[], None], on_corrupt: Callable[[DamagedTableError], None]
+        self, on_done: Callable[[], None], on_corrupt: Callable[[CorruptBackendError], None]
     ) -> None:
         """Calls `on_done` when nothing is left to sweep, or `on_corrupt` when corruption has
         suspended sweeping. Either may be called synchronously.
         """
-        if self._keyspace.swept == self._keyspace.compacted:
+        if self._keyspace.physically_compacted_revision == self._keyspace.compacted_revision:
             on_done()
         elif self._corruption_error is not None:
-            on_corrupt(DamagedTableError(self._corruption_error))
+            on_corrupt(CorruptBackendError(self._corruption_error))
         else:
             self._waiters.append((on_done, on_corrupt))
 
@@ -97,10 +100,10 @@ class Compactor:
         started_at = self._environment.now()
         try:
             events = next(current_sweep, 0)
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             self._sweep, self._corruption_error = None, str(error)
             self._log.warn("suspended compaction: the data is corrupt", error=str(error))
-            self._keyspace.on_damage(error)
+            self._keyspace.on_corruption(error)
             self._notify_waiters()
             return
         except Exception as error:
@@ -114,7 +117,7 @@ class Compactor:
             self._log.info(
                 "finished scheduled compaction",
                 **{
-                    "compact-revision": self._keyspace.swept,
+                    "compact-revision": self._keyspace.physically_compacted_revision,
                     "took": self._loop.time() - self._started_at,
                 },
             )
@@ -134,4 +137,4 @@ class Compactor:
             if self._corruption_error is None:
                 on_done()
             else:
-                on_corrupt(DamagedTableError(self._corruption_error))
+                on_corrupt(CorruptBackendError(self._corruption_error))

@@ -13,7 +13,7 @@ from functools import partial
 from typing import Final
 
 from rusd.maintenance.compactor import Compactor
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
 from rusd.mvcc.keyspace import Keyspace
@@ -119,7 +119,7 @@ class CorruptionChecker:
         """Compares the hashes at the last compaction revision, if this member is the leader and has
         not checked that revision yet.
         """
-        compacted = self._keyspace.compacted
+        compacted = self._keyspace.compacted_revision
         if compacted > self._checked_compaction and await self._check_revision(compacted):
             self._checked_compaction = compacted
             self._log.info("finished compaction hash check", **{"compact-revision": compacted})
@@ -127,8 +127,8 @@ class CorruptionChecker:
     async def _run_check(self, compare: Callable[[], Awaitable[None]]) -> None:
         try:
             await compare()
-        except DamagedTableError as error:
-            self._keyspace.on_damage(error)
+        except CorruptBackendError as error:
+            self._keyspace.on_corruption(error)
         except KeyspaceError as error:
             self._log.warn("failed to run the corruption check", error=error)
 
@@ -191,8 +191,8 @@ class CorruptionChecker:
             # member.
             await self._reads.confirm()
             return _HASH_RESPONSE.pack(*await self._local_hash(revision))
-        except DamagedTableError as error:
-            self._keyspace.on_damage(error)
+        except CorruptBackendError as error:
+            self._keyspace.on_corruption(error)
             raise PeerCallError(str(error)) from None
         except (struct.error, KeyspaceError, DivergedError, *UNCONFIRMED) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None

@@ -122,11 +122,14 @@ def check_compaction(
     """
     if config.auto_compaction_period or config.auto_compaction_revisions:
         return
-    if keyspace.compacted <= 0:
+    if keyspace.compacted_revision <= 0:
         evidence = "no client has ever compacted"
     else:
         try:
-            if times.revision_at(int(now()) - _MAX_UNCOMPACTED_AGE_S) <= keyspace.compacted:
+            if (
+                times.revision_at(int(now()) - _MAX_UNCOMPACTED_AGE_S)
+                <= keyspace.compacted_revision
+            ):
                 return
         except UnknownTimeError:
             return  # this member's data is less than a day old

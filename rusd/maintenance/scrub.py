@@ -6,7 +6,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.environment import Environment
 from rusd.node.error_reporter import Damage
 from rusd.runtime.log import Logger
@@ -150,7 +150,7 @@ class Scrubber:
         self._schedule_next_pass(now - finished.started_at)
         if error is None:
             self._last_clean_pass, self.completed_at = (finished, now), self._environment.time()
-        elif isinstance(error, DamagedTableError):
+        elif isinstance(error, CorruptBackendError):
             self._corruption_reporter.report(error)
         else:
             self._log.warn("scrub failed; the data was not verified", error=str(error))
@@ -167,9 +167,9 @@ class Scrubber:
                 self._engine.checkpoint(checkpoint)
                 self._slice_started_at = self._environment.thread_time()
                 verify_database(checkpoint, lambda: self._throttle(database))
-            except DamagedTableError as error:
+            except CorruptBackendError as error:
                 # The checkpoint's files are links, which are gone when someone reads the message.
-                return DamagedTableError(str(error).replace(str(checkpoint), str(database)))
+                return CorruptBackendError(str(error).replace(str(checkpoint), str(database)))
             except Exception as error:  # rocksdict has no error classes
                 return OSError(str(error))
         return None

@@ -12,7 +12,7 @@ from typing import Final
 
 from rusd.config import Config
 from rusd.membership.probe import PeerUrls, sorted_peer_urls
-from rusd.mvcc.metadata import marks_in
+from rusd.mvcc.metadata import read_store_metadata
 from rusd.node.error_reporter import is_damage
 from rusd.node.errors import BootstrapError
 from rusd.node.recovery import FIRST
@@ -202,12 +202,16 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
         return None
     with state_table(directory) as state:
         try:
-            membership, marks, epochs = Membership.load(state), marks_in(state), load_epochs(state)
+            membership, marks, epochs = (
+                Membership.load(state),
+                read_store_metadata(state),
+                load_epochs(state),
+            )
         except Exception as error:  # rocksdict has no error classes
             raise OSError(f"the database in {directory} cannot be read: {error}") from None
     if membership is None:
         return None
-    position = History(epochs).position(marks.log_extent.position)
+    position = History(epochs).position(marks.consistent_index.position)
     return summarize_data(membership, position, marks.revision)
 
 

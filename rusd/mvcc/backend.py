@@ -19,15 +19,15 @@ from rocksdict import (
     WriteOptions,
 )
 
-LATEST, EVENTS, HISTORY = "latest", "events", "history"
+LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE = "latest", "events", "history"
 
 
-class DamagedTableError(Exception):
+class CorruptBackendError(Exception):
     """The data on disk is corrupt. If RocksDB detected it, the message names the file."""
 
 
 @dataclass(frozen=True, slots=True)
-class Tables:
+class Backend:
     """An open RocksDB database with its column families.
 
     `state` is the default column family, which holds small named rows such as metadata, leases and
@@ -41,27 +41,27 @@ class Tables:
     latest_family: ColumnFamily
     events_family: ColumnFamily
     history_family: ColumnFamily
-    unlogged: WriteOptions
+    no_wal_options: WriteOptions
 
     @classmethod
-    def of(cls, db: Rdict) -> "Tables":
+    def from_db(cls, db: Rdict) -> "Backend":
         """Returns the backend for an open database that has the three column families."""
-        unlogged: Any = WriteOptions()  # in the stubs, its attributes are methods
-        unlogged.disable_wal = True
+        no_wal_options: Any = WriteOptions()  # in the stubs, its attributes are methods
+        no_wal_options.disable_wal = True
         return cls(
             db,
-            db.get_column_family(LATEST),
-            db.get_column_family(EVENTS),
-            db.get_column_family(HISTORY),
-            db.get_column_family_handle(LATEST),
-            db.get_column_family_handle(EVENTS),
-            db.get_column_family_handle(HISTORY),
-            unlogged,
+            db.get_column_family(LATEST_TABLE),
+            db.get_column_family(EVENTS_TABLE),
+            db.get_column_family(HISTORY_TABLE),
+            db.get_column_family_handle(LATEST_TABLE),
+            db.get_column_family_handle(EVENTS_TABLE),
+            db.get_column_family_handle(HISTORY_TABLE),
+            no_wal_options,
         )
 
     def write(self, batch: WriteBatch) -> None:
         """Writes a batch without RocksDB's WAL: the Raft log has every unflushed change."""
-        self.state.write(batch, self.unlogged)
+        self.state.write(batch, self.no_wal_options)
 
 
 def new_batch() -> WriteBatch:
@@ -74,11 +74,11 @@ def get(table: Rdict, key: bytes) -> bytes | None:
     try:
         value: bytes | None = table.get(key)
     except Exception as error:
-        raise damage_in(error) from error
+        raise translate_error(error) from error
     return value
 
 
-def get_all(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
+def get_many(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
     """Returns the values of several rows, with None for each missing row.
 
     For sorted keys this is faster than one `get` per key. Raises `CorruptBackendError`.
@@ -86,60 +86,60 @@ def get_all(table: Rdict, keys: list[bytes]) -> list[bytes | None]:
     try:
         found: Any = table.get(keys)  # type: ignore[arg-type]  # the stubs want a list of any keys
     except Exception as error:
-        raise damage_in(error) from error
+        raise translate_error(error) from error
     return found  # type: ignore[no-any-return]
 
 
-def row_in(moment: Snapshot, key: bytes) -> bytes:
+def require_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes:
     """Returns the value of a row that must exist in a snapshot. Raises `CorruptBackendError`."""
     try:
-        value: bytes = moment[key]
+        value: bytes = snapshot[key]
     except Exception as error:
-        raise damage_in(error) from error
+        raise translate_error(error) from error
     return value
 
 
-def row_if_any(moment: Snapshot, key: bytes) -> bytes | None:
+def get_from_snapshot(snapshot: Snapshot, key: bytes) -> bytes | None:
     """Returns the value of a row in a snapshot, or None if it is missing.
 
     Raises `CorruptBackendError`.
     """
     try:
-        value: bytes = moment[key]
+        value: bytes = snapshot[key]
     except Exception as error:
         if str(error) == "key not found":  # rocksdict has no error classes
             return None
-        raise damage_in(error) from error
+        raise translate_error(error) from error
     return value
 
 
-def damage_in(error: Exception) -> Exception:
+def translate_error(error: Exception) -> Exception:
     """Converts a rocksdict corruption error to `CorruptBackendError`; returns others unchanged."""
-    if isinstance(error, DamagedTableError) or not str(error).startswith("Corruption"):
+    if isinstance(error, CorruptBackendError) or not str(error).startswith("Corruption"):
         return error
-    return DamagedTableError(str(error))
+    return CorruptBackendError(str(error))
 
 
-def rows(
-    table: Rdict, start: bytes, end: bytes | None, *, again: bool = False
+def scan(
+    table: Rdict, start: bytes, end: bytes | None, *, fill_cache: bool = False
 ) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, end) in key order, as of the time of the call.
 
     Set `fill_cache` if the rows are likely to be read again soon. Raises `CorruptBackendError`.
     """
-    options: Any = _up_to(end)  # the stubs lack the argument of `fill_cache`
+    options: Any = _bounded_options(end)  # the stubs lack the argument of `fill_cache`
     # Filling the block cache makes a long scan up to an eighth slower, and evicts the blocks of hot
     # keys.
-    options.fill_cache(again)
+    options.fill_cache(fill_cache)
     # Despite the snapshot, each iterator sees the table as of that iterator's creation.
-    moment = table.snapshot()
-    items: Any = moment.items(from_key=start, read_opt=options)
+    snapshot = table.snapshot()
+    items: Any = snapshot.items(from_key=start, read_opt=options)
     # The snapshot is taken here: a generator would take it only at its first step.
-    return _to_the_end(items, start, moment.iter, options)
+    return _checked_scan(items, start, snapshot.iter, options)
 
 
-def _to_the_end(
-    items: Iterator[tuple[bytes, bytes]], start: bytes, walk: Any, options: ReadOptions
+def _checked_scan(
+    items: Iterator[tuple[bytes, bytes]], start: bytes, new_cursor: Any, options: ReadOptions
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yields the rows, then raises if the scan stopped at an unreadable block.
 
@@ -149,94 +149,100 @@ def _to_the_end(
     last: tuple[bytes, bytes] | None = None
     for last in items:
         yield last
-    again = walk(options)
-    again.seek(start if last is None else last[0])
-    if last is not None and again.valid():
-        again.next()
-    _check(again)
+    cursor = new_cursor(options)
+    cursor.seek(start if last is None else last[0])
+    if last is not None and cursor.valid():
+        cursor.next()
+    _check_status(cursor)
 
 
-def _check(walked: RdictIter) -> None:
+def _check_status(cursor: RdictIter) -> None:
     """Raises `CorruptBackendError` if a cursor is invalid because of corruption."""
-    if not walked.valid():
+    if not cursor.valid():
         try:
-            walked.status()
+            cursor.status()
         except Exception as error:
-            raise damage_in(error) from error
+            raise translate_error(error) from error
 
 
-def rows_under(table: Rdict, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
+def scan_prefix(table: Rdict, prefix: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows with a key prefix, which must end in a slash. See `scan`."""
-    return rows(table, prefix, prefix[:-1] + b"0")
+    return scan(table, prefix, prefix[:-1] + b"0")
 
 
-def forwards(table: Rdict, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+def scan_without_snapshot(table: Rdict, start: bytes, end: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, end) without taking a snapshot.
 
     Meant for frequent short reads: it is slower per row than `scan`, but releasing a snapshot makes
     RocksDB rewrite files. Raises `CorruptBackendError`.
     """
-    walked = table.iter()
-    walked.seek(start)
-    return _forwards(walked, end)
+    cursor = table.iter()
+    cursor.seek(start)
+    return _iterate_forward(cursor, end)
 
 
-def _forwards(walked: RdictIter, end: bytes) -> Iterator[tuple[bytes, bytes]]:
-    while walked.valid() and (key := walked.key()) < end:
-        yield key, walked.value()
-        walked.next()
-    _check(walked)
+def _iterate_forward(cursor: RdictIter, end: bytes) -> Iterator[tuple[bytes, bytes]]:
+    while cursor.valid() and (key := cursor.key()) < end:
+        yield key, cursor.value()
+        cursor.next()
+    _check_status(cursor)
 
 
-def backwards(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
+def scan_reverse(table: Rdict, start: bytes, last: bytes) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, last] in descending key order, as of the time of the call.
 
     Raises `CorruptBackendError`.
     """
     # No bound is set: given a lower bound, rocksdict 0.3.29 sets the upper bound instead.
-    walked = table.iter()
-    walked.seek_for_prev(last)
-    return _backwards(walked, start)
+    cursor = table.iter()
+    cursor.seek_for_prev(last)
+    return _iterate_backward(cursor, start)
 
 
-def _backwards(walked: RdictIter, start: bytes) -> Iterator[tuple[bytes, bytes]]:
-    while walked.valid() and (key := walked.key()) >= start:
-        yield key, walked.value()
-        walked.prev()
-    _check(walked)
+def _iterate_backward(cursor: RdictIter, start: bytes) -> Iterator[tuple[bytes, bytes]]:
+    while cursor.valid() and (key := cursor.key()) >= start:
+        yield key, cursor.value()
+        cursor.prev()
+    _check_status(cursor)
 
 
-def values(table: Rdict, start: bytes, end: bytes | None, number: int) -> Iterator[bytes]:
+def scan_values(
+    table: Rdict, start: bytes, end: bytes | None, expected_count: int
+) -> Iterator[bytes]:
     """Iterates over the values in [start, end), as of the time of the call.
 
     Raises `CorruptBackendError` if there are fewer than `expected_count`.
     """
-    options = _up_to(end)
+    options = _bounded_options(end)
     found = table.values(from_key=start, read_opt=options)
-    numbers = count(1)
+    counter = count(1)
     # Counting with itertools is free, unlike running Python code for each value.
-    return chain(compress(found, numbers), _all(numbers, number, table, start, options))
+    return chain(
+        compress(found, counter), _check_count(counter, expected_count, table, start, options)
+    )
 
 
-def _all(
-    numbers: "count[int]", number: int, table: Rdict, start: bytes, options: ReadOptions
+def _check_count(
+    counter: "count[int]", expected_count: int, table: Rdict, start: bytes, options: ReadOptions
 ) -> Iterator[bytes]:
     """Raises `CorruptBackendError` if a scan returned too few values; yields nothing.
 
     It also keeps `options` alive, for the reason given in `_checked_scan`.
     """
-    came = next(numbers) - 1
-    if came < number:
-        walked = table.iter(options)
-        walked.seek(start)
-        while walked.valid():
-            walked.next()
-        _check(walked)
-        raise DamagedTableError(f"a table has only {came} rows for {number} indexed keys")
+    actual_count = next(counter) - 1
+    if actual_count < expected_count:
+        cursor = table.iter(options)
+        cursor.seek(start)
+        while cursor.valid():
+            cursor.next()
+        _check_status(cursor)
+        raise CorruptBackendError(
+            f"a table has only {actual_count} rows for {expected_count} indexed keys"
+        )
     yield from ()
 
 
-def _up_to(end: bytes | None) -> ReadOptions:
+def _bounded_options(end: bytes | None) -> ReadOptions:
     options = ReadOptions()
     if end is not None:
         options.set_iterate_upper_bound(end)

@@ -11,45 +11,48 @@ from itertools import islice
 from typing import Final
 
 from rusd.mvcc.backend import new_batch
-from rusd.mvcc.encoding import DELETED, NO_REVISION, REVISION, escape, event_key
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION, escape_key, event_key
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.tombstone_blocks import events_in
+from rusd.mvcc.tombstone_blocks import scan_events
 
-SLICE: Final = 500
+EVENTS_PER_STEP: Final = 500
 """Events per step, which then takes about a millisecond."""
-_SLICE_BYTES: Final = 1 << 20
+_MAX_STEP_BYTES: Final = 1 << 20
 """A step also ends after this many bytes of events: values may be large and not cached."""
 
 
-def sweep(keyspace: Keyspace, most: int = SLICE) -> Iterator[int]:
+def compact_physically(keyspace: Keyspace, max_events: int = EVENTS_PER_STEP) -> Iterator[int]:
     """Physically compacts the backend up to the compacted revision, `max_events` per step.
 
     Yields the number of events visited in each step but the last.
     """
-    tables = keyspace.tables
-    goal = keyspace.compacted
-    row, end = REVISION.pack(max(0, keyspace.swept), 0), REVISION.pack(goal + 1, 0)
-    last = REVISION.pack(goal, 0)
+    backend = keyspace.backend
+    target_revision = keyspace.compacted_revision
+    row, end = (
+        REVISION.pack(max(0, keyspace.physically_compacted_revision), 0),
+        REVISION.pack(target_revision + 1, 0),
+    )
+    last = REVISION.pack(target_revision, 0)
     while True:
-        events, left = [], _SLICE_BYTES
-        for event in islice(events_in(tables.events, row, end), most):
+        events, remaining_bytes = [], _MAX_STEP_BYTES
+        for event in islice(scan_events(backend.events, row, end), max_events):
             events.append(event)
-            left -= len(event[1])
-            if left <= 0:
+            remaining_bytes -= len(event[1])
+            if remaining_bytes <= 0:
                 break
-        keyspace.counters.swept += len(events)
+        keyspace.counters.compacted_events += len(events)
         batch = new_batch()
         for revision, value in events:
             replaced = value[:12]
             if replaced != NO_REVISION:
-                key = escape(event_key(value[12:]))
-                batch.delete(replaced, tables.events_family)
-                batch.delete(key + replaced[:8], tables.history_family)
-            if value[12] == DELETED and revision < last:
-                batch.delete(revision, tables.events_family)
-        if len(events) < most and left > 0:
-            keyspace.mark_swept(batch, goal)
+                key = escape_key(event_key(value[12:]))
+                batch.delete(replaced, backend.events_family)
+                batch.delete(key + replaced[:8], backend.history_family)
+            if value[12] == DELETE_EVENT_TAG and revision < last:
+                batch.delete(revision, backend.events_family)
+        if len(events) < max_events and remaining_bytes > 0:
+            keyspace.finish_physical_compaction(batch, target_revision)
             return
-        tables.write(batch)
+        backend.write(batch)
         row = events[-1][0] + b"\0"
         yield len(events)

@@ -29,7 +29,7 @@ The first 12 bytes are the row key of the key's newest event in the events table
 """
 
 META_SIZE: Final = META.size
-LARGE: Final = 1024
+LARGE_KV_BYTES: Final = 1024
 """Encoded KeyValues of this size or more are not copied into the latest table.
 
 Smaller ones are stored twice, to save a second lookup (4 us). Copies of larger ones, such as
@@ -45,36 +45,36 @@ NO_REVISION: Final = bytes(12)
 """Stands for the replaced event's row key in an event whose key did not exist before."""
 
 U64: Final = struct.Struct(">Q")
-DELETED: Final = 0x08
+DELETE_EVENT_TAG: Final = 0x08
 """First byte of a delete's event (its type field); a put's event starts with field 2."""
 
-_ONE: Final = [bytes((i,)) for i in range(128)]
-_TWO: Final = [bytes((i & 0x7F | 0x80, i >> 7)) for i in range(1 << 14)]
-_CONTINUED: Final = [bytes((i & 0x7F | 0x80, i >> 7 | 0x80)) for i in range(1 << 14)]
-_U32: Final = [i.to_bytes(4, "big") for i in range(128)]
-_U64: Final = [i.to_bytes(8, "big") for i in range(128)]
+_ONE_BYTE_VARINTS: Final = [bytes((i,)) for i in range(128)]
+_TWO_BYTE_VARINTS: Final = [bytes((i & 0x7F | 0x80, i >> 7)) for i in range(1 << 14)]
+_VARINT_PREFIXES: Final = [bytes((i & 0x7F | 0x80, i >> 7 | 0x80)) for i in range(1 << 14)]
+_SMALL_U32S: Final = [i.to_bytes(4, "big") for i in range(128)]
+_SMALL_U64S: Final = [i.to_bytes(8, "big") for i in range(128)]
 
 
 def u32(number: int) -> bytes:
     """Encodes a number as 4 big-endian bytes, with a lookup table for small numbers."""
-    return _U32[number] if number < 128 else number.to_bytes(4, "big")
+    return _SMALL_U32S[number] if number < 128 else number.to_bytes(4, "big")
 
 
 def u64(number: int) -> bytes:
     """Encodes a number as 8 big-endian bytes, with a lookup table for small numbers."""
-    return _U64[number] if number < 128 else number.to_bytes(8, "big")
+    return _SMALL_U64S[number] if number < 128 else number.to_bytes(8, "big")
 
 
 def varint(number: int) -> bytes:
     """Encodes a non-negative number as a protobuf varint, 14 bits per table lookup."""
     if number < 128:
-        return _ONE[number]
+        return _ONE_BYTE_VARINTS[number]
     if number < 16384:
-        return _TWO[number]
-    return _CONTINUED[number & 0x3FFF] + varint(number >> 14)
+        return _TWO_BYTE_VARINTS[number]
+    return _VARINT_PREFIXES[number & 0x3FFF] + varint(number >> 14)
 
 
-def varint_at(message: bytes, position: int, most: int = 9) -> tuple[int, int]:
+def varint_at(message: bytes, position: int, max_bytes: int = 9) -> tuple[int, int]:
     """Decodes the varint at `position`, and returns it with the position after it.
 
     Raises IndexError if the varint is truncated or longer than `max_bytes`. The default of 9 bytes
@@ -84,7 +84,7 @@ def varint_at(message: bytes, position: int, most: int = 9) -> tuple[int, int]:
     if number < 128:
         return number, position + 1
     number &= 127
-    for shift in range(7, 7 * most, 7):
+    for shift in range(7, 7 * max_bytes, 7):
         position += 1
         byte = message[position]
         number |= (byte & 127) << shift
@@ -112,14 +112,14 @@ def signed_varint(number: int) -> bytes:
     return varint(number if number >= 0 else number + (1 << 64))
 
 
-def field(tag: bytes, body: bytes) -> bytes:
+def encode_field(tag: bytes, body: bytes) -> bytes:
     """Encodes a length-delimited protobuf field."""
     return tag + varint(len(body)) + body
 
 
-def item_of(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
+def encode_kv(key: bytes, create: int, mod: int, version: int, value: bytes, lease: int) -> bytes:
     """Encodes a KeyValue as field 2, in protobuf's field order and without empty fields."""
-    return field(
+    return encode_field(
         b"\x12",
         b"".join(
             (
@@ -136,10 +136,12 @@ def item_of(key: bytes, create: int, mod: int, version: int, value: bytes, lease
 
 def delete_event(key: bytes, mod: int) -> bytes:
     """Encodes a DELETE Event, whose KeyValue has only the key and the deleting revision."""
-    return b"\x08\x01" + field(b"\x12", b"\x0a" + varint(len(key)) + key + b"\x18" + varint(mod))
+    return b"\x08\x01" + encode_field(
+        b"\x12", b"\x0a" + varint(len(key)) + key + b"\x18" + varint(mod)
+    )
 
 
-def escape(key: bytes) -> bytes:
+def escape_key(key: bytes) -> bytes:
     """Escapes a key for use as a row key prefix in the history table.
 
     Escaping preserves the order of keys, and no escaped key is a prefix of another.
@@ -156,14 +158,14 @@ def history_range(start: bytes, end: bytes | None) -> tuple[bytes, bytes | None]
     return bound(start), None if end is None else bound(end)
 
 
-def unescape(row: bytes) -> bytes:
+def unescape_key(row: bytes) -> bytes:
     """Extracts the client's key from a row key of the history table."""
     return row[:-10].replace(b"\x00\xff", b"\x00")
 
 
 def event_key(event: bytes) -> bytes:
     """Extracts the key from a serialized Event or an encoded KeyValue."""
-    position = 3 if event[0] == DELETED else 1
+    position = 3 if event[0] == DELETE_EVENT_TAG else 1
     while event[position] > 127:
         position += 1
     position += 2  # past the KeyValue's length and the tag of its first field, the key

@@ -33,5 +33,5 @@ class TooManyGroupsError(KeyspaceError):
     """Grouping the keys by prefix at the requested depth gives too many groups."""
 
 
-class AnswerTooLargeError(Exception):
+class ResponseTooLargeError(Exception):
     """A response exceeds gRPC's message size limit. The caller must roll back its transaction."""

@@ -9,10 +9,18 @@ from typing import Final
 from rusd.mvcc.encoding import u64_at, varint, varint_at
 from rusd.mvcc.errors import LeaseNotFoundError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.txn import PUT, RANGE, Need, PlainPut, Plan, Result, response
+from rusd.mvcc.txn import (
+    PUT,
+    RANGE,
+    PlainPut,
+    RequiredPermission,
+    TxnPlan,
+    WriteResult,
+    encode_response_op,
+)
 
 
-def plain_put(message: bytes) -> PlainPut | None:
+def parse_plain_put(message: bytes) -> PlainPut | None:
     """Parses a PutRequest that has only a key and a value, four times as fast as protobuf.
 
     Returns None for any other request, including one without a key.
@@ -31,61 +39,78 @@ def plain_put(message: bytes) -> PlainPut | None:
     return PlainPut(key, message[position:]) if position + size == len(message) else None
 
 
-class GuardedPut:
+class CompareAndPut:
     """Kubernetes' update transaction: put if a key's mod revision matches, else optionally get.
 
     Equivalent to the request's `TxnPlan`, and about twice as fast.
     """
 
-    __slots__ = ("expected", "guard", "key", "lease", "read", "value")
+    __slots__ = (
+        "compare_key",
+        "expected_mod_revision",
+        "failure_read_key",
+        "key",
+        "lease",
+        "value",
+    )
 
-    puts: Final = True
+    has_puts: Final = True
 
     def __init__(
-        self, guard: bytes, mod: int, key: bytes, value: bytes, lease: int, read: bytes
+        self,
+        compare_key: bytes,
+        mod_revision: int,
+        key: bytes,
+        value: bytes,
+        lease: int,
+        failure_read_key: bytes,
     ) -> None:
-        self.guard, self.expected = guard, mod
+        self.compare_key, self.expected_mod_revision = compare_key, mod_revision
         """The key to compare, and its expected mod revision."""
         self.key, self.value, self.lease = key, value, lease
-        self.read = read
+        self.failure_read_key = failure_read_key
         """The key to read if the compare fails; empty for none."""
 
-    def needs(self) -> list[Need]:
+    def required_permissions(self) -> list[RequiredPermission]:
         """Returns the permissions that the transaction requires, like
         `TxnPlan.required_permissions`.
         """
-        needs = [(False, self.guard, b"", 0), (True, self.key, b"", self.lease)]
-        return needs if self.read in (b"", self.guard) else [*needs, (False, self.read, b"", 0)]
+        required = [(False, self.compare_key, b"", 0), (True, self.key, b"", self.lease)]
+        return (
+            required
+            if self.failure_read_key in (b"", self.compare_key)
+            else [*required, (False, self.failure_read_key, b"", 0)]
+        )
 
-    def apply(self, keyspace: Keyspace) -> Result:
+    def apply(self, keyspace: Keyspace) -> WriteResult:
         """Applies the transaction. Raises `LeaseNotFoundError` without changing anything."""
         content = keyspace.content
         counters = keyspace.counters
         counters.txns += 1
-        row = content.index.get(self.guard)
-        if (0 if row is None else u64_at(row, 0)) == self.expected:
+        row = content.index.get(self.compare_key)
+        if (0 if row is None else u64_at(row, 0)) == self.expected_mod_revision:
             if self.lease and self.lease not in keyspace.leases:
                 raise LeaseNotFoundError
             counters.puts += 1
             keyspace.put(self.key, self.value, self.lease)
-            revision = keyspace.end()
-            packed = varint(revision)
-            return revision, _PUT_DONE[len(packed)] + packed
-        if not self.read:
+            revision = keyspace.end_txn()
+            revision_varint = varint(revision)
+            return revision, _PUT_RESPONSE_PREFIXES[len(revision_varint)] + revision_varint
+        if not self.failure_read_key:
             return content.revision, b""
         counters.ranges += 1
-        item = content.get(self.read)
-        body = b"" if item is None else item + b"\x20\x01"
-        return content.revision, b"".join(response(RANGE, keyspace.inner_header(), body))
+        encoded_kv = content.get(self.failure_read_key)
+        body = b"" if encoded_kv is None else encoded_kv + b"\x20\x01"
+        return content.revision, b"".join(encode_response_op(RANGE, keyspace.inner_header(), body))
 
 
-_PUT_DONE: Final = [
+_PUT_RESPONSE_PREFIXES: Final = [
     b"\x10\x01\x1a" + bytes((size + 5, 0x12, size + 3, 0x0A, size + 1, 0x18)) for size in range(11)
 ]
 """The TxnResponse of one successful put up to its revision, by the size of that varint."""
 
 
-class ManyPuts:
+class MultiPut:
     """A transaction of unconditional puts to distinct keys.
 
     Equivalent to the request's `TxnPlan`, and twice as fast.
@@ -93,19 +118,19 @@ class ManyPuts:
 
     __slots__ = ("requests",)
 
-    puts: Final = True
+    has_puts: Final = True
 
     def __init__(self, requests: list[tuple[bytes, bytes, int]]) -> None:
         self.requests = requests
         """Key, value and lease ID of each put."""
 
-    def needs(self) -> list[Need]:
+    def required_permissions(self) -> list[RequiredPermission]:
         """Returns the permissions that the transaction requires, like
         `TxnPlan.required_permissions`.
         """
         return [(True, key, b"", lease) for key, _, lease in self.requests]
 
-    def apply(self, keyspace: Keyspace) -> Result:
+    def apply(self, keyspace: Keyspace) -> WriteResult:
         """Applies all puts as one revision. Raises `LeaseNotFoundError` without changing
         anything.
         """
@@ -118,15 +143,15 @@ class ManyPuts:
         counters.puts += len(requests)
         for key, value, lease in requests:
             keyspace.put(key, value, lease)
-        done = b"".join(response(PUT, keyspace.inner_header(), b""))
-        return keyspace.end(), b"\x10\x01" + done * len(requests)
+        put_response = b"".join(encode_response_op(PUT, keyspace.inner_header(), b""))
+        return keyspace.end_txn(), b"\x10\x01" + put_response * len(requests)
 
 
-Txn = Plan | GuardedPut | ManyPuts
+ParsedTxn = TxnPlan | CompareAndPut | MultiPut
 """A parsed transaction in any of its forms, ready to be applied."""
 
 
-def known_txn(message: bytes, most: int = 1 << 62) -> GuardedPut | ManyPuts | None:
+def parse_fast_path_txn(message: bytes, max_puts: int = 1 << 62) -> CompareAndPut | MultiPut | None:
     """Parses a serialized TxnRequest that has a fast path, ten times as fast as protobuf and
     `TxnPlan`.
 
@@ -134,25 +159,29 @@ def known_txn(message: bytes, most: int = 1 << 62) -> GuardedPut | ManyPuts | No
     `max_puts` puts.
     """
     try:
-        return _guarded_put(message) if message[0] == 0x0A else _many_puts(message, most)
+        return (
+            _parse_compare_and_put(message)
+            if message[0] == 0x0A
+            else _parse_multi_put(message, max_puts)
+        )
     except IndexError:
         return None
 
 
-def _many_puts(message: bytes, most: int) -> ManyPuts | None:
+def _parse_multi_put(message: bytes, max_puts: int) -> MultiPut | None:
     requests: list[tuple[bytes, bytes, int]] = []
     position = 0
     while position < len(message):
-        if message[position] != 0x12 or len(requests) == most:
+        if message[position] != 0x12 or len(requests) == max_puts:
             return None
-        key, value, lease, position = _put_at(message, position + 1)
+        key, value, lease, position = _parse_put_op(message, position + 1)
         requests.append((key, value, lease))
     if len({request[0] for request in requests}) < len(requests):
         return None
-    return ManyPuts(requests)
+    return MultiPut(requests)
 
 
-def _put_at(message: bytes, position: int) -> tuple[bytes, bytes, int, int]:
+def _parse_put_op(message: bytes, position: int) -> tuple[bytes, bytes, int, int]:
     """Parses a RequestOp that holds a put, starting at its length prefix.
 
     Returns key, value, lease ID and the position after the RequestOp. Raises IndexError for
@@ -180,7 +209,7 @@ def _put_at(message: bytes, position: int) -> tuple[bytes, bytes, int, int]:
     return key, value, lease, end
 
 
-def _guarded_put(message: bytes) -> GuardedPut | None:
+def _parse_compare_and_put(message: bytes) -> CompareAndPut | None:
     # Compare: target MOD, key, mod revision.
     size, position = varint_at(message, 1)
     end = position + size
@@ -189,15 +218,15 @@ def _guarded_put(message: bytes) -> GuardedPut | None:
     if message[position + 2] != 0x1A:
         return None
     size, position = varint_at(message, position + 3)
-    guard = message[position : position + size]
+    compare_key = message[position : position + size]
     position += size
-    if not guard or message[position] != 0x30:
+    if not compare_key or message[position] != 0x30:
         return None
-    mod, position = varint_at(message, position + 1)
+    mod_revision, position = varint_at(message, position + 1)
     if position != end or message[end] != 0x12:
         return None
-    key, value, lease, end = _put_at(message, end + 1)
-    read = b""
+    key, value, lease, end = _parse_put_op(message, end + 1)
+    failure_read_key = b""
     if end < len(message):
         # The failure branch: a RequestOp with a range that has only a key.
         size, position = varint_at(message, end + 1)
@@ -207,7 +236,7 @@ def _guarded_put(message: bytes) -> GuardedPut | None:
         if position + size != len(message) or message[position] != 0x0A:
             return None
         size, position = varint_at(message, position + 1)
-        read = message[position:]
-        if not size or size != len(read):
+        failure_read_key = message[position:]
+        if not size or size != len(failure_read_key):
             return None
-    return GuardedPut(guard, mod, key, value, lease, read)
+    return CompareAndPut(compare_key, mod_revision, key, value, lease, failure_read_key)

@@ -13,15 +13,15 @@ from zlib import crc32
 
 from rocksdict import Snapshot
 
-from rusd.mvcc.backend import row_in, rows
+from rusd.mvcc.backend import require_from_snapshot, scan
 from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import check_revision
-from rusd.mvcc.tombstone_blocks import events_in
+from rusd.mvcc.tombstone_blocks import scan_events
 
-_SLICE_BYTES: Final = 1 << 18
+_BYTES_PER_STEP: Final = 1 << 18
 """Bytes hashed per step: half a millisecond. A concurrent put waits for several steps."""
-_ROW_BYTES: Final = 500
+_ROW_COST_BYTES: Final = 500
 """The cost of advancing to the next row, expressed as bytes hashed in the same time."""
 
 
@@ -39,37 +39,39 @@ def hash_keys(keyspace: Keyspace, revision: int) -> Generator[None, None, HashRe
     The first step fixes the state that is hashed, and raises `CompactedError` or
     `FutureRevisionError`.
     """
-    revision, compacted = _bounds(keyspace, revision)
+    revision, compacted = _resolve_revision(keyspace, revision)
     # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
     end, now = (REVISION.pack(each + 1, 0) for each in (revision, keyspace.revision))
-    tables = keyspace.tables
+    backend = keyspace.backend
     # All three see the backend as of now, regardless of later writes and physical compaction.
-    latest, later = rows(tables.latest, b"", None), events_in(tables.events, end, now)
-    events = tables.events.snapshot()
+    latest, later_events = scan(backend.latest, b"", None), scan_events(backend.events, end, now)
+    events = backend.events.snapshot()
     # A sum does not depend on the order: keys that changed after the revision come last here. The
     # CRCs are squared because the same difference in two values changes both CRCs by the same bits,
     # and in a plain sum these changes may cancel out.
-    total, left = revision, _SLICE_BYTES
-    for row, item in chain(_unchanged(latest, end, events), _replaced(later, end, events)):
-        if item:
-            total += crc32(item, crc32(row)) ** 2
-        left -= len(item) + _ROW_BYTES
-        if left < 0:
-            left = _SLICE_BYTES
+    total, remaining_bytes = revision, _BYTES_PER_STEP
+    for row, encoded_kv in chain(
+        _unchanged_kvs(latest, end, events), _replaced_kvs(later_events, end, events)
+    ):
+        if encoded_kv:
+            total += crc32(encoded_kv, crc32(row)) ** 2
+        remaining_bytes -= len(encoded_kv) + _ROW_COST_BYTES
+        if remaining_bytes < 0:
+            remaining_bytes = _BYTES_PER_STEP
             yield
     return HashResult(crc32(total.to_bytes(16, "big")), revision, compacted)
 
 
-Found = tuple[bytes, bytes | memoryview]
+HashInput = tuple[bytes, bytes | memoryview]
 """The row key of an event and its encoded KeyValue, which is empty if it is not to be hashed.
 
 A memoryview avoids copying the value, which took as long as checksumming it.
 """
 
 
-def _unchanged(
+def _unchanged_kvs(
     latest: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
-) -> Iterator[Found]:
+) -> Iterator[HashInput]:
     """Yields each live key's KeyValue, or an empty one if it was modified at or after `end`."""
     for _, value in latest:
         row = value[: REVISION.size]
@@ -78,19 +80,22 @@ def _unchanged(
         elif len(value) > META_SIZE:
             yield row, memoryview(value)[META_SIZE:]
         else:
-            yield row, memoryview(row_in(events, row))[REVISION.size :]
+            yield row, memoryview(require_from_snapshot(events, row))[REVISION.size :]
 
 
-def _replaced(
-    later: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
-) -> Iterator[Found]:
+def _replaced_kvs(
+    later_events: Iterator[tuple[bytes, bytes]], end: bytes, events: Snapshot
+) -> Iterator[HashInput]:
     """Yields the KeyValue that each later event replaced if it predates `end`, else an
     empty one.
     """
-    for _, value in later:
+    for _, value in later_events:
         row = value[: REVISION.size]
         is_found = NO_REVISION != row < end
-        yield row, memoryview(row_in(events, row))[REVISION.size :] if is_found else b""
+        yield (
+            row,
+            memoryview(require_from_snapshot(events, row))[REVISION.size :] if is_found else b"",
+        )
 
 
 def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, HashResult]:
@@ -99,19 +104,19 @@ def hash_history(keyspace: Keyspace, revision: int) -> Generator[None, None, Has
     A revision of 0 or less means the latest. Physical compaction must have finished before the
     first step. Raises `CompactedError` or `FutureRevisionError`.
     """
-    revision, compacted = _bounds(keyspace, revision)
-    events = events_in(keyspace.tables.events, b"", REVISION.pack(revision + 1, 0))
-    checksum, left = crc32(compacted.to_bytes(8, "big", signed=True)), _SLICE_BYTES
+    revision, compacted = _resolve_revision(keyspace, revision)
+    events = scan_events(keyspace.backend.events, b"", REVISION.pack(revision + 1, 0))
+    checksum, remaining_bytes = crc32(compacted.to_bytes(8, "big", signed=True)), _BYTES_PER_STEP
     for row, value in events:
         checksum = crc32(memoryview(value)[REVISION.size :], crc32(row, checksum))
-        left -= len(value) + _ROW_BYTES
-        if left < 0:
-            left = _SLICE_BYTES
+        remaining_bytes -= len(value) + _ROW_COST_BYTES
+        if remaining_bytes < 0:
+            remaining_bytes = _BYTES_PER_STEP
             yield
     return HashResult(checksum, revision, compacted)
 
 
-def _bounds(keyspace: Keyspace, revision: int) -> tuple[int, int]:
+def _resolve_revision(keyspace: Keyspace, revision: int) -> tuple[int, int]:
     """Validates a requested revision, and returns the effective and the compacted revision."""
     check_revision(keyspace, revision)
-    return revision if revision > 0 else keyspace.revision, keyspace.compacted
+    return revision if revision > 0 else keyspace.revision, keyspace.compacted_revision

@@ -9,175 +9,206 @@ from functools import partial
 from typing import Final
 
 from rusd.mvcc import txn
-from rusd.mvcc.bulk_delete import LARGE, Deletion, NotAtOnceError, Steps, write_ahead
+from rusd.mvcc.bulk_delete import (
+    INCREMENTAL_THRESHOLD_KEYS,
+    BulkDelete,
+    IncrementalApplyRequiredError,
+    Steps,
+    stage_tombstones,
+)
 from rusd.mvcc.encoding import range_end, varint
-from rusd.mvcc.errors import AnswerTooLargeError, TooManyKeysError
+from rusd.mvcc.errors import ResponseTooLargeError, TooManyKeysError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import MOST_BYTES, read_range, run
-from rusd.mvcc.state import Content
-from rusd.mvcc.txn import DELETE_RANGE, PUT, TXN, Operation, Path, Plan, Prepared, Result, count
+from rusd.mvcc.ranges import MAX_RESPONSE_BYTES, read_range, run_to_completion
+from rusd.mvcc.state import KeyspaceState
+from rusd.mvcc.txn import (
+    DELETE_RANGE,
+    PUT,
+    TXN,
+    PreparedOp,
+    TxnBranch,
+    TxnOp,
+    TxnPlan,
+    WriteResult,
+    count_keys_in,
+)
 from rusd.pb.rpc_pb2 import Compare, DeleteRangeRequest, RangeRequest
 
-_READ: Final = 500
+_KEYS_PER_STEP: Final = 500
 """Keys whose values are read per step."""
 
-_FEW: Final = 100
+_MAX_UNPREPARED_KEYS: Final = 100
 """An operation on at most this many keys is executed without preparation."""
 
-_MOST_AT_ONCE: Final = 200_000
+_MAX_REREAD_KEYS: Final = 200_000
 """Limit on the keys that a transaction reads in ranges that it has modified.
 
 Such reads cannot be prepared, and this many keys block the event loop for 0.1 s.
 """
 
-_MOST_KEYS: Final = 5_000_000
+_MAX_TXN_KEYS: Final = 5_000_000
 """Limit on the total number of keys in a transaction's ranges.
 
 This many take seconds, during which other writes wait.
 """
 
 
-def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Result:
+def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
     """Applies a DeleteRangeRequest. Raises `IncrementalApplyRequiredError` if it covers
     many keys.
     """
-    number = count(keyspace.content, request)
-    if number and number + len(keyspace.content.unwritten.changed) > LARGE:
-        raise NotAtOnceError(_delete_in_steps(keyspace, request))
+    key_count = count_keys_in(keyspace.content, request)
+    if (
+        key_count
+        and key_count + len(keyspace.content.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
+    ):
+        raise IncrementalApplyRequiredError(_delete_incrementally(keyspace, request))
     return txn.delete_range(keyspace, request)
 
 
-def _delete_in_steps(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[Result]:
+def _delete_incrementally(keyspace: Keyspace, request: DeleteRangeRequest) -> Steps[WriteResult]:
     yield None
-    if count(keyspace.content, request) <= LARGE:
+    if count_keys_in(keyspace.content, request) <= INCREMENTAL_THRESHOLD_KEYS:
         return txn.delete_range(keyspace, request)
     keys = txn.keys_in(keyspace.content, request)
-    deletion, body = yield from _delete_ahead(keyspace, request, keys, [], 0)
-    keyspace.delete_together(deletion)
-    return keyspace.end(), body
+    deletion, body = yield from _stage_delete(keyspace, request, keys, [], 0)
+    keyspace.bulk_delete(deletion)
+    return keyspace.end_txn(), body
 
 
-def apply(keyspace: Keyspace, plan: Plan) -> Result:
+def apply(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
     """Applies a transaction, and returns its revision and response body.
 
     Raises `IncrementalApplyRequiredError` if it covers many keys or reads at a given revision, and
     `TooManyKeysError` beyond `_MAX_TXN_KEYS`.
     """
     content = keyspace.content
-    number = _span(content, plan.spans)
-    if number > _MOST_KEYS:
+    key_count = _total_keys(content, plan.range_requests)
+    if key_count > _MAX_TXN_KEYS:
         raise TooManyKeysError
-    if plan.past or number + len(content.unwritten.changed) > LARGE:
-        raise NotAtOnceError(_apply_in_steps(keyspace, plan))
+    if (
+        plan.reads_at_revision
+        or key_count + len(content.pending.changed_keys) > INCREMENTAL_THRESHOLD_KEYS
+    ):
+        raise IncrementalApplyRequiredError(_apply_incrementally(keyspace, plan))
     return txn.txn(keyspace, plan)
 
 
-def _apply_in_steps(keyspace: Keyspace, plan: Plan) -> Steps[Result]:
+def _apply_incrementally(keyspace: Keyspace, plan: TxnPlan) -> Steps[WriteResult]:
     yield None
     keyspace.counters.txns += 1
-    path = yield from _choose(keyspace.content, plan)
-    txn.check(keyspace, path)
-    yield from _prepare(keyspace, path)
-    body = txn.execute(keyspace, path)
-    return keyspace.end(), body
+    branch = yield from _choose_branch(keyspace.content, plan)
+    txn.check_branch(keyspace, branch)
+    yield from _prepare(keyspace, branch)
+    body = txn.execute(keyspace, branch)
+    return keyspace.end_txn(), body
 
 
-def compares_many(keyspace: Keyspace, plan: Plan) -> bool:
+def has_large_compares(keyspace: Keyspace, plan: TxnPlan) -> bool:
     """Returns whether the compares of a read-only transaction cover many keys.
 
     Such a transaction must be applied like a write, so that no key changes between its steps.
     """
-    return _span(keyspace.content, plan.compares) > LARGE
+    return _total_keys(keyspace.content, plan.compares) > INCREMENTAL_THRESHOLD_KEYS
 
 
-def _span(content: Content, requests: Iterable[txn.Span]) -> int:
+def _total_keys(content: KeyspaceState, requests: Iterable[txn.KeyRangeMessage]) -> int:
     """Returns the total number of live keys in the ranges of `requests`."""
-    return sum(count(content, request) for request in requests)
+    return sum(count_keys_in(content, request) for request in requests)
 
 
-def _choose(content: Content, plan: Plan) -> Steps[Path]:
+def _choose_branch(content: KeyspaceState, plan: TxnPlan) -> Steps[TxnBranch]:
     """Evaluates the compares incrementally, and returns a copy of the chosen branch."""
     succeeded = True
     for compare in plan.compares:
-        if not (yield from _holds(content, compare)):
+        if not (yield from _evaluate_compare(content, compare)):
             succeeded = False
             break
-    operations: list[Operation] = []
+    operations: list[TxnOp] = []
     for kind, request in plan.success if succeeded else plan.failure:
-        chosen = (yield from _choose(content, request)) if kind == TXN else request
+        chosen = (yield from _choose_branch(content, request)) if kind == TXN else request
         operations.append((kind, chosen))
-    return Path(succeeded, operations)
+    return TxnBranch(succeeded, operations)
 
 
-def _holds(content: Content, compare: Compare) -> Steps[bool]:
+def _evaluate_compare(content: KeyspaceState, compare: Compare) -> Steps[bool]:
     keys = txn.keys_in(content, compare)
-    for begin in range(0, len(keys), _READ):
-        if not all(txn.holds_for(content, compare, key) for key in keys[begin : begin + _READ]):
+    for offset in range(0, len(keys), _KEYS_PER_STEP):
+        if not all(
+            txn.evaluate_compare_for_key(content, compare, key)
+            for key in keys[offset : offset + _KEYS_PER_STEP]
+        ):
             return False
         yield None
-    return bool(keys) or txn.holds(content, compare)
+    return bool(keys) or txn.evaluate_compare(content, compare)
 
 
-def _prepare(keyspace: Keyspace, path: Path) -> Steps[None]:
+def _prepare(keyspace: Keyspace, branch: TxnBranch) -> Steps[None]:
     """Replaces each slow operation of a branch with a `PreparedOp`."""
     content = keyspace.content
     # The keys that the operations so far put, and those that they delete.
-    put: set[bytes] = set()
+    put_keys: set[bytes] = set()
     deleted: set[bytes] = set()
-    clears: list[DeleteRangeRequest] = []
-    changes = at_once = 0
-    for operations, place in _in_order(path):
-        kind, request = operations[place]
+    deletes: list[DeleteRangeRequest] = []
+    changes = reread_keys = 0
+    for operations, index in _walk_operations(branch):
+        kind, request = operations[index]
         finish = None
         if kind == PUT:
-            put.add(request.key)
+            put_keys.add(request.key)
             changes += 1
         elif kind == DELETE_RANGE:
-            clears.append(request)
+            deletes.append(request)
             keys = txn.keys_in(content, request)
-            again = sorted(key for key in put if _is_in(request, key))
-            if put or deleted:
-                keys = [key for key in keys if key not in put and key not in deleted]
-            if len(keys) > _FEW:
-                done = yield from _delete_ahead(keyspace, request, keys, again, changes)
-                finish = partial(_finish_delete, keyspace, request, *done)
-            changes += len(keys) + len(again)
-            put.difference_update(again)
-            deleted.update(keys, again)
+            keys_put_in_txn = sorted(key for key in put_keys if _contains_key(request, key))
+            if put_keys or deleted:
+                keys = [key for key in keys if key not in put_keys and key not in deleted]
+            if len(keys) > _MAX_UNPREPARED_KEYS:
+                staged = yield from _stage_delete(keyspace, request, keys, keys_put_in_txn, changes)
+                finish = partial(_finish_delete, keyspace, request, *staged)
+            changes += len(keys) + len(keys_put_in_txn)
+            put_keys.difference_update(keys_put_in_txn)
+            deleted.update(keys, keys_put_in_txn)
         else:
-            number = count(content, request)
-            if request.revision <= 0 and number > _FEW and _sees(request, put, clears):
-                at_once += number
-                if at_once > _MOST_AT_ONCE:
+            key_count = count_keys_in(content, request)
+            if (
+                request.revision <= 0
+                and key_count > _MAX_UNPREPARED_KEYS
+                and _overlaps_earlier_writes(request, put_keys, deletes)
+            ):
+                reread_keys += key_count
+                if reread_keys > _MAX_REREAD_KEYS:
                     raise TooManyKeysError
-                known = yield from _items_in(content, request, put)
-                finish = partial(_read_again, keyspace, request, known)
-            elif request.revision > 0 or number > _FEW:
+                prefetched = yield from _prefetch_range(content, request, put_keys)
+                finish = partial(_read_modified_range, keyspace, request, prefetched)
+            elif request.revision > 0 or key_count > _MAX_UNPREPARED_KEYS:
                 finish = partial(bytes, (yield from read_range(keyspace, request)))
         if finish is not None:
-            operations[place] = kind, Prepared(finish)
+            operations[index] = kind, PreparedOp(finish)
 
 
-def _in_order(path: Path) -> Iterator[tuple[list[Operation], int]]:
+def _walk_operations(branch: TxnBranch) -> Iterator[tuple[list[TxnOp], int]]:
     """Yields the list and index of each operation, including nested ones, in execution order."""
-    for place, (kind, request) in enumerate(path.operations):
+    for index, (kind, request) in enumerate(branch.operations):
         if kind == TXN:
-            yield from _in_order(request)
+            yield from _walk_operations(request)
         else:
-            yield path.operations, place
+            yield branch.operations, index
 
 
-def _sees(request: RangeRequest, put: set[bytes], clears: list[DeleteRangeRequest]) -> bool:
+def _overlaps_earlier_writes(
+    request: RangeRequest, put_keys: set[bytes], deletes: list[DeleteRangeRequest]
+) -> bool:
     """Returns whether a read overlaps earlier puts or deletes of its transaction."""
     end = range_end(request.range_end)
-    return any(_is_in(request, key) for key in put) or any(
-        (end is None or clear.key < end)
-        and (_is_in(clear, request.key) or clear.key >= request.key)
-        for clear in clears
+    return any(_contains_key(request, key) for key in put_keys) or any(
+        (end is None or delete.key < end)
+        and (_contains_key(delete, request.key) or delete.key >= request.key)
+        for delete in deletes
     )
 
 
-def _is_in(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
+def _contains_key(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
     """Returns whether a request's key or range contains `key`."""
     if not request.range_end:
         return key == request.key
@@ -185,38 +216,40 @@ def _is_in(request: RangeRequest | DeleteRangeRequest, key: bytes) -> bool:
     return key >= request.key and (end is None or key < end)
 
 
-def _items_in(
-    content: Content, request: RangeRequest, put: set[bytes]
+def _prefetch_range(
+    content: KeyspaceState, request: RangeRequest, put_keys: set[bytes]
 ) -> Steps[dict[bytes, bytes]]:
     """Reads a range's encoded KeyValues by key, except those that the transaction has put."""
-    items: dict[bytes, bytes] = {}
+    encoded_kvs: dict[bytes, bytes] = {}
     keys = txn.keys_in(content, request)
     size = 0
-    for begin in range(0, len(keys), _READ):
-        for key in keys[begin : begin + _READ]:
-            item = content.get(key)
-            assert item is not None
-            size += len(item)
-            if key not in put:
-                items[key] = item
-        if size > MOST_BYTES:
-            raise AnswerTooLargeError
+    for offset in range(0, len(keys), _KEYS_PER_STEP):
+        for key in keys[offset : offset + _KEYS_PER_STEP]:
+            encoded_kv = content.get(key)
+            assert encoded_kv is not None
+            size += len(encoded_kv)
+            if key not in put_keys:
+                encoded_kvs[key] = encoded_kv
+        if size > MAX_RESPONSE_BYTES:
+            raise ResponseTooLargeError
         yield None
-    return items
+    return encoded_kvs
 
 
-def _read_again(keyspace: Keyspace, request: RangeRequest, known: dict[bytes, bytes]) -> bytes:
+def _read_modified_range(
+    keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes]
+) -> bytes:
     """Reads a range that the transaction has modified. `prefetched` holds its unmodified keys."""
-    return run(read_range(keyspace, request, known))
+    return run_to_completion(read_range(keyspace, request, prefetched))
 
 
-def _delete_ahead(
+def _stage_delete(
     keyspace: Keyspace,
     request: DeleteRangeRequest,
     keys: list[bytes],
-    again: list[bytes],
-    before: int,
-) -> Steps[tuple[Deletion, bytes]]:
+    keys_put_in_txn: list[bytes],
+    earlier_changes: int,
+) -> Steps[tuple[BulkDelete, bytes]]:
     """Stages a bulk delete of `keys` that follows `earlier_changes` changes in its transaction.
 
     Returns the bulk delete and the response body, which still lacks the previous values of
@@ -224,25 +257,29 @@ def _delete_ahead(
     """
     content = keyspace.content
     keyspace.counters.deletes += len(keys)
-    parts = [b"\x10" + varint(len(keys) + len(again))]
+    parts = [b"\x10" + varint(len(keys) + len(keys_put_in_txn))]
     if request.prev_kv:
         size = 0
-        for begin in range(0, len(keys), _READ):
-            items = b"".join(txn.previous(content, key) for key in keys[begin : begin + _READ])
-            size = txn.add_size(size, items)
-            parts.append(items)
+        for offset in range(0, len(keys), _KEYS_PER_STEP):
+            encoded_kvs = b"".join(
+                txn.encode_prev_kv(content, key) for key in keys[offset : offset + _KEYS_PER_STEP]
+            )
+            size = txn.add_response_size(size, encoded_kvs)
+            parts.append(encoded_kvs)
             yield None
-    deletion = yield from write_ahead(content, keys, before)
-    deletion.beside(again)
+    deletion = yield from stage_tombstones(content, keys, earlier_changes)
+    deletion.add_keys_put_in_txn(keys_put_in_txn)
     return deletion, b"".join(parts)
 
 
 def _finish_delete(
-    keyspace: Keyspace, request: DeleteRangeRequest, deletion: Deletion, body: bytes
+    keyspace: Keyspace, request: DeleteRangeRequest, deletion: BulkDelete, body: bytes
 ) -> bytes:
-    keyspace.delete_together(deletion)
+    keyspace.bulk_delete(deletion)
     if request.prev_kv:
-        body = b"".join((body, *(txn.previous(keyspace.content, key) for key in deletion.again)))
-    for key in deletion.again:
+        body = b"".join(
+            (body, *(txn.encode_prev_kv(keyspace.content, key) for key in deletion.keys_put_in_txn))
+        )
+    for key in deletion.keys_put_in_txn:
         keyspace.delete(key)
     return body

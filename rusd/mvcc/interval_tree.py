@@ -5,13 +5,13 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 
-_WIDTH: Final = 32
+_MAX_NODE_ENTRIES: Final = 32
 """Maximum number of entries in a tree node."""
-_MOST_APART: Final = 1 << 14
+_MAX_DISJOINT_RANGES: Final = 1 << 14
 """Limit on the sorted list of disjoint ranges, in which an insert takes linear time."""
 
 
-class RangeIndex(Generic[T]):
+class IntervalTree(Generic[T]):
     """Maps key ranges [start, end) to items, and finds the ranges that contain a key.
 
     An `end` of None means unbounded. Only overlapping ranges need the tree; the common kinds are
@@ -19,13 +19,13 @@ class RangeIndex(Generic[T]):
     """
 
     def __init__(self) -> None:
-        self._keys: dict[bytes, T] = {}
+        self._single_key_items: dict[bytes, T] = {}
         """Items of single-key ranges, by key."""
-        self._open_starts: list[bytes] = []
-        self._open: list[T] = []
+        self._unbounded_starts: list[bytes] = []
+        self._unbounded_items: list[T] = []
         """Items of unbounded ranges, sorted by start key."""
-        self._apart_starts: list[bytes] = []
-        self._apart: dict[bytes, tuple[bytes, T]] = {}
+        self._disjoint_starts: list[bytes] = []
+        self._disjoint_ranges: dict[bytes, tuple[bytes, T]] = {}
         """End and item of mutually disjoint ranges, by start key.
 
         In most clusters, watchers have no other ranges. A lookup takes 0.3 us here and 4 us in the
@@ -37,32 +37,34 @@ class RangeIndex(Generic[T]):
     def add(self, start: bytes, end: bytes | None, item: T) -> None:
         """Adds a range, which must be new and not empty."""
         if end is None:
-            position = bisect_left(self._open_starts, start)
-            self._open_starts.insert(position, start)
-            self._open.insert(position, item)
-        elif is_single(start, end):
-            self._keys[start] = item
+            position = bisect_left(self._unbounded_starts, start)
+            self._unbounded_starts.insert(position, start)
+            self._unbounded_items.insert(position, item)
+        elif is_single_key(start, end):
+            self._single_key_items[start] = item
         else:
-            self._add_apart(start, end, item)
+            self._add_bounded(start, end, item)
 
-    def _add_apart(self, start: bytes, end: bytes, item: T) -> None:
-        starts, apart = self._apart_starts, self._apart
+    def _add_bounded(self, start: bytes, end: bytes, item: T) -> None:
+        starts, disjoint = self._disjoint_starts, self._disjoint_ranges
         position = bisect_right(starts, start)
-        if position and (before := apart[starts[position - 1]])[0] > start:
-            if before[0] < end:
+        if position and (preceding := disjoint[starts[position - 1]])[0] > start:
+            if preceding[0] < end:
                 self._add_to_tree(start, end, item)
                 return
             # Move the enclosing range to the tree instead. Otherwise one range that covers all
             # others would force them all into the tree.
             position -= 1
-            wide = starts.pop(position)
-            del apart[wide]
-            self._add_to_tree(wide, *before)
-        elif (position < len(starts) and starts[position] < end) or len(starts) >= _MOST_APART:
+            enclosing_start = starts.pop(position)
+            del disjoint[enclosing_start]
+            self._add_to_tree(enclosing_start, *preceding)
+        elif (position < len(starts) and starts[position] < end) or len(
+            starts
+        ) >= _MAX_DISJOINT_RANGES:
             self._add_to_tree(start, end, item)
             return
         starts.insert(position, start)
-        apart[start] = end, item
+        disjoint[start] = end, item
 
     def _add_to_tree(self, start: bytes, end: bytes, item: T) -> None:
         left = self._root
@@ -75,12 +77,15 @@ class RangeIndex(Generic[T]):
     def remove(self, start: bytes, end: bytes | None) -> None:
         """Removes a range, which must be present."""
         if end is None:
-            position = bisect_left(self._open_starts, start)
-            del self._open_starts[position], self._open[position]
-        elif is_single(start, end):
-            del self._keys[start]
-        elif start in self._apart and self._apart[start][0] == end:
-            del self._apart[start], self._apart_starts[bisect_left(self._apart_starts, start)]
+            position = bisect_left(self._unbounded_starts, start)
+            del self._unbounded_starts[position], self._unbounded_items[position]
+        elif is_single_key(start, end):
+            del self._single_key_items[start]
+        elif start in self._disjoint_ranges and self._disjoint_ranges[start][0] == end:
+            del (
+                self._disjoint_ranges[start],
+                self._disjoint_starts[bisect_left(self._disjoint_starts, start)],
+            )
         else:
             self._root.remove((start, end))
             while len(self._root.children) == 1:
@@ -88,11 +93,11 @@ class RangeIndex(Generic[T]):
 
     def find(self, key: bytes) -> list[T]:
         """Returns the items of all ranges that contain `key`."""
-        found = self._open[: bisect_right(self._open_starts, key)]
-        if key in self._keys:
-            found.append(self._keys[key])
-        if position := bisect_right(self._apart_starts, key):
-            end, item = self._apart[self._apart_starts[position - 1]]
+        found = self._unbounded_items[: bisect_right(self._unbounded_starts, key)]
+        if key in self._single_key_items:
+            found.append(self._single_key_items[key])
+        if position := bisect_right(self._disjoint_starts, key):
+            end, item = self._disjoint_ranges[self._disjoint_starts[position - 1]]
             if end > key:
                 found.append(item)
         if self._root.ranges:
@@ -100,7 +105,7 @@ class RangeIndex(Generic[T]):
         return found
 
 
-def is_single(start: bytes, end: bytes | None) -> bool:
+def is_single_key(start: bytes, end: bytes | None) -> bool:
     """Returns whether the range [start, end) contains exactly one key."""
     return end == start + b"\x00"
 
@@ -141,12 +146,12 @@ class _Node(Generic[T]):
             position = max(position - 1, 0)
             child = self.children[position]
             right = child.add(new, item)
-            self._refresh(position)
+            self._update_child_bounds(position)
             if right is not None:
                 self.ranges.insert(position + 1, right.ranges[0])
                 self.ends.insert(position + 1, max(right.ends))
                 self.children.insert(position + 1, right)
-        return self._split() if len(self.ranges) > _WIDTH else None
+        return self._split() if len(self.ranges) > _MAX_NODE_ENTRIES else None
 
     def _split(self) -> "_Node[T]":
         half = len(self.ranges) // 2
@@ -160,28 +165,28 @@ class _Node(Generic[T]):
             child = self.children[position]
             child.remove(old)
             if child.ranges:
-                self._refresh(position)
+                self._update_child_bounds(position)
                 return
             del self.children[position]
         else:
             del self.items[position]
         del self.ranges[position], self.ends[position]
 
-    def _refresh(self, position: int) -> None:
+    def _update_child_bounds(self, position: int) -> None:
         child = self.children[position]
         self.ranges[position] = child.ranges[0]
         self.ends[position] = max(child.ends)
 
-    def find(self, key: bytes, after: tuple[bytes], found: list[T]) -> None:
+    def find(self, key: bytes, upper_bound: tuple[bytes], found: list[T]) -> None:
         """Appends to `found` the items of all ranges that contain `key`.
 
         `upper_bound` sorts after all ranges that start at or before the key, and before all others.
         """
-        last = bisect_left(self.ranges, after)
+        last = bisect_left(self.ranges, upper_bound)
         if self.children:
             for child, end in zip(self.children[:last], self.ends, strict=False):
                 if end > key:
-                    child.find(key, after, found)
+                    child.find(key, upper_bound, found)
         else:
             found += [
                 item for item, end in zip(self.items[:last], self.ends, strict=False) if end > key

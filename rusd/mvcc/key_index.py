@@ -8,21 +8,21 @@ from collections.abc import Iterator
 from itertools import chain
 from typing import Final
 
-_SHARDS: Final = 31
+_SHARD_COUNT: Final = 31
 """A prime: with a power of two, all keys of a shard would share the bits that choose their slot."""
 
 
-class Index:
+class KeyIndex:
     """Maps live keys to their `encoding.META` records. Iteration order differs between
     processes.
     """
 
     def __init__(self) -> None:
-        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARDS)]
+        self._shards: list[dict[bytes, bytes]] = [{} for _ in range(_SHARD_COUNT)]
 
     def shard(self, key: bytes) -> dict[bytes, bytes]:
         """Returns the dictionary in which `key` belongs."""
-        return self._shards[hash(key) % _SHARDS]
+        return self._shards[hash(key) % _SHARD_COUNT]
 
     def get(self, key: bytes) -> bytes | None:
         """Returns the `META` record of a key, or None if the key is not live."""

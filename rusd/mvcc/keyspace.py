@@ -14,18 +14,18 @@ from typing import Final, Protocol
 from rocksdict import WriteBatch
 
 from rusd.mvcc import tombstone_blocks
-from rusd.mvcc.backend import DamagedTableError, Tables
-from rusd.mvcc.bulk_delete import Deletion
-from rusd.mvcc.change_capture import Recorder
+from rusd.mvcc.backend import Backend, CorruptBackendError
+from rusd.mvcc.bulk_delete import BulkDelete
+from rusd.mvcc.change_capture import ChangeCapture
 from rusd.mvcc.encoding import (
-    LARGE,
+    LARGE_KV_BYTES,
     META,
     NO_LEASE,
     NO_REVISION,
     REVISION,
     U64,
     delete_event,
-    escape,
+    escape_key,
     event_key,
     signed_varint,
     u32,
@@ -35,37 +35,37 @@ from rusd.mvcc.encoding import (
 )
 from rusd.mvcc.journal import Journal
 from rusd.mvcc.metadata import (
-    APPLIED,
-    APPLIED_ROW,
     COMPACTED_ROW,
-    LOGGED,
-    LOGGED_ROW,
+    CONSISTENT_INDEX_ROW,
+    CONSISTENT_INDEX_STRUCT,
+    DURABLE_LOG_POSITION_ROW,
+    DURABLE_LOG_POSITION_STRUCT,
+    PHYSICALLY_COMPACTED_ROW,
     REVISION_ROW,
-    SWEPT_ROW,
-    LogExtent,
-    Logged,
+    ConsistentIndex,
+    DurableLogPosition,
 )
-from rusd.mvcc.sorted_keys import Keys
-from rusd.mvcc.state import Change, Content
+from rusd.mvcc.sorted_keys import SortedKeys
+from rusd.mvcc.state import KeyChange, KeyspaceState
 
-Transaction = tuple[int, Iterable[Change]]
+TxnChanges = tuple[int, Iterable[KeyChange]]
 """A revision and its changes in order: a list, or `StoredChanges` for a very large transaction."""
 
 
 class StoredChanges:
     """The changes of one revision, read from the events table on each iteration."""
 
-    def __init__(self, tables: Tables, revision: int) -> None:
-        self._tables, self._revision = tables, revision
+    def __init__(self, backend: Backend, revision: int) -> None:
+        self._backend, self._revision = backend, revision
 
-    def __iter__(self) -> Iterator[Change]:
+    def __iter__(self) -> Iterator[KeyChange]:
         bounds = REVISION.pack(self._revision, 0), REVISION.pack(self._revision + 1, 0)
-        for _, value in tombstone_blocks.events_in(self._tables.events, *bounds):
+        for _, value in tombstone_blocks.scan_events(self._backend.events, *bounds):
             event = value[12:]
             yield event_key(event), event, value[:12]
 
 
-class Attachments(Protocol):
+class LeaseIndex(Protocol):
     """The keyspace's view of the lessor: which leases exist, and which keys are attached
     to each.
     """
@@ -79,24 +79,24 @@ class Attachments(Protocol):
     def detach_all(self, lease: int, keys: list[bytes]) -> None:
         """Detaches several keys from one lease."""
 
-    def settle(self) -> None:
+    def commit(self) -> None:
         """Marks the changes so far as written, so that `rollback` keeps them."""
 
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """Reverts all changes since the last `commit`."""
 
     def __contains__(self, lease: int) -> bool: ...
 
 
 @dataclass(slots=True)
-class Counters:
+class KeyspaceCounters:
     """Operation counts since the member started, for metrics."""
 
     puts: int = 0
     deletes: int = 0
     ranges: int = 0
     txns: int = 0
-    swept: int = 0
+    compacted_events: int = 0
     """Events visited by physical compaction."""
 
 
@@ -105,52 +105,52 @@ class Keyspace:
 
     def __init__(
         self,
-        tables: Tables,
-        leases: Attachments,
+        backend: Backend,
+        leases: LeaseIndex,
         cache_bytes: int = 128 << 20,
         now: Callable[[], float] = monotonic,
     ) -> None:
-        self.content = Content(tables, cache_bytes, leases.attach)
+        self.content = KeyspaceState(backend, cache_bytes, leases.attach)
         """Replaced when a snapshot is installed, which happens only between two log entries."""
         self.now = now
         """Monotonic clock in seconds, by which long reads decide when to yield."""
         self.leases = leases
-        self.counters = Counters()
-        self._corruption_listeners: list[Callable[[DamagedTableError], None]] = []
-        self.transactions: list[Transaction] = []
+        self.counters = KeyspaceCounters()
+        self._corruption_listeners: list[Callable[[CorruptBackendError], None]] = []
+        self.undelivered_txns: list[TxnChanges] = []
         """Transactions not yet passed to the watchers. Collected only while `has_watchers`."""
-        self.watched = False
-        self.recorder: Recorder | None = None
+        self.has_watchers = False
+        self.change_capture: ChangeCapture | None = None
         """Copies all events while this member writes the archive."""
         self.journal: Journal | None = None
         """Set while the cluster has an archive."""
 
-    def subscribe_to_corruption(self, listener: Callable[[DamagedTableError], None]) -> None:
-        """Calls `listener` with each error that is passed to `on_damage` from now on."""
+    def subscribe_to_corruption(self, listener: Callable[[CorruptBackendError], None]) -> None:
+        """Calls `listener` with each error that is passed to `on_corruption` from now on."""
         self._corruption_listeners.append(listener)
 
-    def on_damage(self, error: DamagedTableError) -> None:
+    def on_corruption(self, error: CorruptBackendError) -> None:
         """Reports to the listeners that a read has failed because the backend is corrupt."""
         for listener in self._corruption_listeners:
             listener(error)
 
-    def start_capture(self, recorder: Recorder) -> None:
-        """Copies every later event to `recorder`, which replaces any previous one."""
-        self.recorder = recorder
+    def start_capture(self, change_capture: ChangeCapture) -> None:
+        """Copies every later event to `change_capture`, which replaces any previous one."""
+        self.change_capture = change_capture
 
-    def stop_capture(self, recorder: Recorder) -> None:
-        """Stops copying events to `recorder`. Does nothing if another one has replaced it."""
-        if self.recorder is recorder:
-            self.recorder = None
+    def stop_capture(self, change_capture: ChangeCapture) -> None:
+        """Stops copying events to `change_capture`. Does nothing if another one has replaced it."""
+        if self.change_capture is change_capture:
+            self.change_capture = None
 
-    def exchange(self, other: "Keyspace") -> None:
+    def swap_state(self, other: "Keyspace") -> None:
         """Swaps state with another keyspace. Reads in progress finish on the old state."""
-        assert self.content.unwritten.batch.is_empty(), "an entry is being applied"
+        assert self.content.pending.batch.is_empty(), "an entry is being applied"
         self.content, other.content = other.content, self.content
 
     @property
-    def tables(self) -> Tables:
-        return self.content.tables
+    def backend(self) -> Backend:
+        return self.content.backend
 
     @property
     def revision(self) -> int:
@@ -158,19 +158,19 @@ class Keyspace:
         return self.content.revision
 
     @property
-    def compacted(self) -> int:
+    def compacted_revision(self) -> int:
         """The revision of the last compaction, or `NEVER_COMPACTED`."""
-        return self.content.compacted
+        return self.content.compacted_revision
 
     @property
-    def swept(self) -> int:
+    def physically_compacted_revision(self) -> int:
         """The last compacted revision whose physical compaction has finished."""
-        return self.content.swept
+        return self.content.physically_compacted_revision
 
     @property
-    def log_extent(self) -> LogExtent:
+    def consistent_index(self) -> ConsistentIndex:
         """How much of the Raft log has been applied to this keyspace."""
-        return self.content.log_extent
+        return self.content.consistent_index
 
     def get(self, key: bytes) -> bytes | None:
         """Returns a key's encoded KeyValue, or None if it is not live. Raises
@@ -178,24 +178,24 @@ class Keyspace:
         """
         return self.content.get(key)
 
-    def live(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
+    def live_keys(self, start: bytes, end: bytes | None) -> Iterator[bytes]:
         """Iterates over the live keys in [start, end) in order. An `end` of None is unbounded."""
-        return self.content.live(start, end)
+        return self.content.live_keys(start, end)
 
     def inner_header(self) -> bytes:
         """Returns the header field of a response inside a transaction. It has only the revision."""
-        under_way = self.content.unwritten
-        packed = under_way.revision_varint if under_way.sub else varint(self.content.revision)
+        pending = self.content.pending
+        packed = pending.revision_varint if pending.sub_revision else varint(self.content.revision)
         return b"\x0a" + varint(len(packed) + 1) + b"\x18" + packed
 
     def put(self, key: bytes, value: bytes, lease: int) -> None:
         """Writes a key in the current transaction. `lease` must be 0 or an existing lease ID."""
         content = self.content
-        unwritten, tables = content.unwritten, content.tables
-        unwritten.changed.append(key)
-        main, mod = unwritten.revision_bytes, unwritten.revision_varint
-        place = main + u32(unwritten.sub)
-        put = unwritten.put
+        pending, backend = content.pending, content.backend
+        pending.changed_keys.append(key)
+        main, mod = pending.revision_bytes, pending.revision_varint
+        event_row = main + u32(pending.sub_revision)
+        put = pending.put
         shard = content.index.shard(key)
         old = shard.get(key)
         if old is None:
@@ -204,7 +204,7 @@ class Keyspace:
         else:
             create, create_varint = old[12:20], varint(u64_at(old, 12))
             version, replaced = u64_at(old, 20) + 1, old[:12]
-            put(escape(key) + old[:8], main + old[8:12], tables.history_family)
+            put(escape_key(key) + old[:8], main + old[8:12], backend.history_family)
             if not old.endswith(NO_LEASE):
                 self.leases.detach(META.unpack(old)[4], key)
         value_head = b"\x2a" + varint(len(value)) if value else b""
@@ -215,7 +215,7 @@ class Keyspace:
             self.leases.attach(lease, key)
         # When compiled, a format of only %b just copies its parts. A join would allocate a view per
         # part, and `META.pack` an object per number.
-        meta = b"%b%b%b%b" % (place, create, u64(version), lease_bytes)
+        meta = b"%b%b%b%b" % (event_row, create, u64(version), lease_bytes)
         head = b"\x0a%b%b\x10%b\x18%b\x20%b%b" % (
             varint(len(key)),
             key,
@@ -225,129 +225,131 @@ class Keyspace:
             value_head,
         )
         size = varint(len(head) + len(value) + len(lease_field))
-        item = b"\x12%b%b%b%b" % (size, head, value, lease_field)
+        encoded_kv = b"\x12%b%b%b%b" % (size, head, value, lease_field)
         shard[key] = meta
-        if len(item) < LARGE:
-            put(key, meta + item, tables.latest_family)
+        if len(encoded_kv) < LARGE_KV_BYTES:
+            put(key, meta + encoded_kv, backend.latest_family)
         else:
-            put(key, meta, tables.latest_family)
-            content.has_large = True
-        event = replaced + item
-        put(place, event, tables.events_family)
-        content.recent[key] = item
-        content.recent_bytes += len(item)
-        unwritten.sub += 1
-        if self.watched:
-            unwritten.changes.append((key, item, replaced))
-        if self.recorder is not None:
-            self.recorder.add(unwritten.revision, place, event)
+            put(key, meta, backend.latest_family)
+            content.has_large_values = True
+        event = replaced + encoded_kv
+        put(event_row, event, backend.events_family)
+        content.young_cache[key] = encoded_kv
+        content.young_cache_bytes += len(encoded_kv)
+        pending.sub_revision += 1
+        if self.has_watchers:
+            pending.changes.append((key, encoded_kv, replaced))
+        if self.change_capture is not None:
+            self.change_capture.add(pending.revision, event_row, event)
 
     def delete(self, key: bytes) -> None:
         """Deletes a live key in the current transaction."""
         content = self.content
-        unwritten, tables = content.unwritten, content.tables
-        unwritten.changed.append(key)
+        pending, backend = content.pending, content.backend
+        pending.changed_keys.append(key)
         old = content.index.shard(key).pop(key)
         content.keys.remove(key)
-        content.recent.pop(key, None)
-        content.older.pop(key, None)
+        content.young_cache.pop(key, None)
+        content.old_cache.pop(key, None)
         lease = META.unpack(old)[4]
         if lease:
             self.leases.detach(lease, key)
-        revision = REVISION.pack(unwritten.revision, unwritten.sub)
-        event = delete_event(key, unwritten.revision)
-        batch = unwritten.batch
-        batch.delete(key, tables.latest_family)
+        revision = REVISION.pack(pending.revision, pending.sub_revision)
+        event = delete_event(key, pending.revision)
+        batch = pending.batch
+        batch.delete(key, backend.latest_family)
         stored = old[:12] + event
-        batch.put(revision, stored, tables.events_family)
-        batch.put(escape(key) + old[:8], revision[:8] + old[8:12], tables.history_family)
-        unwritten.sub += 1
-        if self.watched:
-            unwritten.changes.append((key, event, old[:12]))
-        if self.recorder is not None:
-            self.recorder.add(unwritten.revision, revision, stored)
+        batch.put(revision, stored, backend.events_family)
+        batch.put(escape_key(key) + old[:8], revision[:8] + old[8:12], backend.history_family)
+        pending.sub_revision += 1
+        if self.has_watchers:
+            pending.changes.append((key, event, old[:12]))
+        if self.change_capture is not None:
+            self.change_capture.add(pending.revision, revision, stored)
 
-    def delete_together(self, deletion: Deletion) -> None:
+    def bulk_delete(self, deletion: BulkDelete) -> None:
         """Deletes many live keys in the current transaction, after `stage_tombstones` has run."""
         content, keys = self.content, deletion.keys
-        unwritten, live, latest = content.unwritten, content.keys, content.tables.latest_family
-        unwritten.changed += keys
-        unwritten.is_large = True
+        pending, live, latest = content.pending, content.keys, content.backend.latest_family
+        pending.changed_keys += keys
+        pending.has_bulk_delete = True
         content.index.remove_all(keys)
         for first, last in deletion.spans:
-            unwritten.batch.delete_range(first, last + b"\0", latest)
+            pending.batch.delete_range(first, last + b"\0", latest)
             live.remove_slice(live.bisect_left(first), live.bisect_right(last))
-        for key in deletion.scattered:
-            unwritten.batch.delete(key, latest)
-        if len(deletion.scattered) * _REBUILT > len(live):
-            content.keys = Keys(filterfalse(set(deletion.scattered).__contains__, live))
+        for key in deletion.scattered_keys:
+            pending.batch.delete(key, latest)
+        if len(deletion.scattered_keys) * _REMOVE_TO_REBUILD_COST_RATIO > len(live):
+            content.keys = SortedKeys(filterfalse(set(deletion.scattered_keys).__contains__, live))
         else:
-            deque(map(live.remove, deletion.scattered), maxlen=0)
-        if unwritten.sub:
+            deque(map(live.remove, deletion.scattered_keys), maxlen=0)
+        if pending.sub_revision:
             # Values that this transaction has put are not in the backend yet, so they must stay
             # cached.
-            for items in (content.recent, content.older):
-                deque(map(items.pop, keys, repeat(None)), maxlen=0)
+            for cache in (content.young_cache, content.old_cache):
+                deque(map(cache.pop, keys, repeat(None)), maxlen=0)
         else:
-            content.recent, content.older, content.recent_bytes = {}, {}, 0
-        for lease, attached in deletion.leased.items():
+            content.young_cache, content.old_cache, content.young_cache_bytes = {}, {}, 0
+        for lease, attached in deletion.keys_by_lease.items():
             self.leases.detach_all(int.from_bytes(lease, "big", signed=True), attached)
-        content.packs += deletion.packs
-        if self.recorder is not None:
-            self.recorder.add_packs(deletion.packs, content.tables.events.snapshot())
-        unwritten.sub += len(keys)
+        content.tombstone_blocks += deletion.tombstone_blocks
+        if self.change_capture is not None:
+            self.change_capture.add_tombstone_blocks(
+                deletion.tombstone_blocks, content.backend.events.snapshot()
+            )
+        pending.sub_revision += len(keys)
 
-    def end(self) -> int:
+    def end_txn(self) -> int:
         """Ends the current transaction and returns the revision, which is new if anything
         changed.
         """
         content = self.content
-        ended = content.unwritten
-        if ended.sub:
-            revision = content.revision = ended.revision
-            if ended.is_large:
-                if self.watched:
-                    stored = StoredChanges(content.tables, revision)
-                    self.transactions.append((revision, stored))
-            elif ended.changes:
-                self.transactions.append((revision, ended.changes))
-            ended.begin(revision + 1)
+        pending = content.pending
+        if pending.sub_revision:
+            revision = content.revision = pending.revision
+            if pending.has_bulk_delete:
+                if self.has_watchers:
+                    stored = StoredChanges(content.backend, revision)
+                    self.undelivered_txns.append((revision, stored))
+            elif pending.changes:
+                self.undelivered_txns.append((revision, pending.changes))
+            pending.begin_txn(revision + 1)
         return content.revision
 
     def compact(self, revision: int) -> None:
         """Makes reads below `revision` fail from now on. Physical compaction follows later."""
-        self.content.compacted = revision
+        self.content.compacted_revision = revision
         self.set_state(COMPACTED_ROW, U64.pack(revision))
 
-    def mark_swept(self, batch: WriteBatch, revision: int) -> None:
+    def finish_physical_compaction(self, batch: WriteBatch, revision: int) -> None:
         """Writes the last batch of a physical compaction, atomically with the record that it
         finished.
         """
         content = self.content
-        batch.put(SWEPT_ROW, U64.pack(revision))
+        batch.put(PHYSICALLY_COMPACTED_ROW, U64.pack(revision))
         # Only reads at older revisions need the handles of these tombstone blocks.
-        old = tombstone_blocks.up_to(content.packs, revision)
-        for place in content.packs[:old]:
-            tombstone_blocks.forget(batch, place)
-        content.tables.write(batch)
-        del content.packs[:old]
-        content.swept = revision
+        obsolete_count = tombstone_blocks.count_up_to(content.tombstone_blocks, revision)
+        for handle in content.tombstone_blocks[:obsolete_count]:
+            tombstone_blocks.delete_handle(batch, handle)
+        content.backend.write(batch)
+        del content.tombstone_blocks[:obsolete_count]
+        content.physically_compacted_revision = revision
 
-    def note_logged(self, logged: Logged | None) -> None:
+    def set_durable_log_position(self, position: DurableLogPosition | None) -> None:
         """Records how much of the WAL is durable, before an entry beyond that is applied.
 
         None means that every applied entry is durable.
         """
-        self.content.logged = logged
-        if logged is None:
-            self.set_state(LOGGED_ROW, None)
+        self.content.durable_log_position = position
+        if position is None:
+            self.set_state(DURABLE_LOG_POSITION_ROW, None)
 
     def set_state(self, name: bytes, row: bytes | None) -> None:
         """Adds a write of a state table row to the pending batch. None deletes the row."""
-        batch = self.content.unwritten.batch
+        batch = self.content.pending.batch
         if self.journal is not None:
             self.journal.add_change(
-                batch, self.log_extent.position + 1, self.revision + 1, name, row
+                batch, self.consistent_index.position + 1, self.revision + 1, name, row
             )
         if row is None:
             batch.delete(name)
@@ -359,30 +361,33 @@ class Keyspace:
         index.
         """
         content = self.content
-        unwritten = content.unwritten
-        batch = unwritten.batch
+        pending = content.pending
+        batch = pending.batch
         batch.put(REVISION_ROW, U64.pack(content.revision))
-        batch.put(APPLIED_ROW, APPLIED.pack(*content.log_extent))
-        if content.logged is not None:
-            batch.put(LOGGED_ROW, LOGGED.pack(*content.logged))
-        content.tables.write(batch)
-        if content.bare_items:
-            content.evict_changed_bare_items()
-        unwritten.clear()
-        if self.recorder is not None:
-            self.recorder.settle()
-        self.leases.settle()
-        content.age()
+        batch.put(CONSISTENT_INDEX_ROW, CONSISTENT_INDEX_STRUCT.pack(*content.consistent_index))
+        if content.durable_log_position is not None:
+            batch.put(
+                DURABLE_LOG_POSITION_ROW,
+                DURABLE_LOG_POSITION_STRUCT.pack(*content.durable_log_position),
+            )
+        content.backend.write(batch)
+        if content.keys_only_cache:
+            content.evict_changed_from_keys_only_cache()
+        pending.clear()
+        if self.change_capture is not None:
+            self.change_capture.commit()
+        self.leases.commit()
+        content.rotate_cache()
 
-    def undo(self) -> None:
+    def rollback(self) -> None:
         """Discards all changes since the last `write`."""
-        self.content.undo()
+        self.content.rollback()
         revision = self.content.revision
-        self.transactions = [each for each in self.transactions if each[0] <= revision]
-        self.leases.undo()
-        if self.recorder is not None:
-            self.recorder.undo()
+        self.undelivered_txns = [each for each in self.undelivered_txns if each[0] <= revision]
+        self.leases.rollback()
+        if self.change_capture is not None:
+            self.change_capture.rollback()
 
 
-_REBUILT: Final = 20
+_REMOVE_TO_REBUILD_COST_RATIO: Final = 20
 """Removing one key from the sorted list costs as much as adding this many to a new list."""

@@ -7,22 +7,22 @@ from rocksdict import Rdict
 
 from rusd.mvcc.encoding import U64
 
-APPLIED: Final = Struct(">QQQ")
-LOGGED: Final = Struct(">QQ")
-APPLIED_ROW, REVISION_ROW, COMPACTED_ROW, SWEPT_ROW = (
+CONSISTENT_INDEX_STRUCT: Final = Struct(">QQQ")
+DURABLE_LOG_POSITION_STRUCT: Final = Struct(">QQ")
+CONSISTENT_INDEX_ROW, REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW = (
     b"applied",
     b"revision",
     b"compacted",
     b"swept",
 )
-LOGGED_ROW: Final = b"logged"
+DURABLE_LOG_POSITION_ROW: Final = b"logged"
 """Holds a `DurableLogPosition`. Exists only while the backend is ahead of the member's WAL."""
 
 NEVER_COMPACTED: Final = -1
 """The compacted revision of a keyspace that was not compacted yet, as etcd reports it."""
 
 
-class LogExtent(NamedTuple):
+class ConsistentIndex(NamedTuple):
     """How much of the Raft log the backend reflects, like etcd's consistent index.
 
     That is every entry up to `position`, whose term is `term`, and the first `requests` requests of
@@ -34,52 +34,60 @@ class LogExtent(NamedTuple):
     requests: int = 0
 
 
-class Logged(NamedTuple):
+class DurableLogPosition(NamedTuple):
     """The last durable WAL entry at the time when the member applied an entry beyond it."""
 
-    up_to: int
+    last_index: int
     term: int
     """The term of the entry at `last_index`."""
 
 
-class Marks(NamedTuple):
+class StoreMetadata(NamedTuple):
     """A keyspace's current revision, compaction progress and consistent index."""
 
     revision: int = 1
-    compacted: int = NEVER_COMPACTED
-    swept: int = NEVER_COMPACTED
+    compacted_revision: int = NEVER_COMPACTED
+    physically_compacted_revision: int = NEVER_COMPACTED
     """The last compacted revision whose physical compaction has finished."""
-    log_extent: LogExtent = LogExtent()
+    consistent_index: ConsistentIndex = ConsistentIndex()
 
     def rows(self) -> list[tuple[bytes, bytes]]:
         """Returns the state table rows that store this metadata, for restoring a backup."""
-        numbers = zip((REVISION_ROW, COMPACTED_ROW, SWEPT_ROW), self[:3], strict=True)
+        numbers = zip(
+            (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW), self[:3], strict=True
+        )
         return [
             *((name, U64.pack(number)) for name, number in numbers if number >= 0),
-            (APPLIED_ROW, APPLIED.pack(*self.log_extent)),
+            (CONSISTENT_INDEX_ROW, CONSISTENT_INDEX_STRUCT.pack(*self.consistent_index)),
         ]
 
 
-def marks_in(state: Rdict) -> Marks:
+def read_store_metadata(state: Rdict) -> StoreMetadata:
     """Reads a keyspace's metadata from its state table."""
-    revision, compacted, swept = (
+    revision, compacted, physically_compacted = (
         U64.unpack(row)[0] if (row := state.get(name)) else default
         for name, default in (
             (REVISION_ROW, 1),
             (COMPACTED_ROW, NEVER_COMPACTED),
-            (SWEPT_ROW, NEVER_COMPACTED),
+            (PHYSICALLY_COMPACTED_ROW, NEVER_COMPACTED),
         )
     )
-    return Marks(revision, compacted, swept, extent_in(state))
+    return StoreMetadata(revision, compacted, physically_compacted, read_consistent_index(state))
 
 
-def logged_in(state: Rdict) -> Logged | None:
+def read_durable_log_position(state: Rdict) -> DurableLogPosition | None:
     """Reads the durable WAL position from a state table; None if every applied entry is durable."""
-    row: bytes | None = state.get(LOGGED_ROW)
-    return None if row is None else Logged._make(LOGGED.unpack(row))
+    row: bytes | None = state.get(DURABLE_LOG_POSITION_ROW)
+    return (
+        None if row is None else DurableLogPosition._make(DURABLE_LOG_POSITION_STRUCT.unpack(row))
+    )
 
 
-def extent_in(state: Rdict) -> LogExtent:
+def read_consistent_index(state: Rdict) -> ConsistentIndex:
     """Reads the consistent index from a state table."""
-    row: bytes | None = state.get(APPLIED_ROW)
-    return LogExtent() if row is None else LogExtent._make(APPLIED.unpack(row))
+    row: bytes | None = state.get(CONSISTENT_INDEX_ROW)
+    return (
+        ConsistentIndex()
+        if row is None
+        else ConsistentIndex._make(CONSISTENT_INDEX_STRUCT.unpack(row))
+    )

@@ -9,18 +9,25 @@ from itertools import islice
 from typing import Any, Final, TypeVar
 
 from rusd.mvcc.encoding import range_end, varint
-from rusd.mvcc.errors import AnswerTooLargeError, CompactedError, FutureRevisionError
+from rusd.mvcc.errors import CompactedError, FutureRevisionError, ResponseTooLargeError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.read_view import Present, Transactional, View, parse, past, without_value
+from rusd.mvcc.read_view import (
+    CurrentView,
+    ReadView,
+    TxnView,
+    decode_kv,
+    open_historical_view,
+    without_value,
+)
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import RangeRequest
 
-Slices = Generator[None, None, bytes]
+ReadSteps = Generator[None, None, bytes]
 """An incremental read: a generator that yields between steps and returns a response body."""
 
 T = TypeVar("T")
 
-_SLICE: Final = 1000
+_KEYS_PER_STEP: Final = 1000
 """Maximum number of keys per step: about half a millisecond."""
 
 _CHUNK_BYTES: Final = 512 << 10
@@ -30,17 +37,21 @@ _CHUNK_BYTES: Final = 512 << 10
 def read_range(
     keyspace: Keyspace,
     request: RangeRequest,
-    known: dict[bytes, bytes] | None = None,
+    prefetched: dict[bytes, bytes] | None = None,
     header: bytes = b"",
-) -> Slices:
+) -> ReadSteps:
     """Reads a range incrementally, and returns the RangeResponse, which starts with `header`.
 
     If `prefetched` is given, the read sees the changes of the current transaction; it holds encoded
     KeyValues that were read earlier and have not changed since. The first step raises
     `CompactedError` or `FutureRevisionError`.
     """
-    view = yield from _view(keyspace, request, known)
-    return header if view is None else (yield from _answer(request, view, header, keyspace.now))
+    view = yield from _open_view(keyspace, request, prefetched)
+    return (
+        header
+        if view is None
+        else (yield from _build_response(request, view, header, keyspace.now))
+    )
 
 
 def stream_range(keyspace: Keyspace, request: RangeRequest) -> Generator[bytes, None, bytes]:
@@ -53,45 +64,45 @@ def stream_range(keyspace: Keyspace, request: RangeRequest) -> Generator[bytes, 
 
     Raises the same errors as `read_range`.
     """
-    view = yield from _pausing(_view(keyspace, request, None))
+    view = yield from _yield_empty_chunks(_open_view(keyspace, request, None))
     if view is None:
         return b""
     if request.count_only:
-        return _totals(more=False, view=view)
-    items: Iterator[bytes]
+        return _encode_totals(more=False, view=view)
+    encoded_kvs: Iterator[bytes]
     if request.sort_target == RangeRequest.KEY:
-        items = view.bare_items() if request.keys_only else view.items()
+        encoded_kvs = view.keys_only_kvs() if request.keys_only else view.encoded_kvs()
         more = 0 < request.limit < view.count
         if more:
-            items = islice(items, request.limit)
+            encoded_kvs = islice(encoded_kvs, request.limit)
     else:
-        selected, more = yield from _pausing(_select(request, view, keyspace.now))
-        items = iter(selected)
+        selected, more = yield from _yield_empty_chunks(_select(request, view, keyspace.now))
+        encoded_kvs = iter(selected)
     chunk: list[bytes] = []
     size = 0
-    for item in items:
-        if size > _CHUNK_BYTES or len(chunk) == _SLICE:
+    for encoded_kv in encoded_kvs:
+        if size > _CHUNK_BYTES or len(chunk) == _KEYS_PER_STEP:
             yield b"".join(chunk)
             chunk, size = [], 0
-        chunk.append(item)
-        size += len(item)
-    chunk.append(_totals(more, view))
+        chunk.append(encoded_kv)
+        size += len(encoded_kv)
+    chunk.append(_encode_totals(more, view))
     return b"".join(chunk)
 
 
-def _pausing(slices: Generator[None, None, T]) -> Generator[bytes, None, T]:
+def _yield_empty_chunks(steps: Generator[None, None, T]) -> Generator[bytes, None, T]:
     while True:
         try:
-            next(slices)
+            next(steps)
         except StopIteration as finished:
             view: T = finished.value
             return view
         yield b""
 
 
-def _view(
-    keyspace: Keyspace, request: RangeRequest, known: dict[bytes, bytes] | None
-) -> Generator[None, None, "View | None"]:
+def _open_view(
+    keyspace: Keyspace, request: RangeRequest, prefetched: dict[bytes, bytes] | None
+) -> Generator[None, None, "ReadView | None"]:
     """Opens the view that a request reads. Returns None if the range's end is not after
     its start.
     """
@@ -103,10 +114,10 @@ def _view(
     elif end is not None and end <= start:
         return None
     if 0 < request.revision < keyspace.revision:
-        return (yield from past(keyspace, start, end, request.revision))
-    if known is not None:
-        return Transactional(keyspace.content, start, end, known)
-    return Present(keyspace, start, end)
+        return (yield from open_historical_view(keyspace, start, end, request.revision))
+    if prefetched is not None:
+        return TxnView(keyspace.content, start, end, prefetched)
+    return CurrentView(keyspace, start, end)
 
 
 def check_revision(keyspace: Keyspace, revision: int) -> None:
@@ -116,7 +127,7 @@ def check_revision(keyspace: Keyspace, revision: int) -> None:
     """
     if revision > keyspace.revision:
         raise FutureRevisionError
-    if 0 < revision < keyspace.compacted:
+    if 0 < revision < keyspace.compacted_revision:
         raise CompactedError
 
 
@@ -129,18 +140,20 @@ _SORT_FIELD: Final[dict[int, Callable[[KeyValue], Any]]] = {
 }
 
 
-def _answer(request: RangeRequest, view: View, header: bytes, clock: Callable[[], float]) -> Slices:
+def _build_response(
+    request: RangeRequest, view: ReadView, header: bytes, clock: Callable[[], float]
+) -> ReadSteps:
     """Builds a RangeResponse from the header, the selected KeyValues, `more` and `count`."""
     if request.count_only:
-        return header + _totals(more=False, view=view)
+        return header + _encode_totals(more=False, view=view)
     selected, more = yield from _select(request, view, clock)
     selected.insert(0, header)  # so that the response is joined only once
-    selected.append(_totals(more, view))
+    selected.append(_encode_totals(more, view))
     return b"".join(selected)
 
 
 def _select(
-    request: RangeRequest, view: View, clock: Callable[[], float]
+    request: RangeRequest, view: ReadView, clock: Callable[[], float]
 ) -> Generator[None, None, tuple[list[bytes], bool]]:
     """Returns the encoded KeyValues that a request selects, and whether its limit cut any off."""
     order, target = request.sort_order, request.sort_target
@@ -153,70 +166,73 @@ def _select(
     )
     limit = max(0, request.limit)
     # One key beyond the limit shows that there are more.
-    most = limit + 1 if limit else view.count
-    bare = request.keys_only and not (sorts and target == RangeRequest.VALUE)
+    max_keys = limit + 1 if limit else view.count
+    keys_only = request.keys_only and not (sorts and target == RangeRequest.VALUE)
     if sorts or filters:
-        items = view.bare_items() if bare else view.items()
+        encoded_kvs = view.keys_only_kvs() if keys_only else view.encoded_kvs()
         if limit and order == RangeRequest.NONE and not filters:
             # With a sort target and no sort order, etcd applies the limit before it sorts.
-            items = islice(items, min(most, view.count))
-        selected = yield from _sorted_and_filtered(request, items, most)
+            encoded_kvs = islice(encoded_kvs, min(max_keys, view.count))
+        selected = yield from _sorted_and_filtered(request, encoded_kvs, max_keys)
         more = 0 < limit < len(selected)
         selected = selected[:limit] if limit else selected
-        if request.keys_only and not bare:
-            selected = [without_value(item) for item in selected]
+        if request.keys_only and not keys_only:
+            selected = [without_value(encoded_kv) for encoded_kv in selected]
         return selected, more
     more = 0 < limit < view.count
-    number = limit if more else view.count
-    if bare:
-        return (yield from _take(view.bare_items(), number, clock)), more
-    known = view.from_memory(number)
-    if known is None:
-        known = yield from _take(view.items(), number, clock)
-        view.keep(known)
-    return known, more
+    result_count = limit if more else view.count
+    if keys_only:
+        return (yield from _collect(view.keys_only_kvs(), result_count, clock)), more
+    result = view.from_cache(result_count)
+    if result is None:
+        result = yield from _collect(view.encoded_kvs(), result_count, clock)
+        view.fill_cache(result)
+    return result, more
 
 
-def _totals(more: bool, view: View) -> bytes:
+def _encode_totals(more: bool, view: ReadView) -> bytes:
     """Encodes the `more` and `count` fields of a RangeResponse."""
     count = b"\x20" + varint(view.count) if view.count else b""
     return b"\x18\x01" + count if more else count
 
 
-def _take(
-    items: Iterator[bytes], limit: int, clock: Callable[[], float]
+def _collect(
+    encoded_kvs: Iterator[bytes], limit: int, clock: Callable[[], float]
 ) -> Generator[None, None, list[bytes]]:
     """Collects up to `limit` KeyValues, and yields about once per millisecond."""
-    taken: list[bytes] = []
-    step, size, summed = min(_FEW, _SLICE), 0, 0
-    began = since = clock()
+    collected: list[bytes] = []
+    step, size, measured_count = min(_INITIAL_BATCH_KEYS, _KEYS_PER_STEP), 0, 0
+    started_at = step_started_at = clock()
     while True:
-        before = len(taken)
-        taken += islice(items, min(limit - before, step))
-        if len(taken) in (before, limit):
-            return taken
+        before = len(collected)
+        collected += islice(encoded_kvs, min(limit - before, step))
+        if len(collected) in (before, limit):
+            return collected
         now = clock()
         # Slow progress suggests large values, up to a megabyte each: check the clock more often.
-        step = min(_MANY if now - since < _SLICE_SECONDS else _LARGE, _SLICE)
-        if now - since > _SLICE_SECONDS or len(taken) - before == _SLICE:
-            if now - began > _LONG:
-                size += sum(map(len, islice(taken, summed, None)))
-                summed = len(taken)
-                if size > MOST_BYTES:
-                    raise AnswerTooLargeError
+        step = min(
+            _NORMAL_BATCH_KEYS if now - step_started_at < _STEP_DURATION_S else _SLOW_BATCH_KEYS,
+            _KEYS_PER_STEP,
+        )
+        if now - step_started_at > _STEP_DURATION_S or len(collected) - before == _KEYS_PER_STEP:
+            if now - started_at > _SIZE_CHECK_AFTER_S:
+                size += sum(map(len, islice(collected, measured_count, None)))
+                measured_count = len(collected)
+                if size > MAX_RESPONSE_BYTES:
+                    raise ResponseTooLargeError
             yield
-            since = clock()
+            step_started_at = clock()
 
 
-_FEW, _MANY, _LARGE = 16, 500, 4
+_INITIAL_BATCH_KEYS, _NORMAL_BATCH_KEYS, _SLOW_BATCH_KEYS = 16, 500, 4
 """Keys read between two clock checks: initially, normally, and when reading is slow."""
 
-_SLICE_SECONDS: Final = 0.001
+_STEP_DURATION_S: Final = 0.001
 
-_LONG: Final = 0.1
+_SIZE_CHECK_AFTER_S: Final = 0.1
 """Only a read that has run this long can have reached `MAX_RESPONSE_BYTES`, and is checked."""
 
-MOST_BYTES: Final = (1 << 31) - 1
+MAX_RESPONSE_BYTES: Final = (1 << 31) - 1
 """The largest response that gRPC can carry.
 
 Building a larger one would only waste memory, and in a write transaction on every member.
@@ -224,12 +240,12 @@ Building a larger one would only waste memory, and in a write transaction on eve
 
 
 def _sorted_and_filtered(
-    request: RangeRequest, items: Iterator[bytes], most: int
+    request: RangeRequest, encoded_kvs: Iterator[bytes], max_keys: int
 ) -> Generator[None, None, list[bytes]]:
     """Returns the first `max_keys` KeyValues that pass the filters, in the requested order."""
     field = _SORT_FIELD[request.sort_target]
-    least_mod, most_mod = request.min_mod_revision, request.max_mod_revision
-    least_create, most_create = request.min_create_revision, request.max_create_revision
+    min_mod, max_mod = request.min_mod_revision, request.max_mod_revision
+    min_create, max_create = request.min_create_revision, request.max_create_revision
     selected: list[tuple[Any, bytes]] = []
     size = 0
 
@@ -238,40 +254,40 @@ def _sorted_and_filtered(
             # Stable, so that ties keep ascending key order both ways.
             reverse = request.sort_order == RangeRequest.DESCEND
             selected.sort(key=lambda pair: pair[0], reverse=reverse)
-        del selected[most:]
+        del selected[max_keys:]
 
-    for number, item in enumerate(items):
-        kv = parse(item)
+    for number, encoded_kv in enumerate(encoded_kvs):
+        kv = decode_kv(encoded_kv)
         if (
-            (not least_mod or kv.mod_revision >= least_mod)
-            and (not most_mod or kv.mod_revision <= most_mod)
-            and (not least_create or kv.create_revision >= least_create)
-            and (not most_create or kv.create_revision <= most_create)
+            (not min_mod or kv.mod_revision >= min_mod)
+            and (not max_mod or kv.mod_revision <= max_mod)
+            and (not min_create or kv.create_revision >= min_create)
+            and (not max_create or kv.create_revision <= max_create)
         ):
-            selected.append((field(kv), item))
-            size += len(item)
-            if size > _SORTED_BYTES and len(selected) > 2 * most:
+            selected.append((field(kv), encoded_kv))
+            size += len(encoded_kv)
+            if size > _SORT_BUFFER_BYTES and len(selected) > 2 * max_keys:
                 keep_first()
-                size = sum(len(item) for _, item in selected)
-        if number % _SLICE == _SLICE - 1:
-            if size > MOST_BYTES:
-                raise AnswerTooLargeError
+                size = sum(len(encoded_kv) for _, encoded_kv in selected)
+        if number % _KEYS_PER_STEP == _KEYS_PER_STEP - 1:
+            if size > MAX_RESPONSE_BYTES:
+                raise ResponseTooLargeError
             yield
     keep_first()
-    return [item for _, item in selected]
+    return [encoded_kv for _, encoded_kv in selected]
 
 
-_SORTED_BYTES: Final = 16 << 20
+_SORT_BUFFER_BYTES: Final = 16 << 20
 """Once the selected KeyValues exceed this size, those beyond the limit are dropped during
 the scan.
 """
 
 
-def run(slices: Generator[None, None, T]) -> T:
+def run_to_completion(steps: Generator[None, None, T]) -> T:
     """Runs an incremental computation to completion without yielding, and returns its result."""
     try:
         while True:
-            next(slices)
+            next(steps)
     except StopIteration as finished:
         result: T = finished.value
         return result

@@ -12,19 +12,19 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.encoding import DELETED, REVISION, event_key
-from rusd.mvcc.sorted_keys import merged
-from rusd.mvcc.tombstone_blocks import events_in
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, REVISION, event_key
+from rusd.mvcc.sorted_keys import merge_sorted_runs
+from rusd.mvcc.tombstone_blocks import scan_events
 
-_SLICE: Final = 1000
+_EVENTS_PER_STEP: Final = 1000
 """Events per step: about half a millisecond."""
 
-_KEPT_REVISIONS: Final = 8
-_KEPT_KEYS: Final = 50_000
+_MAX_CACHED_DELTAS: Final = 8
+_MAX_CACHED_DELTA_KEYS: Final = 50_000
 """A delta with more changed keys than this is not cached."""
 
 
-class Changed(NamedTuple):
+class ChangedKeys(NamedTuple):
     """The keys that have changed since a revision, sorted, with their state at that revision."""
 
     keys: list[bytes]
@@ -34,69 +34,69 @@ class Changed(NamedTuple):
     """
 
 
-class Changes:
+class RevisionDelta:
     """All changes to the keyspace between a base revision and `last_revision`."""
 
     def __init__(self, revision: int) -> None:
-        self.until = revision
+        self.last_revision = revision
         """The last revision whose changes are included."""
-        self._rows: dict[bytes, bytes] = {}
+        self._replaced_rows: dict[bytes, bytes] = {}
         """For each key, the row key of the event that its first change replaced."""
         self._deleted: set[bytes] = set()
         """The changed keys that are not live at `last_revision`."""
         self._keys: list[bytes] = []
 
     @property
-    def number(self) -> int:
+    def key_count(self) -> int:
         return len(self._keys)
 
-    def follow(self, events: Rdict, now: int) -> Generator[None, None, None]:
+    def advance_to(self, events: Rdict, revision: int) -> Generator[None, None, None]:
         """Incrementally adds the changes up to `revision`. The delta is unusable until the last
         step.
         """
-        rows, deleted = self._rows, self._deleted
+        rows, deleted = self._replaced_rows, self._deleted
         # Stop at the keyspace's revision: a bulk delete may have staged events beyond it.
-        bounds = REVISION.pack(self.until + 1, 0), REVISION.pack(now + 1, 0)
-        later = events_in(events, *bounds)
+        bounds = REVISION.pack(self.last_revision + 1, 0), REVISION.pack(revision + 1, 0)
+        later = scan_events(events, *bounds)
         runs = deque([self._keys])
-        while step := list(islice(later, _SLICE)):
-            known = len(rows)
+        while step := list(islice(later, _EVENTS_PER_STEP)):
+            previous_count = len(rows)
             for _, value in step:
                 key = event_key(value[12:])
                 rows.setdefault(key, value[:12])
-                if value[12] == DELETED:
+                if value[12] == DELETE_EVENT_TAG:
                     deleted.add(key)
                 else:
                     deleted.discard(key)
-            if len(rows) > known:
-                runs.append(sorted(islice(reversed(rows), len(rows) - known)))
-            if len(step) == _SLICE:
+            if len(rows) > previous_count:
+                runs.append(sorted(islice(reversed(rows), len(rows) - previous_count)))
+            if len(step) == _EVENTS_PER_STEP:
                 yield
-        self._keys = yield from merged(runs)
-        self.until = now
+        self._keys = yield from merge_sorted_runs(runs)
+        self.last_revision = revision
 
-    def within(self, start: bytes, end: bytes | None) -> tuple[Changed, int]:
+    def changes_in_range(self, start: bytes, end: bytes | None) -> tuple[ChangedKeys, int]:
         """Returns the changed keys in [start, end), and how many are live at `last_revision`."""
         first = bisect_left(self._keys, start)
         keys = self._keys[first : None if end is None else bisect_left(self._keys, end, first)]
         live = len(keys) - len(self._deleted.intersection(keys))
-        return Changed(keys, list(map(self._rows.__getitem__, keys))), live
+        return ChangedKeys(keys, list(map(self._replaced_rows.__getitem__, keys))), live
 
 
-class Pasts:
+class RevisionDeltaCache:
     """An LRU cache of deltas by base revision, which serves the next page of a paginated list."""
 
     def __init__(self) -> None:
-        self._kept: OrderedDict[int, Changes] = OrderedDict()
+        self._deltas: OrderedDict[int, RevisionDelta] = OrderedDict()
 
-    def take(self, revision: int) -> Changes:
+    def take(self, revision: int) -> RevisionDelta:
         """Removes and returns the delta for a revision, or a new one. Return it with `put`."""
-        kept = self._kept.pop(revision, None)
-        return Changes(revision) if kept is None else kept
+        cached = self._deltas.pop(revision, None)
+        return RevisionDelta(revision) if cached is None else cached
 
-    def keep(self, revision: int, changes: Changes) -> None:
+    def put(self, revision: int, delta: RevisionDelta) -> None:
         """Caches a delta unless it is too large, evicting the least recently used one if needed."""
-        if changes.number <= _KEPT_KEYS:
-            self._kept[revision] = changes
-            if len(self._kept) > _KEPT_REVISIONS:
-                self._kept.popitem(last=False)
+        if delta.key_count <= _MAX_CACHED_DELTA_KEYS:
+            self._deltas[revision] = delta
+            if len(self._deltas) > _MAX_CACHED_DELTAS:
+                self._deltas.popitem(last=False)

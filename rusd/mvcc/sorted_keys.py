@@ -6,7 +6,7 @@ from collections.abc import Callable, Generator
 from sortedcontainers import SortedList
 
 
-class Keys(SortedList[bytes]):
+class SortedKeys(SortedList[bytes]):
     """A sorted list of keys that can remove a long contiguous slice quickly."""
 
     # Private attributes of sortedcontainers: the keys in short lists, the largest key of each list,
@@ -34,7 +34,7 @@ class Keys(SortedList[bytes]):
         del self._index[:]
 
 
-def merged(runs: deque[list[bytes]]) -> Generator[None, None, list[bytes]]:
+def merge_sorted_runs(runs: deque[list[bytes]]) -> Generator[None, None, list[bytes]]:
     """Merges sorted lists incrementally, two per step. Ten times as fast as `heapq.merge`."""
     while len(runs) > 1:
         runs.append(sorted(runs.popleft() + runs.popleft()))

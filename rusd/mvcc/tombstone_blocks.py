@@ -20,32 +20,32 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict, WriteBatch
 
-from rusd.mvcc.backend import Tables, rows, rows_under
+from rusd.mvcc.backend import Backend, scan, scan_prefix
 from rusd.mvcc.encoding import META_SIZE, NO_REVISION, REVISION, delete_event
 
-MOST: Final = 1000
+MAX_BLOCK_KEYS: Final = 1000
 """Maximum number of keys in a tombstone block."""
-_MARK: Final = NO_REVISION + b"\0"
+_BLOCK_MARKER: Final = NO_REVISION + b"\0"
 """The start of a tombstone block's value. No event starts with a zero byte."""
 _U32: Final = Struct(">I")
-_PLACES: Final = b"packs/"
+_HANDLE_PREFIX: Final = b"packs/"
 
 
-class Place(NamedTuple):
+class BlockHandle(NamedTuple):
     """The location of a tombstone block, and its first and last key."""
 
     row: bytes
     """The block's row key in the events table."""
-    first: bytes
-    last: bytes
+    first_key: bytes
+    last_key: bytes
 
     @property
-    def main(self) -> int:
+    def revision(self) -> int:
         """The revision of the block's deletes."""
         return int.from_bytes(self.row[:8], "big")
 
 
-class Pack(NamedTuple):
+class TombstoneBlock(NamedTuple):
     """The sorted keys of a tombstone block, and their concatenated `META` records before the
     delete.
     """
@@ -54,73 +54,76 @@ class Pack(NamedTuple):
     metas: bytes
 
 
-def add(
-    batch: WriteBatch, tables: Tables, main: int, sub: int, keys: list[bytes], metas: bytes
-) -> Place:
+def add_block(
+    batch: WriteBatch, backend: Backend, main: int, sub: int, keys: list[bytes], metas: bytes
+) -> BlockHandle:
     """Adds a tombstone block and its handle to a write batch.
 
     `main` and `sub` are the revision and sub-revision of the block's last delete.
     """
     lengths = pack(f">{len(keys)}I", *map(len, keys))
-    place = Place(REVISION.pack(main, sub), keys[0], keys[-1])
-    value = (_MARK, _U32.pack(len(keys)), lengths, metas, *keys)
-    batch.put(place.row, b"".join(value), tables.events_family)
-    batch.put(_PLACES + place.row, _U32.pack(len(place.first)) + place.first + place.last)
-    return place
+    handle = BlockHandle(REVISION.pack(main, sub), keys[0], keys[-1])
+    value = (_BLOCK_MARKER, _U32.pack(len(keys)), lengths, metas, *keys)
+    batch.put(handle.row, b"".join(value), backend.events_family)
+    batch.put(
+        _HANDLE_PREFIX + handle.row,
+        _U32.pack(len(handle.first_key)) + handle.first_key + handle.last_key,
+    )
+    return handle
 
 
-def forget(batch: WriteBatch, place: Place) -> None:
+def delete_handle(batch: WriteBatch, handle: BlockHandle) -> None:
     """Deletes a block's handle. Call it only when no revision before the block can be read."""
-    batch.delete(_PLACES + place.row)
+    batch.delete(_HANDLE_PREFIX + handle.row)
 
 
-def places(state: Rdict) -> list[Place]:
+def read_handles(state: Rdict) -> list[BlockHandle]:
     """Reads the handles of all tombstone blocks from the state table, in revision order."""
-    found = []
-    for name, value in rows_under(state, _PLACES):
+    handles = []
+    for name, value in scan_prefix(state, _HANDLE_PREFIX):
         end = 4 + _U32.unpack_from(value)[0]
-        found.append(Place(name[len(_PLACES) :], value[4:end], value[end:]))
-    return found
+        handles.append(BlockHandle(name[len(_HANDLE_PREFIX) :], value[4:end], value[end:]))
+    return handles
 
 
-def up_to(found: list[Place], revision: int) -> int:
+def count_up_to(handles: list[BlockHandle], revision: int) -> int:
     """Returns how many of `handles`, which are in revision order, are at or before `revision`."""
-    return bisect_right(found, revision, key=lambda place: place.main)
+    return bisect_right(handles, revision, key=lambda handle: handle.revision)
 
 
-def unpack(value: bytes) -> Pack:
+def decode_block(value: bytes) -> TombstoneBlock:
     """Decodes a tombstone block from its value in the events table."""
-    start = len(_MARK) + 4
+    start = len(_BLOCK_MARKER) + 4
     number = _U32.unpack_from(value, start - 4)[0]
     lengths = unpack_from(f">{number}I", value, start)
     start += 4 * number
     end = start + META_SIZE * number
     keys = [value[each:after] for each, after in pairwise(accumulate(lengths, initial=end))]
-    return Pack(keys, value[start:end])
+    return TombstoneBlock(keys, value[start:end])
 
 
-def events_in(table: Rdict, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
+def scan_events(table: Rdict, start: bytes, end: bytes | None) -> Iterator[tuple[bytes, bytes]]:
     """Iterates over the rows in [start, end) of the events table, expanding tombstone blocks."""
     # Not a generator function: the scan must see the table as of this call.
-    return single_events(rows(table, start, end), start)
+    return expand_blocks(scan(table, start, end), start)
 
 
-def single_events(
-    found: Iterable[tuple[bytes, bytes]], start: bytes
+def expand_blocks(
+    stored_rows: Iterable[tuple[bytes, bytes]], start: bytes
 ) -> Iterator[tuple[bytes, bytes]]:
     """Yields rows of the events table, expanding each tombstone block into its events from `start`
     on.
     """
-    for each in found:
+    for each in stored_rows:
         if each[1][12]:
             yield each
             continue
         row, value = each
-        keys, metas = unpack(value)
+        keys, metas = decode_block(value)
         main, last = REVISION.unpack(row)
         sub = last + 1 - len(keys)
         for key, at in zip(keys, range(0, len(metas), META_SIZE), strict=True):
-            single = REVISION.pack(main, sub)
-            if single >= start:
-                yield single, metas[at : at + 12] + delete_event(key, main)
+            event_row = REVISION.pack(main, sub)
+            if event_row >= start:
+                yield event_row, metas[at : at + 12] + delete_event(key, main)
             sub += 1

@@ -14,15 +14,21 @@ from typing import Any, Final, NamedTuple
 
 from rusd.mvcc.encoding import range_end, varint
 from rusd.mvcc.errors import (
-    AnswerTooLargeError,
     CompactedError,
     KeyNotFoundError,
     LeaseNotFoundError,
+    ResponseTooLargeError,
 )
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import MOST_BYTES, Slices, check_revision, read_range, run
-from rusd.mvcc.read_view import item_value
-from rusd.mvcc.state import Content, Meta
+from rusd.mvcc.ranges import (
+    MAX_RESPONSE_BYTES,
+    ReadSteps,
+    check_revision,
+    read_range,
+    run_to_completion,
+)
+from rusd.mvcc.read_view import kv_value
+from rusd.mvcc.state import KeyMeta, KeyspaceState
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -38,7 +44,7 @@ DELETE_RANGE: Final = 3
 TXN: Final = 4
 """Kinds of operations; the field numbers of RequestOp."""
 
-Operation = tuple[int, Any]
+TxnOp = tuple[int, Any]
 """An operation's kind and request.
 
 For a nested transaction, the request is its `TxnPlan` and later the chosen `TxnBranch`. For an
@@ -46,92 +52,94 @@ operation that `incremental_txn` has prepared, it is a `PreparedOp`. Kind 0 is a
 """
 
 
-class Plan:
+class TxnPlan:
     """A TxnRequest parsed once, with the properties that decide how it is executed."""
 
     def __init__(self, request: TxnRequest) -> None:
         self.compares: list[Compare] = list(request.compare)
-        self.spans: list[Span] = [compare for compare in self.compares if compare.range_end]
+        self.range_requests: list[KeyRangeMessage] = [
+            compare for compare in self.compares if compare.range_end
+        ]
         """The compares and operations, in both branches, that have a `range_end`."""
-        self.nests = False
+        self.has_nested_txn = False
         """Whether a branch has a nested transaction."""
-        self.past = False
+        self.reads_at_revision = False
         """Whether an operation reads at a given revision, which needs an up-to-date backend."""
-        self.puts = False
+        self.has_puts = False
         """Whether a branch puts a key."""
         self.read_only = True
         """Whether all operations of both branches are ranges."""
         self.serializable = bool(request.success or request.failure)
         """Whether there are operations, and all of them are serializable ranges."""
-        self.success = self._operations(request.success)
-        self.failure = self._operations(request.failure)
+        self.success = self._parse_branch(request.success)
+        self.failure = self._parse_branch(request.failure)
 
-    def _operations(self, branch: Iterable[RequestOp]) -> list[Operation]:
-        operations: list[Operation] = []
+    def _parse_branch(self, branch: Iterable[RequestOp]) -> list[TxnOp]:
+        operations: list[TxnOp] = []
         for op in branch:
             kind = op.WhichOneof("request")
             if kind == "request_range":
                 request = op.request_range
                 if request.revision > 0:
-                    self.past = True
+                    self.reads_at_revision = True
                 if request.range_end:
-                    self.spans.append(request)
+                    self.range_requests.append(request)
                 if not request.serializable:
                     self.serializable = False
                 operations.append((RANGE, request))
                 continue
             self.read_only = False
             if kind == "request_put":
-                self.puts = True
+                self.has_puts = True
                 operations.append((PUT, op.request_put))
             elif kind == "request_delete_range":
                 if op.request_delete_range.range_end:
-                    self.spans.append(op.request_delete_range)
+                    self.range_requests.append(op.request_delete_range)
                 operations.append((DELETE_RANGE, op.request_delete_range))
             elif kind == "request_txn":
-                nested = Plan(op.request_txn)
-                self.nests = True
-                self.past = self.past or nested.past
-                self.puts = self.puts or nested.puts
-                self.spans += nested.spans
+                nested = TxnPlan(op.request_txn)
+                self.has_nested_txn = True
+                self.reads_at_revision = self.reads_at_revision or nested.reads_at_revision
+                self.has_puts = self.has_puts or nested.has_puts
+                self.range_requests += nested.range_requests
                 operations.append((TXN, nested))
             else:
                 operations.append((0, None))
         return operations
 
-    def needs(self) -> "list[Need]":
+    def required_permissions(self) -> "list[RequiredPermission]":
         """Returns the permissions required by the compares and by every operation of both branches.
 
         A compare requires read permission, because the chosen branch reveals what is stored.
         """
-        needs = [(False, compare.key, compare.range_end, 0) for compare in self.compares]
+        required = [(False, compare.key, compare.range_end, 0) for compare in self.compares]
         for kind, request in (*self.success, *self.failure):
             if kind == TXN:
-                needs += request.needs()
+                required += request.needs()
             elif kind:
-                needs += needs_of(kind, request)
-        return needs
+                required += permissions_for_op(kind, request)
+        return required
 
 
-Need = tuple[bool, bytes, bytes, int]
+RequiredPermission = tuple[bool, bytes, bytes, int]
 """A permission that a request requires: (is_write, key, range_end, lease ID to attach to or 0)."""
 
 
-def needs_of(kind: int, request: Any) -> list[Need]:
+def permissions_for_op(kind: int, request: Any) -> list[RequiredPermission]:
     """Returns the permissions that a range, put or delete requires. `prev_kv` also
     requires read.
     """
     key, end = request.key, b"" if kind == PUT else request.range_end
     if kind == RANGE:
         return [(False, key, end, 0)]
-    need = True, key, end, request.lease if kind == PUT else 0
-    return [need, (False, key, end, 0)] if request.prev_kv else [need]
+    write_permission = True, key, end, request.lease if kind == PUT else 0
+    return [write_permission, (False, key, end, 0)] if request.prev_kv else [write_permission]
 
 
-Span = RangeRequest | DeleteRangeRequest | Compare
+KeyRangeMessage = RangeRequest | DeleteRangeRequest | Compare
 """Any message with `key` and `range_end` fields."""
 
-Result = tuple[int, bytes]
+WriteResult = tuple[int, bytes]
 """The result of a write: the revision for the response header, and the response body."""
 
 
@@ -144,7 +152,7 @@ class PlainPut:
         self.key, self.value = key, value
 
 
-def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> Result:
+def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> WriteResult:
     """Applies a put as one revision. Raises `LeaseNotFoundError` or `KeyNotFoundError`."""
     if isinstance(request, PlainPut):
         keyspace.counters.puts += 1
@@ -154,143 +162,145 @@ def put(keyspace: Keyspace, request: PutRequest | PlainPut) -> Result:
         check_lease(keyspace, request)
         check_key(keyspace, request)
         body = _put(keyspace, request)
-    return keyspace.end(), body
+    return keyspace.end_txn(), body
 
 
-def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Result:
+def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
     """Applies a DeleteRangeRequest as one revision, or none when no key is in the range."""
     body = _delete(keyspace, request)
-    return keyspace.end(), body
+    return keyspace.end_txn(), body
 
 
-def txn(keyspace: Keyspace, plan: Plan) -> Result:
+def txn(keyspace: Keyspace, plan: TxnPlan) -> WriteResult:
     """Applies a transaction: compares, then the operations of one branch, as one revision."""
     keyspace.counters.txns += 1
-    path = _choose(keyspace.content, plan)
-    check(keyspace, path)
-    body = execute(keyspace, path)
-    return keyspace.end(), body
+    branch = _choose_branch(keyspace.content, plan)
+    check_branch(keyspace, branch)
+    body = execute(keyspace, branch)
+    return keyspace.end_txn(), body
 
 
-def read_only_txn(keyspace: Keyspace, plan: Plan) -> Slices:
+def read_only_txn(keyspace: Keyspace, plan: TxnPlan) -> ReadSteps:
     """Executes a read-only transaction incrementally, and returns the TxnResponse body.
 
     All its ranges see the keyspace as of the first step.
     """
-    path = _choose(keyspace.content, plan)
-    check(keyspace, path)
+    branch = _choose_branch(keyspace.content, plan)
+    check_branch(keyspace, branch)
     header = keyspace.inner_header()
-    reads: list[bytes | Slices] = []
-    for _, request in path.operations:
-        point = _point(keyspace, request)
-        reads.append(_begun(read_range(keyspace, request)) if point is None else point)
-    parts = [b"\x10\x01"] if path.succeeded else []
+    reads: list[bytes | ReadSteps] = []
+    for _, request in branch.operations:
+        point = _point_read(keyspace, request)
+        reads.append(_start_read(read_range(keyspace, request)) if point is None else point)
+    parts = [b"\x10\x01"] if branch.succeeded else []
     size = 0
     for read in reads:
         body = read if isinstance(read, bytes) else (yield from read)
-        size = add_size(size, body)
-        parts += response(RANGE, header, body)
+        size = add_response_size(size, body)
+        parts += encode_response_op(RANGE, header, body)
     return b"".join(parts)
 
 
-def add_size(size: int, body: bytes) -> int:
+def add_response_size(size: int, body: bytes) -> int:
     """Adds the size of `body` to a response's running size. Raises `ResponseTooLargeError`."""
     size += len(body)
-    if size > MOST_BYTES:
-        raise AnswerTooLargeError
+    if size > MAX_RESPONSE_BYTES:
+        raise ResponseTooLargeError
     return size
 
 
-def _begun(slices: Slices) -> bytes | Slices:
+def _start_read(steps: ReadSteps) -> bytes | ReadSteps:
     """Runs the first step of a read, which fixes the state that it sees.
 
     Returns the response body if the read has finished, and otherwise the read.
     """
     try:
-        next(slices)
+        next(steps)
     except StopIteration as finished:
         body: bytes = finished.value
         return body
-    return slices
+    return steps
 
 
 # Choosing and validating a branch.
 
 
-class Path(NamedTuple):
+class TxnBranch(NamedTuple):
     """The branch that a transaction's compares chose. Nested transactions have their own in it."""
 
     succeeded: bool
-    operations: list[Operation]
+    operations: list[TxnOp]
 
 
-def _choose(content: Content, plan: Plan) -> Path:
+def _choose_branch(content: KeyspaceState, plan: TxnPlan) -> TxnBranch:
     """Evaluates all compares, nested ones too, before any operation takes effect."""
     succeeded = True
     for compare in plan.compares:
-        if not holds(content, compare):
+        if not evaluate_compare(content, compare):
             succeeded = False
             break
     branch = plan.success if succeeded else plan.failure
-    if plan.nests:
-        branch = [(kind, _choose(content, each) if kind == TXN else each) for kind, each in branch]
-    return Path(succeeded, branch)
+    if plan.has_nested_txn:
+        branch = [
+            (kind, _choose_branch(content, each) if kind == TXN else each) for kind, each in branch
+        ]
+    return TxnBranch(succeeded, branch)
 
 
-def holds(content: Content, compare: Compare) -> bool:
+def evaluate_compare(content: KeyspaceState, compare: Compare) -> bool:
     """Returns whether a compare is true for its key, or for every live key in its range."""
     keys = keys_in(content, compare)
     if not keys:
         # Any compare with the value of a missing key is false; its other fields count as 0.
-        return compare.target != Compare.VALUE and _compares(compare, _ABSENT, b"")
-    return all(holds_for(content, compare, key) for key in keys)
+        return compare.target != Compare.VALUE and _compare_target(compare, _MISSING_KEY_META, b"")
+    return all(evaluate_compare_for_key(content, compare, key) for key in keys)
 
 
-def holds_for(content: Content, compare: Compare, key: bytes) -> bool:
+def evaluate_compare_for_key(content: KeyspaceState, compare: Compare, key: bytes) -> bool:
     """Returns whether a compare is true for one live key."""
     meta = content.meta(key)
     assert meta is not None
-    item = content.get(key) if compare.target == Compare.VALUE else b""
-    assert item is not None
-    return _compares(compare, meta, item)
+    encoded_kv = content.get(key) if compare.target == Compare.VALUE else b""
+    assert encoded_kv is not None
+    return _compare_target(compare, meta, encoded_kv)
 
 
-_RESULT: Final[dict[int, Callable[[Any, Any], bool]]] = {
+_COMPARE_OPERATORS: Final[dict[int, Callable[[Any, Any], bool]]] = {
     Compare.EQUAL: operator.eq,
     Compare.GREATER: operator.gt,
     Compare.LESS: operator.lt,
     Compare.NOT_EQUAL: operator.ne,
 }
-_ABSENT: Final = Meta(0, 0, 0, 0, 0)
+_MISSING_KEY_META: Final = KeyMeta(0, 0, 0, 0, 0)
 
 
-def _compares(compare: Compare, meta: Meta, item: bytes) -> bool:
-    test = _RESULT.get(compare.result)
+def _compare_target(compare: Compare, meta: KeyMeta, encoded_kv: bytes) -> bool:
+    test = _COMPARE_OPERATORS.get(compare.result)
     if test is None:
         return True
     match compare.target:
         case Compare.VERSION:
             return test(meta.version, compare.version)
         case Compare.CREATE:
-            return test(meta.create, compare.create_revision)
+            return test(meta.create_revision, compare.create_revision)
         case Compare.MOD:
-            return test(meta.mod, compare.mod_revision)
+            return test(meta.mod_revision, compare.mod_revision)
         case Compare.VALUE:
-            return test(item_value(item), compare.value)
+            return test(kv_value(encoded_kv), compare.value)
         case Compare.LEASE:
             return test(meta.lease, compare.lease)
     # As in etcd, an unknown target counts as equal to the given value.
     return test(0, 0)
 
 
-def check(keyspace: Keyspace, path: Path) -> None:
+def check_branch(keyspace: Keyspace, branch: TxnBranch) -> None:
     """Validates all operations of a branch: first its puts, then its ranges, as etcd does."""
-    _check_puts(keyspace, path)
-    _check_ranges(keyspace, path)
+    _check_puts(keyspace, branch)
+    _check_ranges(keyspace, branch)
 
 
-def _check_puts(keyspace: Keyspace, path: Path) -> None:
-    for kind, request in path.operations:
+def _check_puts(keyspace: Keyspace, branch: TxnBranch) -> None:
+    for kind, request in branch.operations:
         if kind == PUT:
             # If both key and lease are missing, etcd reports the key inside a transaction, and the
             # lease outside of one.
@@ -300,12 +310,12 @@ def _check_puts(keyspace: Keyspace, path: Path) -> None:
             _check_puts(keyspace, request)
 
 
-def _check_ranges(keyspace: Keyspace, path: Path) -> None:
-    for kind, request in path.operations:
+def _check_ranges(keyspace: Keyspace, branch: TxnBranch) -> None:
+    for kind, request in branch.operations:
         if kind == RANGE and request.revision:
             # A negative revision reads the latest, but here etcd compares it with the compacted one
             # as well.
-            if request.revision < keyspace.compacted:
+            if request.revision < keyspace.compacted_revision:
                 raise CompactedError
             check_revision(keyspace, request.revision)
         elif kind == TXN:
@@ -327,19 +337,19 @@ def check_lease(keyspace: Keyspace, request: PutRequest) -> None:
 # Executing operations.
 
 
-class Prepared(NamedTuple):
+class PreparedOp(NamedTuple):
     """An operation whose slow part has already been done."""
 
     finish: Callable[[], bytes]
     """Completes the operation, and returns its response body."""
 
 
-def execute(keyspace: Keyspace, path: Path) -> bytes:
+def execute(keyspace: Keyspace, branch: TxnBranch) -> bytes:
     """Executes the operations of a validated branch, and returns the TxnResponse body."""
-    parts = [b"\x10\x01"] if path.succeeded else []
+    parts = [b"\x10\x01"] if branch.succeeded else []
     size = 0
-    for kind, request in path.operations:
-        if isinstance(request, Prepared):
+    for kind, request in branch.operations:
+        if isinstance(request, PreparedOp):
             body = request.finish()
         elif kind == PUT:
             body = _put(keyspace, request)
@@ -349,12 +359,14 @@ def execute(keyspace: Keyspace, path: Path) -> bytes:
             body = _delete(keyspace, request)
         else:
             body = execute(keyspace, request)
-        size = add_size(size, body)
-        parts += response(kind, _EMPTY_HEADER if kind == TXN else keyspace.inner_header(), body)
+        size = add_response_size(size, body)
+        parts += encode_response_op(
+            kind, _EMPTY_HEADER if kind == TXN else keyspace.inner_header(), body
+        )
     return b"".join(parts)
 
 
-def response(kind: int, header: bytes, body: bytes) -> tuple[bytes, ...]:
+def encode_response_op(kind: int, header: bytes, body: bytes) -> tuple[bytes, ...]:
     """Encodes one element of TxnResponse.responses, as byte strings to be joined."""
     size = len(header) + len(body)
     packed = varint(size)
@@ -373,7 +385,7 @@ def _put(keyspace: Keyspace, request: PutRequest) -> bytes:
     old = content.get(key) if request.prev_kv or request.ignore_value else None
     if request.ignore_value:
         assert old is not None
-        value = item_value(old)
+        value = kv_value(old)
     if request.ignore_lease:
         meta = content.meta(key)
         assert meta is not None
@@ -383,14 +395,18 @@ def _put(keyspace: Keyspace, request: PutRequest) -> bytes:
 
 
 def _range(keyspace: Keyspace, request: RangeRequest) -> bytes:
-    point = _point(keyspace, request)
-    return run(read_range(keyspace, request, _NOTHING_KNOWN)) if point is None else point
+    point = _point_read(keyspace, request)
+    return (
+        run_to_completion(read_range(keyspace, request, _NOTHING_PREFETCHED))
+        if point is None
+        else point
+    )
 
 
-_NOTHING_KNOWN: Final[dict[bytes, bytes]] = {}
+_NOTHING_PREFETCHED: Final[dict[bytes, bytes]] = {}
 
 
-def _point(keyspace: Keyspace, request: RangeRequest) -> bytes | None:
+def _point_read(keyspace: Keyspace, request: RangeRequest) -> bytes | None:
     """Serves a range that has only a key, which its size reveals; returns None for any other range.
 
     Kubernetes sends such a range in the failure branch of its transactions.
@@ -399,8 +415,8 @@ def _point(keyspace: Keyspace, request: RangeRequest) -> bytes | None:
     if len(key) >= 128 or request.ByteSize() != len(key) + 2:
         return None
     keyspace.counters.ranges += 1
-    item = keyspace.content.get(key)
-    return b"" if item is None else item + b"\x20\x01"
+    encoded_kv = keyspace.content.get(key)
+    return b"" if encoded_kv is None else encoded_kv + b"\x20\x01"
 
 
 def _delete(keyspace: Keyspace, request: DeleteRangeRequest) -> bytes:
@@ -411,28 +427,28 @@ def _delete(keyspace: Keyspace, request: DeleteRangeRequest) -> bytes:
     parts = [b"\x10" + varint(len(keys))]
     for key in keys:
         if request.prev_kv:
-            parts.append(previous(keyspace.content, key))
+            parts.append(encode_prev_kv(keyspace.content, key))
         keyspace.delete(key)
     return b"".join(parts)
 
 
-def previous(content: Content, key: bytes) -> bytes:
+def encode_prev_kv(content: KeyspaceState, key: bytes) -> bytes:
     """Encodes a live key as an element of DeleteRangeResponse.prev_kvs."""
-    item = content.get(key)
-    assert item is not None
-    return b"\x1a" + item[1:]
+    encoded_kv = content.get(key)
+    assert encoded_kv is not None
+    return b"\x1a" + encoded_kv[1:]
 
 
-def count(content: Content, request: Span) -> int:
+def count_keys_in(content: KeyspaceState, request: KeyRangeMessage) -> int:
     """Returns the number of live keys in a request's range, or 0 if it has no `range_end`."""
     if not request.range_end:
         return 0
     return content.count(request.key, range_end(request.range_end))
 
 
-def keys_in(content: Content, request: Span) -> list[bytes]:
+def keys_in(content: KeyspaceState, request: KeyRangeMessage) -> list[bytes]:
     """Returns the live keys that a request covers. Takes 10 ms per million keys."""
     if not request.range_end:
         return [request.key] if request.key in content.index else []
     first = content.keys.bisect_left(request.key)
-    return content.keys[first : first + count(content, request)]
+    return content.keys[first : first + count_keys_in(content, request)]

@@ -23,43 +23,43 @@ from typing import Final, Protocol
 
 from rocksdict import DbClosedError
 
-from rusd.mvcc.backend import DamagedTableError
-from rusd.mvcc.interval_tree import RangeIndex
-from rusd.mvcc.keyspace import Keyspace, Transaction
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.interval_tree import IntervalTree
+from rusd.mvcc.keyspace import Keyspace, TxnChanges
 from rusd.mvcc.watch_events import (
-    OVERHEAD,
-    Batch,
-    Listed,
-    Past,
-    Piece,
-    Selection,
-    are_listed,
-    read_back,
+    CHANGE_OVERHEAD_BYTES,
+    EventBatch,
+    EventChunk,
+    EventHistory,
+    InMemoryTxn,
+    WatchFilter,
+    all_in_memory,
+    load_transactions,
 )
 
-_TURN: Final = 0.002
+_TIME_SLICE_S: Final = 0.002
 """How long delivery runs before it yields to the event loop."""
-_RUN: Final = 256
+_WATCHERS_PER_STEP: Final = 256
 """Watchers served between two clock checks."""
-_NEVER: Final = 1 << 64
+_REMOVED_REVISION: Final = 1 << 64
 """The `next_revision` of a removed watcher, which makes a delivery in progress skip it."""
-_MOST_KEYS: Final = 2000
+_MAX_GROUP_LOOKUPS: Final = 2000
 """Limit on the keys and groups examined to find the groups that a batch affects."""
-_WAITING_BYTES: Final = 16 << 20
+_MAX_QUEUED_BYTES: Final = 16 << 20
 """Limit on the changes queued behind a broadcast.
 
 Beyond it, the broadcast finishes without yielding, which applies backpressure to writes.
 """
 
 
-_SHORT: Final = 1024
+_MAX_MULTICAST_BYTES: Final = 1024
 """A chunk up to this size goes to up to `_WATCHERS_PER_STEP` watchers of a sink per congestion
 check.
 """
-_NEXT: Final = attrgetter("next_revision")
+_GET_NEXT_REVISION: Final = attrgetter("next_revision")
 
 
-class Sink(Protocol):
+class WatchSink(Protocol):
     """The destination of watchers' events: a client's watch stream. Watchers may share a sink."""
 
     @property
@@ -68,23 +68,23 @@ class Sink(Protocol):
         again.
         """
 
-    def deliver(self, watcher: "Watcher", piece: Piece, /) -> None:
+    def deliver(self, watcher: "Watcher", chunk: EventChunk, /) -> None:
         """Sends a chunk of events to a watcher. The chunk's revision goes into the response
         header.
         """
 
-    def deliver_alike(self, watchers: "list[Watcher]", piece: Piece, /) -> None:
+    def multicast(self, watchers: "list[Watcher]", chunk: EventChunk, /) -> None:
         """Sends the same small chunk of events to several watchers."""
 
-    def compacted(self, watcher: "Watcher", revision: int, /) -> None:
+    def on_compacted(self, watcher: "Watcher", revision: int, /) -> None:
         """Reports that a watcher was removed because its next revision is below the compacted
         `revision`.
         """
 
-    def damaged(self, watcher: "Watcher", /) -> None:
+    def on_corruption(self, watcher: "Watcher", /) -> None:
         """Reports that a watcher was removed because its events are corrupt in the backend."""
 
-    def caught_up(self) -> None:
+    def on_caught_up(self) -> None:
         """Reports that the sink has no unsynced watcher left, or that an awaited broadcast has
         ended.
         """
@@ -95,25 +95,25 @@ class Watcher:
     """One watch on a stream: its filter, options and position."""
 
     id: int
-    selection: Selection
+    event_filter: WatchFilter
     next_revision: int
     """The first revision that has not been delivered yet; initially the start revision."""
-    sink: Sink
+    sink: WatchSink
     fragment: bool = False
-    progress: bool = False
-    live: bool = False
-    active: bool = False
+    progress_notify: bool = False
+    synced: bool = False
+    sent_since_progress: bool = False
     """Whether the watcher was sent events since the last progress notification."""
 
 
 @dataclass(slots=True, eq=False)
-class _Group:
+class _WatcherGroup:
     """The synced watchers of one key range, by filter."""
 
-    watchers: dict[Selection, dict[Watcher, None]] = field(default_factory=dict)
+    watchers: dict[WatchFilter, dict[Watcher, None]] = field(default_factory=dict)
 
 
-class Watchers:
+class WatchHub:
     """Tracks a member's synced and unsynced watchers, and delivers events to them.
 
     It corresponds to etcd's `watchableStore`.
@@ -124,29 +124,29 @@ class Watchers:
         self._keyspace, self._now = keyspace, now
         self._loop = asyncio.get_running_loop()
         self._count = 0
-        self.delivered = 0
+        self.events_delivered = 0
         """Total events delivered. An event that two watchers got counts twice."""
-        self._groups: dict[tuple[bytes, bytes | None], _Group] = {}
-        self._index: RangeIndex[_Group] = RangeIndex()
-        self._past = Past(keyspace)
+        self._groups: dict[tuple[bytes, bytes | None], _WatcherGroup] = {}
+        self._index: IntervalTree[_WatcherGroup] = IntervalTree()
+        self._history = EventHistory(keyspace)
 
-        self._round: Iterator[None] | None = None
+        self._broadcast: Iterator[None] | None = None
         """The broadcast in progress, if any: the delivery of one batch to the synced watchers."""
-        self._before_round = 0
+        self._revision_before_broadcast = 0
         """The last revision before the batch that is being broadcast."""
-        self._waiting: list[Transaction] = []
+        self._queued_txns: list[TxnChanges] = []
         """Transactions applied since the current broadcast started."""
-        self._waiting_bytes = 0
-        self._asking: dict[Sink, None] = {}
+        self._queued_bytes = 0
+        self._broadcast_waiters: dict[WatchSink, None] = {}
         """Sinks whose `on_caught_up` is called when the current broadcast ends."""
 
-        self._lagging: dict[Sink, OrderedDict[Watcher, None]] = {}
-        self._ready: OrderedDict[Sink, None] = OrderedDict()
+        self._unsynced: dict[WatchSink, OrderedDict[Watcher, None]] = {}
+        self._writable_sinks: OrderedDict[WatchSink, None] = OrderedDict()
         """Sinks that have unsynced watchers and were writable when last checked."""
-        self._pumping: Iterator[None] | None = None
+        self._catch_up_in_progress: Iterator[None] | None = None
         """The catch-up of unsynced watchers, if the last time slice did not finish it."""
 
-        self._ended: deque[Watcher] = deque()
+        self._removed_watchers: deque[Watcher] = deque()
         """Removed watchers that are still in their groups."""
         self._scheduled: set[Callable[[], None]] = set()
         """Callbacks that are already scheduled on the event loop."""
@@ -155,139 +155,143 @@ class Watchers:
         return self._count
 
     @property
-    def lagging(self) -> int:
+    def unsynced_count(self) -> int:
         """The number of unsynced watchers."""
-        return sum(map(len, self._lagging.values()))
+        return sum(map(len, self._unsynced.values()))
 
-    def lags(self, sink: Sink) -> bool:
+    def has_unsynced(self, sink: WatchSink) -> bool:
         """Returns whether any watcher of a sink is unsynced."""
-        return sink in self._lagging
+        return sink in self._unsynced
 
     @property
-    def delivering(self) -> bool:
+    def is_broadcasting(self) -> bool:
         """Whether a batch is being broadcast, so that only some synced watchers have
         received it.
         """
-        return self._round is not None
+        return self._broadcast is not None
 
     @property
-    def settled(self) -> int:
+    def synced_revision(self) -> int:
         """The revision up to which every synced watcher has received its events."""
-        return self._taken if self._round is None else self._before_round
+        return (
+            self._dispatched_revision
+            if self._broadcast is None
+            else self._revision_before_broadcast
+        )
 
     @property
-    def _taken(self) -> int:
+    def _dispatched_revision(self) -> int:
         """The last revision whose broadcast has started. A watcher that has seen it can be
         synced.
         """
-        following = self._waiting or self._keyspace.transactions
-        return following[0][0] - 1 if following else self._keyspace.revision
+        undispatched = self._queued_txns or self._keyspace.undelivered_txns
+        return undispatched[0][0] - 1 if undispatched else self._keyspace.revision
 
-    def at(self, key: bytes) -> Iterator[Watcher]:
+    def watchers_of(self, key: bytes) -> Iterator[Watcher]:
         """Yields the synced watchers whose range contains `key`."""
         for group in self._index.find(key):
             yield from chain.from_iterable(group.watchers.values())
 
-    def ask(self, sink: Sink) -> None:
+    def notify_after_broadcast(self, sink: WatchSink) -> None:
         """Arranges for `sink.on_caught_up` to be called when the current broadcast ends."""
-        self._asking[sink] = None
+        self._broadcast_waiters[sink] = None
 
     def add(self, watcher: Watcher) -> None:
         """Registers a watcher, which starts at its `next_revision`."""
         self._count += 1
-        self._keyspace.watched = True
-        if watcher.next_revision > self._taken:
-            self._make_live(watcher)
+        self._keyspace.has_watchers = True
+        if watcher.next_revision > self._dispatched_revision:
+            self._add_synced(watcher)
         else:
-            self._lag(watcher)
+            self._add_unsynced(watcher)
 
     def remove(self, watcher: Watcher) -> None:
         """Removes a watcher. It receives no further events."""
-        watcher.next_revision = _NEVER
-        if watcher.live:
+        watcher.next_revision = _REMOVED_REVISION
+        if watcher.synced:
             self._leave_group(watcher)
         else:
             sink = watcher.sink
-            waiting = self._lagging.get(sink)
-            if waiting is not None and watcher in waiting:
-                del waiting[watcher]
-                if not waiting:
-                    del self._lagging[sink]
-                    sink.caught_up()
-        self._forget(1)
+            unsynced = self._unsynced.get(sink)
+            if unsynced is not None and watcher in unsynced:
+                del unsynced[watcher]
+                if not unsynced:
+                    del self._unsynced[sink]
+                    sink.on_caught_up()
+        self._decrease_count(1)
 
-    def remove_all(self, sink: Sink, watchers: Collection[Watcher]) -> None:
+    def remove_all(self, sink: WatchSink, watchers: Collection[Watcher]) -> None:
         """Removes all watchers of a sink that has closed."""
-        self._lagging.pop(sink, None)
-        self._ready.pop(sink, None)
-        self._asking.pop(sink, None)
+        self._unsynced.pop(sink, None)
+        self._writable_sinks.pop(sink, None)
+        self._broadcast_waiters.pop(sink, None)
         for watcher in watchers:
-            watcher.next_revision = _NEVER
-            if watcher.live:
-                self._ended.append(watcher)
-        self._forget(len(watchers))
-        if self._clear_away not in self._scheduled:
-            self._clear_away()
+            watcher.next_revision = _REMOVED_REVISION
+            if watcher.synced:
+                self._removed_watchers.append(watcher)
+        self._decrease_count(len(watchers))
+        if self._purge_removed not in self._scheduled:
+            self._purge_removed()
 
-    def _clear_away(self) -> None:
+    def _purge_removed(self) -> None:
         """Takes removed watchers out of their groups, one time slice at a time."""
-        if not self._for_a_turn(self._leave_groups()):
-            self._soon(self._clear_away)
+        if not self._run_time_slice(self._leave_groups()):
+            self._schedule(self._purge_removed)
 
     def _leave_groups(self) -> Iterator[None]:
-        while self._ended:
-            self._leave_group(self._ended.popleft())
+        while self._removed_watchers:
+            self._leave_group(self._removed_watchers.popleft())
             yield
 
-    def _for_a_turn(self, work: Iterator[None]) -> bool:
+    def _run_time_slice(self, work: Iterator[None]) -> bool:
         """Advances `work` for one time slice, and returns whether it has finished."""
-        deadline = self._now() + _TURN
+        deadline = self._now() + _TIME_SLICE_S
         for _ in work:  # noqa: SIM110 - all() takes 0.4 us more for each event
             if self._now() > deadline:
                 return False
         return True
 
-    def _soon(self, work: Callable[[], None]) -> None:
+    def _schedule(self, work: Callable[[], None]) -> None:
         """Schedules `work` for the next event loop iteration, unless it is already scheduled."""
         if work not in self._scheduled:
             self._scheduled.add(work)
-            self._loop.call_soon(self._run, work)
+            self._loop.call_soon(self._run_scheduled, work)
 
-    def _run(self, work: Callable[[], None]) -> None:
+    def _run_scheduled(self, work: Callable[[], None]) -> None:
         self._scheduled.discard(work)
         work()
 
-    def _forget(self, number: int) -> None:
+    def _decrease_count(self, count: int) -> None:
         """Decreases the watcher count, and drops all buffered events when it reaches zero."""
-        self._count -= number
+        self._count -= count
         if not self._count:
-            self._keyspace.watched = False
-            self._keyspace.transactions.clear()
-            self._waiting, self._waiting_bytes = [], 0
-            self._past.forget()
+            self._keyspace.has_watchers = False
+            self._keyspace.undelivered_txns.clear()
+            self._queued_txns, self._queued_bytes = [], 0
+            self._history.clear()
 
-    def writable(self, sink: Sink) -> None:
+    def on_writable(self, sink: WatchSink) -> None:
         """Resumes catching up a sink's unsynced watchers, once the sink is no longer congested."""
-        if sink in self._lagging:
-            self._ready[sink] = None
-            self._soon(self._pump)
+        if sink in self._unsynced:
+            self._writable_sinks[sink] = None
+            self._schedule(self._sync_watchers)
 
-    def catch_up(self, seen: int) -> None:
+    def on_snapshot_installed(self, previous_revision: int) -> None:
         """Resynchronizes the watchers after a snapshot has replaced the keyspace's state.
 
         `previous_revision` is the revision before the snapshot. Watchers get later events from the
         new backend, or are canceled if those were compacted.
         """
-        asking, self._asking = self._asking, {}
-        while self._round is not None or self._waiting:
+        waiters, self._broadcast_waiters = self._broadcast_waiters, {}
+        while self._broadcast is not None or self._queued_txns:
             # The new backend may no longer have these events.
-            self._go_on(pausing=False)
-            self._next_round()
-        self._past.forget()
-        if seen < self._keyspace.revision:
-            self._fall_behind(seen + 1, self._live())
-        self._asking = asking
-        self._tell_asking()
+            self._continue_broadcast(may_yield=False)
+            self._broadcast_queued()
+        self._history.clear()
+        if previous_revision < self._keyspace.revision:
+            self._mark_unsynced(previous_revision + 1, self._synced_watchers())
+        self._broadcast_waiters = waiters
+        self._notify_broadcast_waiters()
 
     # Synced watchers.
 
@@ -295,154 +299,166 @@ class Watchers:
         """Broadcasts the transactions since the last call. Must be called after every applied
         entry.
         """
-        transactions = self._keyspace.transactions
+        transactions = self._keyspace.undelivered_txns
         if not transactions:
             return
-        self._keyspace.transactions = []
+        self._keyspace.undelivered_txns = []
         if not self._count:
             return
-        if self._round is None and not self._waiting:
-            self._begin_round(transactions)
+        if self._broadcast is None and not self._queued_txns:
+            self._start_broadcast(transactions)
             return
-        self._waiting += transactions
+        self._queued_txns += transactions
         for _, changes in transactions:
             if isinstance(changes, list):  # very large transactions stay in the backend
-                self._waiting_bytes += sum(OVERHEAD + len(event) for _, event, _ in changes)
-        if self._waiting_bytes > _WAITING_BYTES:
-            self._go_on(pausing=False)
-            self._next_round()
+                self._queued_bytes += sum(
+                    CHANGE_OVERHEAD_BYTES + len(event) for _, event, _ in changes
+                )
+        if self._queued_bytes > _MAX_QUEUED_BYTES:
+            self._continue_broadcast(may_yield=False)
+            self._broadcast_queued()
 
-    def _next_round(self) -> None:
+    def _broadcast_queued(self) -> None:
         """Starts broadcasting the queued transactions, unless a broadcast is in progress."""
-        if self._round is None and self._waiting:
-            transactions, self._waiting, self._waiting_bytes = self._waiting, [], 0
-            self._begin_round(transactions)
+        if self._broadcast is None and self._queued_txns:
+            transactions, self._queued_txns, self._queued_bytes = self._queued_txns, [], 0
+            self._start_broadcast(transactions)
 
-    def _begin_round(self, transactions: list[Transaction]) -> None:
-        self._before_round = transactions[0][0] - 1
-        if are_listed(transactions):
-            batch = self._batch(transactions)
-            groups = self._touched(batch)
+    def _start_broadcast(self, transactions: list[TxnChanges]) -> None:
+        self._revision_before_broadcast = transactions[0][0] - 1
+        if all_in_memory(transactions):
+            batch = self._record_batch(transactions)
+            groups = self._affected_groups(batch)
             if not groups:
-                self._tell_asking()
+                self._notify_broadcast_waiters()
                 return
-            self._round = self._deliver(batch, groups)
+            self._broadcast = self._deliver(batch, groups)
         else:
             # Until this batch is loaded, unsynced watchers read its events from the backend.
-            self._past.forget()
-            self._round = self._deliver_large(transactions)
-        self._go_on()
+            self._history.clear()
+            self._broadcast = self._deliver_large(transactions)
+        self._continue_broadcast()
 
-    def _batch(self, transactions: list[Listed]) -> Batch:
+    def _record_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
         first, last = transactions[0][0], transactions[-1][0]
-        batch = Batch(self._keyspace, first, last, transactions)
-        self._past.add(batch)
+        batch = EventBatch(self._keyspace, first, last, transactions)
+        self._history.add(batch)
         return batch
 
-    def _go_on(self, pausing: bool = True) -> None:
+    def _continue_broadcast(self, may_yield: bool = True) -> None:
         """Continues the broadcast for one time slice, or to its end if `may_yield` is false."""
-        if self._round is None:
+        if self._broadcast is None:
             return
         try:
-            if not pausing:
-                deque(self._round, maxlen=0)
-            elif not self._for_a_turn(self._round):
-                self._soon(self._go_on)
+            if not may_yield:
+                deque(self._broadcast, maxlen=0)
+            elif not self._run_time_slice(self._broadcast):
+                self._schedule(self._continue_broadcast)
                 return
         except Exception as error:
             # No event is lost: each watcher becomes unsynced and resumes from its own position.
-            self._fall_behind(self._before_round + 1, self._live())
-            self._end_round()
-            if not isinstance(error, (DamagedTableError, DbClosedError)):
+            self._mark_unsynced(self._revision_before_broadcast + 1, self._synced_watchers())
+            self._finish_broadcast()
+            if not isinstance(error, (CorruptBackendError, DbClosedError)):
                 raise
         else:
-            self._end_round()
+            self._finish_broadcast()
 
-    def _end_round(self) -> None:
-        self._round = None
-        if self._waiting:
-            self._soon(self._next_round)
-        self._tell_asking()
+    def _finish_broadcast(self) -> None:
+        self._broadcast = None
+        if self._queued_txns:
+            self._schedule(self._broadcast_queued)
+        self._notify_broadcast_waiters()
 
-    def _tell_asking(self) -> None:
-        if self._asking:
-            asking, self._asking = self._asking, {}
-            for sink in asking:
-                sink.caught_up()
+    def _notify_broadcast_waiters(self) -> None:
+        if self._broadcast_waiters:
+            waiters, self._broadcast_waiters = self._broadcast_waiters, {}
+            for sink in waiters:
+                sink.on_caught_up()
 
-    def _deliver_large(self, transactions: list[Transaction]) -> Iterator[None]:
+    def _deliver_large(self, transactions: list[TxnChanges]) -> Iterator[None]:
         """Broadcasts a batch whose changes must partly be loaded from the backend first."""
-        batch = self._batch((yield from read_back(transactions)))
-        yield from self._deliver(batch, self._touched(batch))
+        batch = self._record_batch((yield from load_transactions(transactions)))
+        yield from self._deliver(batch, self._affected_groups(batch))
 
-    def _deliver(self, batch: Batch, groups: Iterable[_Group]) -> Iterator[None]:
+    def _deliver(self, batch: EventBatch, groups: Iterable[_WatcherGroup]) -> Iterator[None]:
         """Incrementally delivers a batch to the synced watchers in `groups`."""
         served = 0
         for group in groups:
-            for selection, watchers in list(group.watchers.items()):
+            for event_filter, watchers in list(group.watchers.items()):
                 try:
-                    if batch.number == 1:
-                        pieces = batch.pieces(selection)
+                    if batch.change_count == 1:
+                        chunks = batch.chunks(event_filter)
                     else:
-                        pieces = yield from batch.cut(selection)
-                except DamagedTableError:
-                    self._fall_behind(batch.first, list(watchers))
+                        chunks = yield from batch.chunks_incrementally(event_filter)
+                except CorruptBackendError:
+                    self._mark_unsynced(batch.first_revision, list(watchers))
                     continue
-                present = list(watchers) if pieces else []
-                while len(present) > _RUN:
-                    self._serve(batch, selection, pieces, present[:_RUN])
-                    del present[:_RUN]
+                recipients = list(watchers) if chunks else []
+                while len(recipients) > _WATCHERS_PER_STEP:
+                    self._send_chunks(batch, event_filter, chunks, recipients[:_WATCHERS_PER_STEP])
+                    del recipients[:_WATCHERS_PER_STEP]
                     yield
-                self._serve(batch, selection, pieces, present)
-                served += 1 + len(present)
-            if served > _RUN:
+                self._send_chunks(batch, event_filter, chunks, recipients)
+                served += 1 + len(recipients)
+            if served > _WATCHERS_PER_STEP:
                 served = 0
                 yield
 
-    def _serve(
-        self, batch: Batch, selection: Selection, pieces: list[Piece], watchers: list[Watcher]
+    def _send_chunks(
+        self,
+        batch: EventBatch,
+        event_filter: WatchFilter,
+        chunks: list[EventChunk],
+        watchers: list[Watcher],
     ) -> None:
-        if len(watchers) > 1 and len(pieces) == 1 and len(pieces[0].events) <= _SHORT:
-            watchers = self._serve_alike(batch, pieces[0], watchers)
+        if len(watchers) > 1 and len(chunks) == 1 and len(chunks[0].events) <= _MAX_MULTICAST_BYTES:
+            watchers = self._multicast(batch, chunks[0], watchers)
         delivered = 0
         for watcher in watchers:
-            wanted = pieces
-            if watcher.next_revision > batch.first:
-                wanted = batch.pieces(selection, watcher.next_revision)
+            wanted = chunks
+            if watcher.next_revision > batch.first_revision:
+                wanted = batch.chunks(event_filter, watcher.next_revision)
             sink = watcher.sink
-            for piece in wanted:
+            for chunk in wanted:
                 if sink.congested:
-                    self._fall_behind(batch.first, [watcher])
+                    self._mark_unsynced(batch.first_revision, [watcher])
                     break
-                sink.deliver(watcher, piece)
-                delivered += piece.number
-                watcher.next_revision = piece.revision + 1
-                watcher.active = True
-        self.delivered += delivered
+                sink.deliver(watcher, chunk)
+                delivered += chunk.event_count
+                watcher.next_revision = chunk.revision + 1
+                watcher.sent_since_progress = True
+        self.events_delivered += delivered
 
-    def _serve_alike(self, batch: Batch, piece: Piece, watchers: list[Watcher]) -> list[Watcher]:
+    def _multicast(
+        self, batch: EventBatch, chunk: EventChunk, watchers: list[Watcher]
+    ) -> list[Watcher]:
         """Delivers a small chunk with one call per sink, and returns the watchers that it skipped.
 
         It skips a sink that has a single watcher, is congested, or has a watcher that has seen part
         of the batch.
         """
-        left: list[Watcher] = []
-        by_sink: defaultdict[Sink, list[Watcher]] = defaultdict(list)
+        skipped: list[Watcher] = []
+        by_sink: defaultdict[WatchSink, list[Watcher]] = defaultdict(list)
         for watcher in watchers:
             by_sink[watcher.sink].append(watcher)
-        first, following = batch.first, piece.revision + 1
-        for sink, together in by_sink.items():
-            if len(together) == 1 or sink.congested or max(map(_NEXT, together)) > first:
-                left += together
+        first, next_revision = batch.first_revision, chunk.revision + 1
+        for sink, sink_watchers in by_sink.items():
+            if (
+                len(sink_watchers) == 1
+                or sink.congested
+                or max(map(_GET_NEXT_REVISION, sink_watchers)) > first
+            ):
+                skipped += sink_watchers
                 continue
-            sink.deliver_alike(together, piece)
-            for watcher in together:
-                watcher.next_revision = following
-                watcher.active = True
-            self.delivered += piece.number * len(together)
-        return left
+            sink.multicast(sink_watchers, chunk)
+            for watcher in sink_watchers:
+                watcher.next_revision = next_revision
+                watcher.sent_since_progress = True
+            self.events_delivered += chunk.event_count * len(sink_watchers)
+        return skipped
 
-    def _live(self) -> list[Watcher]:
+    def _synced_watchers(self) -> list[Watcher]:
         """Returns all synced watchers, including removed ones that are still in their groups."""
         return [
             watcher
@@ -451,122 +467,129 @@ class Watchers:
             for watcher in watchers
         ]
 
-    def _fall_behind(self, revision: int, watchers: list[Watcher]) -> None:
+    def _mark_unsynced(self, revision: int, watchers: list[Watcher]) -> None:
         """Makes watchers unsynced from `revision` on, unless they have seen every batch."""
         for watcher in watchers:
-            if watcher.next_revision <= self._taken:
+            if watcher.next_revision <= self._dispatched_revision:
                 watcher.next_revision = max(watcher.next_revision, revision)
                 self._leave_group(watcher)
-                self._lag(watcher)
+                self._add_unsynced(watcher)
 
-    def _touched(self, batch: Batch) -> Collection[_Group]:
+    def _affected_groups(self, batch: EventBatch) -> Collection[_WatcherGroup]:
         """Returns a superset of the groups whose range contains a key that the batch changed."""
         find = self._index.find
-        if batch.number == 1:
+        if batch.change_count == 1:
             return find(batch.transactions[0][1][0][0])
-        found: dict[_Group, None] = {}
-        looked_at, most = 0, min(len(self._groups), _MOST_KEYS)
+        found: dict[_WatcherGroup, None] = {}
+        lookups, max_lookups = 0, min(len(self._groups), _MAX_GROUP_LOOKUPS)
         for _, changes in batch.transactions:
             for key, _, _ in changes:
                 groups = find(key)
                 found.update(dict.fromkeys(groups))
-                looked_at += 1 + len(groups)
-                if looked_at > most:
+                lookups += 1 + len(groups)
+                if lookups > max_lookups:
                     # From here on it is cheaper to check every group incrementally.
                     return list(self._groups.values())
         return found
 
-    def _make_live(self, watcher: Watcher) -> None:
-        start, end = watcher.selection.start, watcher.selection.end
+    def _add_synced(self, watcher: Watcher) -> None:
+        start, end = watcher.event_filter.start, watcher.event_filter.end
         group = self._groups.get((start, end))
         if group is None:
-            group = self._groups[start, end] = _Group()
+            group = self._groups[start, end] = _WatcherGroup()
             self._index.add(start, end, group)
-        group.watchers.setdefault(watcher.selection, {})[watcher] = None
-        watcher.live = True
+        group.watchers.setdefault(watcher.event_filter, {})[watcher] = None
+        watcher.synced = True
 
     def _leave_group(self, watcher: Watcher) -> None:
-        selection = watcher.selection
-        group = self._groups[selection.start, selection.end]
-        watchers = group.watchers[selection]
+        event_filter = watcher.event_filter
+        group = self._groups[event_filter.start, event_filter.end]
+        watchers = group.watchers[event_filter]
         del watchers[watcher]
-        watcher.live = False
+        watcher.synced = False
         if not watchers:
-            del group.watchers[selection]
+            del group.watchers[event_filter]
             if not group.watchers:
-                del self._groups[selection.start, selection.end]
-                self._index.remove(selection.start, selection.end)
+                del self._groups[event_filter.start, event_filter.end]
+                self._index.remove(event_filter.start, event_filter.end)
 
     # Unsynced watchers.
 
-    def _lag(self, watcher: Watcher) -> None:
+    def _add_unsynced(self, watcher: Watcher) -> None:
         sink = watcher.sink
-        if sink not in self._lagging:
-            self._lagging[sink] = OrderedDict()
-        self._lagging[sink][watcher] = None
+        if sink not in self._unsynced:
+            self._unsynced[sink] = OrderedDict()
+        self._unsynced[sink][watcher] = None
         if not sink.congested:
-            self._ready[sink] = None
-            self._soon(self._pump)
+            self._writable_sinks[sink] = None
+            self._schedule(self._sync_watchers)
 
-    def _pump(self) -> None:
+    def _sync_watchers(self) -> None:
         """Catches up unsynced watchers for one time slice, round-robin over sinks and watchers."""
-        work, self._pumping = self._pumping or self._bring_forward(), None
-        if not self._for_a_turn(work):
-            self._pumping = work
-            self._soon(self._pump)
-        elif not self._lagging:
-            self._past.free()
+        work, self._catch_up_in_progress = (
+            self._catch_up_in_progress or self._catch_up_steps(),
+            None,
+        )
+        if not self._run_time_slice(work):
+            self._catch_up_in_progress = work
+            self._schedule(self._sync_watchers)
+        elif not self._unsynced:
+            self._history.drop_loaded_batches()
 
-    def _bring_forward(self) -> Iterator[None]:
-        while self._ready:
-            sink, _ = self._ready.popitem(last=False)
-            if sink not in self._lagging or sink.congested:
+    def _catch_up_steps(self) -> Iterator[None]:
+        while self._writable_sinks:
+            sink, _ = self._writable_sinks.popitem(last=False)
+            if sink not in self._unsynced or sink.congested:
                 continue
-            watcher = next(iter(self._lagging[sink]))
-            lags = yield from self._step(watcher)
+            watcher = next(iter(self._unsynced[sink]))
+            still_unsynced = yield from self._sync_one_batch(watcher)
             # The watcher may have been removed meanwhile, alone or with its whole sink.
-            waiting = self._lagging.get(sink)
-            if waiting is not None and watcher in waiting:
-                del waiting[watcher]
-                if lags:
-                    waiting[watcher] = None
-                elif not waiting:
-                    del self._lagging[sink]
-                    sink.caught_up()
-            if sink in self._lagging:
-                self._ready[sink] = None
+            unsynced = self._unsynced.get(sink)
+            if unsynced is not None and watcher in unsynced:
+                del unsynced[watcher]
+                if still_unsynced:
+                    unsynced[watcher] = None
+                elif not unsynced:
+                    del self._unsynced[sink]
+                    sink.on_caught_up()
+            if sink in self._unsynced:
+                self._writable_sinks[sink] = None
             yield
 
-    def _step(self, watcher: Watcher) -> Generator[None, None, bool]:
+    def _sync_one_batch(self, watcher: Watcher) -> Generator[None, None, bool]:
         """Delivers one batch to an unsynced watcher, and returns whether it is still unsynced."""
         keyspace = self._keyspace
-        if watcher.next_revision < keyspace.compacted:
-            self._forget(1)
-            watcher.sink.compacted(watcher, keyspace.compacted)
+        if watcher.next_revision < keyspace.compacted_revision:
+            self._decrease_count(1)
+            watcher.sink.on_compacted(watcher, keyspace.compacted_revision)
             return False
-        if watcher.next_revision <= self._taken:
+        if watcher.next_revision <= self._dispatched_revision:
             try:
-                batch = yield from self._past.at(watcher.next_revision, self._taken)
-                pieces = yield from batch.cut(watcher.selection, watcher.next_revision)
-            except DamagedTableError as error:
-                if watcher.next_revision != _NEVER:
-                    keyspace.on_damage(error)
-                    self._forget(1)
-                    watcher.sink.damaged(watcher)
+                batch = yield from self._history.batch_at(
+                    watcher.next_revision, self._dispatched_revision
+                )
+                chunks = yield from batch.chunks_incrementally(
+                    watcher.event_filter, watcher.next_revision
+                )
+            except CorruptBackendError as error:
+                if watcher.next_revision != _REMOVED_REVISION:
+                    keyspace.on_corruption(error)
+                    self._decrease_count(1)
+                    watcher.sink.on_corruption(watcher)
                 return False
-            if watcher.next_revision == _NEVER:
+            if watcher.next_revision == _REMOVED_REVISION:
                 return False
-            for piece in pieces:
+            for chunk in chunks:
                 if watcher.sink.congested:
                     return True
                 # As in etcd, the header of a catch-up response has the revision being caught up to,
                 # so header revisions never decrease. Clients resume after the last event.
-                watcher.sink.deliver(watcher, piece._replace(revision=self._taken))
-                self.delivered += piece.number
-                watcher.next_revision = piece.revision + 1
-                watcher.active = True
-            watcher.next_revision = batch.last + 1
-        if watcher.next_revision > self._taken:
-            self._make_live(watcher)
+                watcher.sink.deliver(watcher, chunk._replace(revision=self._dispatched_revision))
+                self.events_delivered += chunk.event_count
+                watcher.next_revision = chunk.revision + 1
+                watcher.sent_since_progress = True
+            watcher.next_revision = batch.last_revision + 1
+        if watcher.next_revision > self._dispatched_revision:
+            self._add_synced(watcher)
             return False
         return True

@@ -10,31 +10,31 @@ from itertools import pairwise
 from typing import Final, NamedTuple, TypeGuard
 
 from rusd.mvcc.backend import get
-from rusd.mvcc.encoding import DELETED, NO_REVISION, REVISION, U64, event_key, varint
-from rusd.mvcc.keyspace import Keyspace, Transaction
-from rusd.mvcc.ranges import run
-from rusd.mvcc.state import Change
-from rusd.mvcc.tombstone_blocks import events_in
+from rusd.mvcc.encoding import DELETE_EVENT_TAG, NO_REVISION, REVISION, U64, event_key, varint
+from rusd.mvcc.keyspace import Keyspace, TxnChanges
+from rusd.mvcc.ranges import run_to_completion
+from rusd.mvcc.state import KeyChange
+from rusd.mvcc.tombstone_blocks import scan_events
 
-_PIECE_BYTES: Final = 512 << 10
+_MAX_CHUNK_BYTES: Final = 512 << 10
 """A chunk ends with the transaction that takes it over this size."""
-_RECENT_BYTES: Final = 16 << 20
-_CHUNK: Final = 512
+_MAX_RECENT_BYTES: Final = 16 << 20
+_HISTORY_BATCH_REVISIONS: Final = 512
 """Maximum number of revisions in a history batch."""
-_CHUNK_BYTES: Final = 1 << 20
+_HISTORY_BATCH_BYTES: Final = 1 << 20
 """A history batch ends with the transaction that takes it over this size."""
-_CHUNKS_KEPT: Final = 16
-OVERHEAD: Final = 200
+_MAX_LOADED_BATCHES: Final = 16
+CHANGE_OVERHEAD_BYTES: Final = 200
 """Approximate memory that a change needs besides its event. Also charged per list of chunks."""
-_STEP: Final = 256
+_CHANGES_PER_STEP: Final = 256
 """Changes handled per step: 0.5 ms if each needs its previous KeyValue."""
-_FEW: Final = 16
+_MAX_LINEAR_SCAN_CHANGES: Final = 16
 """A batch with up to this many changes is scanned linearly; a larger one is indexed by key."""
-_FEW_AT_FIRST: Final = 2000
+_MAX_FIRST_LINEAR_SCAN_CHANGES: Final = 2000
 """Replaces `_MAX_LINEAR_SCAN_CHANGES` for the first filter that is applied to a batch."""
 
 
-class Selection(NamedTuple):
+class WatchFilter(NamedTuple):
     """The key range and event types that a watcher wants, and whether it wants `prev_kv`."""
 
     start: bytes
@@ -42,25 +42,25 @@ class Selection(NamedTuple):
     """Exclusive; None for all keys from `start` on."""
     puts: bool = True
     deletes: bool = True
-    previous: bool = False
+    prev_kv: bool = False
     """Whether each event comes with the KeyValue that it replaced."""
 
 
-class Piece(NamedTuple):
+class EventChunk(NamedTuple):
     """The encoded events for one WatchResponse. A chunk never splits a transaction."""
 
     revision: int
     """All matching events up to this revision are in this chunk or an earlier one."""
     events: bytes
     """Encoded as the repeated `events` field of a WatchResponse."""
-    number: int
+    event_count: int
 
 
-Listed = tuple[int, list[Change]]
+InMemoryTxn = tuple[int, list[KeyChange]]
 """A transaction whose changes are in memory."""
 
 
-def are_listed(transactions: list[Transaction]) -> TypeGuard[list[Listed]]:
+def all_in_memory(transactions: list[TxnChanges]) -> TypeGuard[list[InMemoryTxn]]:
     """Returns whether the changes of all transactions are in memory."""
     for _, changes in transactions:  # noqa: SIM110 - all() takes 0.5 us more for each put
         if type(changes) is not list:
@@ -68,108 +68,116 @@ def are_listed(transactions: list[Transaction]) -> TypeGuard[list[Listed]]:
     return True
 
 
-def read_back(transactions: list[Transaction]) -> Generator[None, None, list[Listed]]:
+def load_transactions(transactions: list[TxnChanges]) -> Generator[None, None, list[InMemoryTxn]]:
     """Incrementally loads the changes of very large transactions into memory."""
-    found: list[Listed] = []
+    found: list[InMemoryTxn] = []
     for revision, changes in transactions:
-        listed: list[Change] = []
+        loaded: list[KeyChange] = []
         for change in changes:
-            listed.append(change)
-            if not len(listed) % _STEP:
+            loaded.append(change)
+            if not len(loaded) % _CHANGES_PER_STEP:
                 yield
-        found.append((revision, listed))
+        found.append((revision, loaded))
     return found
 
 
-class Batch:
+class EventBatch:
     """The transactions of the consecutive revisions from `first_revision` to `last_revision`."""
 
     __slots__ = (
-        "_by_key",
-        "_is_cut",
+        "_cache_budget_bytes",
+        "_chunk_cache",
+        "_key_index",
         "_keyspace",
-        "_only",
-        "_only_with_previous",
-        "_pieces",
-        "_room",
-        "first",
-        "last",
-        "number",
-        "size",
+        "_single_event",
+        "_single_event_with_prev_kv",
+        "_was_scanned",
+        "change_count",
+        "first_revision",
+        "last_revision",
+        "size_bytes",
         "transactions",
     )
 
     def __init__(
-        self, keyspace: Keyspace, first: int, last: int, transactions: list[Listed]
+        self, keyspace: Keyspace, first: int, last: int, transactions: list[InMemoryTxn]
     ) -> None:
-        self.first, self.last = first, last
+        self.first_revision, self.last_revision = first, last
         self.transactions = transactions
         size = number = 0
         for _, changes in transactions:
             number += len(changes)
             for _, event, _ in changes:
                 size += len(event)
-        self.number = number
-        self.size = self._room = size + number * OVERHEAD
+        self.change_count = number
+        self.size_bytes = self._cache_budget_bytes = size + number * CHANGE_OVERHEAD_BYTES
         """Approximate memory used by the transactions.
 
         Cached chunks may use as much again (`_cache_budget_bytes`) and no more, because clients may
         watch any number of ranges.
         """
         self._keyspace = keyspace
-        self._pieces: dict[tuple[Selection, int], list[Piece]] = {}
-        self._by_key: _ByKey | None = None
-        self._is_cut = False
-        self._only: list[Piece] | None = None
-        self._only_with_previous: list[Piece] | None = None
+        self._chunk_cache: dict[tuple[WatchFilter, int], list[EventChunk]] = {}
+        self._key_index: _ChangesByKey | None = None
+        self._was_scanned = False
+        self._single_event: list[EventChunk] | None = None
+        self._single_event_with_prev_kv: list[EventChunk] | None = None
 
-    def pieces(self, selection: Selection, since: int = 0) -> list[Piece]:
+    def chunks(self, event_filter: WatchFilter, since: int = 0) -> list[EventChunk]:
         """Returns the matching events from revision `since` on. Equal filters share the result."""
-        if self.number == 1:
-            return self._one(selection, since)
-        return run(self.cut(selection, since))
+        if self.change_count == 1:
+            return self._single_event_chunks(event_filter, since)
+        return run_to_completion(self.chunks_incrementally(event_filter, since))
 
-    def cut(self, selection: Selection, since: int = 0) -> Generator[None, None, list[Piece]]:
+    def chunks_incrementally(
+        self, event_filter: WatchFilter, since: int = 0
+    ) -> Generator[None, None, list[EventChunk]]:
         """Incremental version of `chunks`, for batches that may have a million changes."""
-        if since > self.last:
+        if since > self.last_revision:
             return []
-        wanted = selection, max(since, self.first)
-        pieces = self._pieces.get(wanted)
-        if pieces is None:
-            pieces = yield from self._cut(selection, since)
-            size = OVERHEAD + sum(len(piece.events) for piece in pieces)
-            if size <= self._room:
-                self._pieces[wanted] = pieces
-                self._room -= size
-        return pieces
+        cache_key = event_filter, max(since, self.first_revision)
+        chunks = self._chunk_cache.get(cache_key)
+        if chunks is None:
+            chunks = yield from self._build_chunks(event_filter, since)
+            size = CHANGE_OVERHEAD_BYTES + sum(len(chunk.events) for chunk in chunks)
+            if size <= self._cache_budget_bytes:
+                self._chunk_cache[cache_key] = chunks
+                self._cache_budget_bytes -= size
+        return chunks
 
-    def _one(self, selection: Selection, since: int) -> list[Piece]:
+    def _single_event_chunks(self, event_filter: WatchFilter, since: int) -> list[EventChunk]:
         """Returns the chunks of a batch that has a single change. All matching filters
         share them.
         """
-        start, end, puts, deletes, previous = selection
+        start, end, puts, deletes, prev_kv = event_filter
         revision, ((key, event, replaced),) = self.transactions[0]
         if (
             revision < since
             or key < start
             or (end is not None and key >= end)
-            or not (deletes if event[0] == DELETED else puts)
+            or not (deletes if event[0] == DELETE_EVENT_TAG else puts)
         ):
             return []
-        if previous and replaced != NO_REVISION:
-            if self._only_with_previous is None:
-                event = _with_previous(self._keyspace, event, replaced, revision)
-                self._only_with_previous = [Piece(self.last, _field(event), 1)]
-            return self._only_with_previous
-        if self._only is None:
-            self._only = [Piece(self.last, _field(event), 1)]
-        return self._only
+        if prev_kv and replaced != NO_REVISION:
+            if self._single_event_with_prev_kv is None:
+                event = _with_prev_kv(self._keyspace, event, replaced, revision)
+                self._single_event_with_prev_kv = [
+                    EventChunk(self.last_revision, _encode_event_field(event), 1)
+                ]
+            return self._single_event_with_prev_kv
+        if self._single_event is None:
+            self._single_event = [EventChunk(self.last_revision, _encode_event_field(event), 1)]
+        return self._single_event
 
-    def _cut(self, selection: Selection, since: int) -> Generator[None, None, list[Piece]]:
-        start, end, puts, deletes, previous = selection
+    def _build_chunks(
+        self, event_filter: WatchFilter, since: int
+    ) -> Generator[None, None, list[EventChunk]]:
+        start, end, puts, deletes, prev_kv = event_filter
         # The first filter may be the only one, and then an index is not worth building.
-        if self.number <= (_FEW if self._is_cut else _FEW_AT_FIRST):
-            self._is_cut = True
+        if self.change_count <= (
+            _MAX_LINEAR_SCAN_CHANGES if self._was_scanned else _MAX_FIRST_LINEAR_SCAN_CHANGES
+        ):
+            self._was_scanned = True
             found = [
                 (revision, change)
                 for revision, changes in self.transactions
@@ -178,185 +186,192 @@ class Batch:
                 if change[0] >= start and (end is None or change[0] < end)
             ]
         else:
-            if self._by_key is None:
-                self._by_key = yield from _by_key(self.transactions)
-            found = self._by_key.within(start, end)
-        pieces: list[Piece] = []
+            if self._key_index is None:
+                self._key_index = yield from _index_by_key(self.transactions)
+            found = self._key_index.in_range(start, end)
+        chunks: list[EventChunk] = []
         parts: list[bytes] = []
-        size = before = 0
+        size = last_revision = 0
         for number, (revision, (_, event, replaced)) in enumerate(found):
-            if not number % _STEP:
+            if not number % _CHANGES_PER_STEP:
                 yield
-            if size > _PIECE_BYTES and revision != before:
-                pieces.append(Piece(before, b"".join(parts), len(parts) // 3))
+            if size > _MAX_CHUNK_BYTES and revision != last_revision:
+                chunks.append(EventChunk(last_revision, b"".join(parts), len(parts) // 3))
                 parts, size = [], 0
-            before = revision
-            if revision < since or not (deletes if event[0] == DELETED else puts):
+            last_revision = revision
+            if revision < since or not (deletes if event[0] == DELETE_EVENT_TAG else puts):
                 continue
-            if previous and replaced != NO_REVISION:
-                event = _with_previous(self._keyspace, event, replaced, revision)
+            if prev_kv and replaced != NO_REVISION:
+                event = _with_prev_kv(self._keyspace, event, replaced, revision)
             parts += (b"\x5a", varint(len(event)), event)
             size += len(event)
         if parts:
-            pieces.append(Piece(self.last, b"".join(parts), len(parts) // 3))
-        return pieces
+            chunks.append(EventChunk(self.last_revision, b"".join(parts), len(parts) // 3))
+        return chunks
 
 
-def _field(event: bytes) -> bytes:
+def _encode_event_field(event: bytes) -> bytes:
     return b"\x5a" + varint(len(event)) + event
 
 
-class _ByKey(NamedTuple):
+class _ChangesByKey(NamedTuple):
     """A batch's changes indexed by key, to find those in a range without scanning all."""
 
-    changes: list[tuple[int, Change]]
+    changes: list[tuple[int, KeyChange]]
     """The changes in their original order, each with its revision."""
     positions: list[int]
     """For each of `keys`, the position of its change in `changes`."""
     keys: list[bytes]
 
-    def within(self, start: bytes, end: bytes | None) -> list[tuple[int, Change]]:
+    def in_range(self, start: bytes, end: bytes | None) -> list[tuple[int, KeyChange]]:
         """Returns the changes in [start, end) in their original order, each with its revision."""
         first = bisect_left(self.keys, start)
         last = len(self.keys) if end is None else bisect_left(self.keys, end, first)
         return [self.changes[position] for position in sorted(self.positions[first:last])]
 
 
-def _by_key(transactions: list[Listed]) -> Generator[None, None, _ByKey]:
-    found: list[tuple[int, Change]] = []
+def _index_by_key(transactions: list[InMemoryTxn]) -> Generator[None, None, _ChangesByKey]:
+    found: list[tuple[int, KeyChange]] = []
     for revision, changes in transactions:
-        for first in range(0, len(changes), _STEP):
+        for first in range(0, len(changes), _CHANGES_PER_STEP):
             if first:
                 yield
-            found += [(revision, change) for change in changes[first : first + _STEP]]
+            found += [(revision, change) for change in changes[first : first + _CHANGES_PER_STEP]]
     yield
     keys = [key for _, (key, _, _) in found]
     positions = sorted(range(len(keys)), key=keys.__getitem__)
     yield
-    return _ByKey(found, positions, [keys[position] for position in positions])
+    return _ChangesByKey(found, positions, [keys[position] for position in positions])
 
 
-class Past:
+class EventHistory:
     """Supplies past batches of events to unsynced watchers, from a cache or from the backend."""
 
     def __init__(self, keyspace: Keyspace) -> None:
         self._keyspace = keyspace
-        self._newest: list[Listed] = []
+        self._newest_txns: list[InMemoryTxn] = []
         self._newest_bytes = 0
-        self._newest_batch: Batch | None = None
+        self._newest_batch: EventBatch | None = None
         """The newest transactions as a batch, built on demand."""
-        self._recent: deque[Batch] = deque()
+        self._recent_batches: deque[EventBatch] = deque()
         self._recent_bytes = 0
-        self._chunks: OrderedDict[int, Batch] = OrderedDict()
+        self._loaded_batches: OrderedDict[int, EventBatch] = OrderedDict()
         """Batches read from the backend, keyed by `revision // _HISTORY_BATCH_REVISIONS`."""
-        self._next = 0
+        self._next_revision = 0
         """The revision after the last batch that was added."""
 
-    def free(self) -> None:
+    def drop_loaded_batches(self) -> None:
         """Drops the batches read from the backend. Call it when no watcher is unsynced."""
-        self._chunks.clear()
+        self._loaded_batches.clear()
 
-    def forget(self) -> None:
+    def clear(self) -> None:
         """Drops all batches. Call it when the next batch will not directly follow the last one."""
-        self._newest, self._newest_bytes, self._newest_batch = [], 0, None
-        self._recent.clear()
+        self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
+        self._recent_batches.clear()
         self._recent_bytes = 0
-        self._chunks.clear()
+        self._loaded_batches.clear()
 
-    def add(self, batch: Batch) -> None:
+    def add(self, batch: EventBatch) -> None:
         """Caches the transactions of a newly applied batch."""
-        if batch.first != self._next:
+        if batch.first_revision != self._next_revision:
             # There were no watchers for a while. The last batch may predate that gap, if the last
             # watcher was removed while the batch was being loaded.
-            self.forget()
-        self._next = batch.last + 1
+            self.clear()
+        self._next_revision = batch.last_revision + 1
         # A very large batch is not cached; it is read from the backend on demand.
-        if batch.size >= _RECENT_BYTES:
-            self.forget()
+        if batch.size_bytes >= _MAX_RECENT_BYTES:
+            self.clear()
             return
-        if batch.size >= _CHUNK_BYTES:
-            if self._newest:
-                self._close(self._batch(self._newest))
-            self._close(batch)
+        if batch.size_bytes >= _HISTORY_BATCH_BYTES:
+            if self._newest_txns:
+                self._append_recent(self._make_batch(self._newest_txns))
+            self._append_recent(batch)
             return
-        self._newest += batch.transactions
-        self._newest_bytes += batch.size
+        self._newest_txns += batch.transactions
+        self._newest_bytes += batch.size_bytes
         self._newest_batch = None
-        if len(self._newest) >= _CHUNK or self._newest_bytes >= _CHUNK_BYTES:
-            self._close(self._batch(self._newest))
+        if (
+            len(self._newest_txns) >= _HISTORY_BATCH_REVISIONS
+            or self._newest_bytes >= _HISTORY_BATCH_BYTES
+        ):
+            self._append_recent(self._make_batch(self._newest_txns))
 
-    def _close(self, batch: Batch) -> None:
+    def _append_recent(self, batch: EventBatch) -> None:
         """Appends a batch to the recent ones, evicting as needed, and resets the newest
         transactions.
         """
-        self._newest, self._newest_bytes, self._newest_batch = [], 0, None
-        while self._recent and self._recent_bytes + batch.size > _RECENT_BYTES:
-            self._recent_bytes -= self._recent.popleft().size
-        self._recent.append(batch)
-        self._recent_bytes += batch.size
+        self._newest_txns, self._newest_bytes, self._newest_batch = [], 0, None
+        while self._recent_batches and self._recent_bytes + batch.size_bytes > _MAX_RECENT_BYTES:
+            self._recent_bytes -= self._recent_batches.popleft().size_bytes
+        self._recent_batches.append(batch)
+        self._recent_bytes += batch.size_bytes
 
-    def at(self, revision: int, last: int) -> Generator[None, None, Batch]:
+    def batch_at(self, revision: int, last: int) -> Generator[None, None, EventBatch]:
         """Incrementally finds the batch that contains `revision`. Reads no revision beyond
         `last`.
         """
-        if self._newest and self._newest[0][0] <= revision:
+        if self._newest_txns and self._newest_txns[0][0] <= revision:
             if self._newest_batch is None:
-                self._newest_batch = self._batch(self._newest[:])
+                self._newest_batch = self._make_batch(self._newest_txns[:])
             return self._newest_batch
-        if self._recent and self._recent[0].first <= revision:
-            position = bisect_right(self._recent, revision, key=lambda batch: batch.first)
-            return self._recent[position - 1]
-        number = revision // _CHUNK
-        chunk = self._chunks.get(number)
-        if chunk is None or not chunk.first <= revision <= chunk.last:
-            chunk = yield from self._read(revision, last)
-            self._chunks[number] = chunk
-            if len(self._chunks) > _CHUNKS_KEPT:
-                self._chunks.popitem(last=False)
-        return chunk
+        if self._recent_batches and self._recent_batches[0].first_revision <= revision:
+            position = bisect_right(
+                self._recent_batches, revision, key=lambda batch: batch.first_revision
+            )
+            return self._recent_batches[position - 1]
+        slot = revision // _HISTORY_BATCH_REVISIONS
+        loaded = self._loaded_batches.get(slot)
+        if loaded is None or not loaded.first_revision <= revision <= loaded.last_revision:
+            loaded = yield from self._load_batch(revision, last)
+            self._loaded_batches[slot] = loaded
+            if len(self._loaded_batches) > _MAX_LOADED_BATCHES:
+                self._loaded_batches.popitem(last=False)
+        return loaded
 
-    def _batch(self, transactions: list[Listed]) -> Batch:
+    def _make_batch(self, transactions: list[InMemoryTxn]) -> EventBatch:
         first, last = transactions[0][0], transactions[-1][0]
-        return Batch(self._keyspace, first, last, transactions)
+        return EventBatch(self._keyspace, first, last, transactions)
 
-    def _read(self, first: int, last: int) -> Generator[None, None, Batch]:
-        last = min(first - first % _CHUNK + _CHUNK - 1, last)
-        transactions: list[Listed] = []
+    def _load_batch(self, first: int, last: int) -> Generator[None, None, EventBatch]:
+        last = min(first - first % _HISTORY_BATCH_REVISIONS + _HISTORY_BATCH_REVISIONS - 1, last)
+        transactions: list[InMemoryTxn] = []
         size = 0
         bounds = REVISION.pack(first, 0), REVISION.pack(last + 1, 0)
-        for number, (row, value) in enumerate(events_in(self._keyspace.tables.events, *bounds), 1):
+        for number, (row, value) in enumerate(
+            scan_events(self._keyspace.backend.events, *bounds), 1
+        ):
             revision = REVISION.unpack(row)[0]
             if not transactions or revision != transactions[-1][0]:
-                if size > _CHUNK_BYTES:
+                if size > _HISTORY_BATCH_BYTES:
                     last = transactions[-1][0]
                     break
                 transactions.append((revision, []))
             event = value[12:]
             transactions[-1][1].append((event_key(event), event, value[:12]))
-            size += len(event) + OVERHEAD
-            if not number % _STEP:
+            size += len(event) + CHANGE_OVERHEAD_BYTES
+            if not number % _CHANGES_PER_STEP:
                 yield
-        return Batch(self._keyspace, first, last, transactions)
+        return EventBatch(self._keyspace, first, last, transactions)
 
 
-def _with_previous(keyspace: Keyspace, event: bytes, replaced: bytes, revision: int) -> bytes:
+def _with_prev_kv(keyspace: Keyspace, event: bytes, replaced: bytes, revision: int) -> bytes:
     """Adds `prev_kv` to an event: the key's KeyValue before the transaction at `revision`.
 
     Returns the event unchanged if there was none or it has been compacted.
     """
-    own = U64.pack(revision)
+    own_revision = U64.pack(revision)
     while replaced != NO_REVISION:
-        row = get(keyspace.tables.events, replaced)
+        row = get(keyspace.backend.events, replaced)
         if row is None:
             return event
-        if replaced[:8] != own:
+        if replaced[:8] != own_revision:
             return event + b"\x1a" + row[13:]
         # Nested transactions may put a key and delete it again: go back past both changes.
         replaced = row[:12]
     return event
 
 
-def fragments(events: bytes, most: int) -> Iterator[bytes]:
+def split_into_fragments(events: bytes, max_bytes: int) -> Iterator[bytes]:
     """Splits encoded events at event boundaries, into fragments of at most `max_bytes` if
     possible.
     """
@@ -373,7 +388,7 @@ def fragments(events: bytes, most: int) -> Iterator[bytes]:
                 break
             shift += 7
         position += length
-        if position - start > most and begin > start:
+        if position - start > max_bytes and begin > start:
             cuts.append(begin)
             start = begin
     for begin, end in pairwise([*cuts, len(events)]):

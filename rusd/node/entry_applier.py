@@ -9,7 +9,7 @@ from typing import Any, Final
 
 from rusd.config.go_literals import format_duration
 from rusd.mvcc.bulk_delete import Steps
-from rusd.mvcc.metadata import Logged
+from rusd.mvcc.metadata import DurableLogPosition
 from rusd.node.after_entry import AfterEntryHooks
 from rusd.node.pending import PendingProposals
 from rusd.node.proposer import ProposalLimits
@@ -78,9 +78,9 @@ class EntryApplier:
         persisted, keyspace = self._raw.persisted_index, self._applier.keyspace
         if entry.index > persisted:
             # The backend gets ahead of the WAL. Recovery accepts that only with this record.
-            keyspace.note_logged(Logged(persisted, entry.term))
-        elif keyspace.content.logged is not None:
-            keyspace.note_logged(None)
+            keyspace.set_durable_log_position(DurableLogPosition(persisted, entry.term))
+        elif keyspace.content.durable_log_position is not None:
+            keyspace.set_durable_log_position(None)
         if entry.kind == EntryKind.EPOCH:
             keyspace.set_state(*epoch_row(decode_epoch(entry.index, data)))
             data = b""  # it has no requests

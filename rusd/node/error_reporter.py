@@ -11,7 +11,7 @@ from typing import Any, Final
 
 from google.protobuf.message import Message
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.environment import REAL
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.pb.fields import is_repeated
@@ -39,7 +39,7 @@ _OUTLINE: Final = 2000
 
 def is_damage(error: Exception) -> bool:
     """Returns whether an error indicates corrupt data, which a restart does not fix."""
-    kinds = DamagedTableError, DamagedLogError, DamagedDataError
+    kinds = CorruptBackendError, DamagedLogError, DamagedDataError
     # rocksdict has no exception classes. A BootstrapError only quotes an earlier error.
     is_rocksdbs = "Corruption" in str(error) and not isinstance(error, BootstrapError)
     return isinstance(error, kinds) or is_rocksdbs
@@ -86,7 +86,7 @@ class Damage:
         self.count = 0
         """The number of reported errors."""
 
-    def report(self, error: DamagedTableError) -> None:
+    def report(self, error: CorruptBackendError) -> None:
         """Records a corruption error, and logs it with advice for the operator."""
         self.found, self.error = True, str(error)
         self.count += 1

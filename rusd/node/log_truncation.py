@@ -53,7 +53,7 @@ class Truncation:
         self._keyspace, self._membership = keyspace, membership
         self._flush, self._executor, self._log, self._needed = flush, executor, log, needed
         self._entries, self._size = entries, size
-        self._flushed_index = self._keyspace.log_extent.position
+        self._flushed_index = self._keyspace.consistent_index.position
         self._flushed_bytes = 0
         self._running = False
         self._marks: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
@@ -65,7 +65,7 @@ class Truncation:
         """Truncates the in-memory log and starts a flush, if they are due. Call it after each
         entry.
         """
-        applied, size = self._keyspace.log_extent.position, self._replica.applied_bytes
+        applied, size = self._keyspace.consistent_index.position, self._replica.applied_bytes
         self._shorten(applied, size)
         due = (
             applied - self._flushed_index >= self._entries

@@ -5,9 +5,9 @@ from collections.abc import Callable, Iterable
 from random import Random
 from typing import Final, NamedTuple
 
-from rusd.mvcc.backend import rows_under
+from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import LogExtent
+from rusd.mvcc.metadata import ConsistentIndex
 from rusd.node.environment import REAL
 from rusd.node.error_reporter import Defects
 from rusd.node.errors import BootstrapError, DamagedDataError
@@ -71,16 +71,16 @@ def recover(
             size=wal.torn.size,
         )
     state = engine.tables.state
-    lessor.load(rows_under(state, ROW_PREFIX))
+    lessor.load(scan_prefix(state, ROW_PREFIX))
     keyspace = Keyspace(engine.tables, lessor, now=now)
     membership = Membership.load(state)
     if membership is None:
         membership = _found(engine, wal, keyspace, identity, level)
-    wal.reconcile(keyspace.log_extent.position)
+    wal.reconcile(keyspace.consistent_index.position)
     if _catch_up(wal, keyspace):
         engine.flush()
     try:
-        _check(wal, keyspace.log_extent.position)
+        _check(wal, keyspace.consistent_index.position)
     except DamagedDataError as damage:
         if not force_new_cluster:
             if not wal.last_index:  # created just now; the operator may restore the lost WAL
@@ -106,7 +106,7 @@ def _found(
         raise DamagedDataError("the data directory does not contain a member identity")
     membership = founded_by(identity)
     if not identity.joins:
-        keyspace.content.log_extent = LogExtent(FIRST.term, FIRST.index)
+        keyspace.content.consistent_index = ConsistentIndex(FIRST.term, FIRST.index)
         wal.append((), HardState(term=FIRST.term, commit=FIRST.index))
         wal.note_snapshot(FIRST.index, FIRST.term)
         keyspace.set_state(*level_row(level))
@@ -125,8 +125,8 @@ def _catch_up(wal: Wal, keyspace: Keyspace) -> bool:
     Those entries are durable on a quorum, so the backend is as good as a snapshot. Returns whether
     the WAL was reset.
     """
-    extent, logged = keyspace.log_extent, keyspace.content.logged
-    if logged is None or logged.up_to > wal.last_index:
+    extent, logged = keyspace.consistent_index, keyspace.content.durable_log_position
+    if logged is None or logged.last_index > wal.last_index:
         return False
     last = extent.position + (1 if extent.requests else 0)
     entry = next(wal.entries(last - 1), None) if wal.last_index >= last else None
@@ -134,7 +134,7 @@ def _catch_up(wal: Wal, keyspace: Keyspace) -> bool:
         return False
     wal.reset(extent.position, extent.term)
     # Clear the record, or the next start would mistake new entries for the missing ones.
-    keyspace.note_logged(None)
+    keyspace.set_durable_log_position(None)
     keyspace.write()
     return True
 
@@ -155,10 +155,10 @@ def _check(wal: Wal, applied: int) -> None:
 
 def _do_without(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
     """Starts an empty WAL at the backend's position, for --force-new-cluster with a broken WAL."""
-    term, position, requests = keyspace.log_extent
+    term, position, requests = keyspace.consistent_index
     if requests:  # the rest of the partly applied entry is lost
         position += 1
-        keyspace.content.log_extent = LogExtent(term, position)
+        keyspace.content.consistent_index = ConsistentIndex(term, position)
         keyspace.write()
         engine.flush()
     wal.write((), HardState(max(wal.hard_state.term, term), wal.hard_state.vote, position))
@@ -167,7 +167,7 @@ def _do_without(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
 
 def _persisted(wal: Wal, applier: Applier) -> Persisted:
     """Builds the Raft core's initial state from the WAL and the backend."""
-    term, position, requests = applier.keyspace.log_extent
+    term, position, requests = applier.keyspace.consistent_index
     state = wal.hard_state
     # An entry that is even partly applied was committed, although the stored commit index may be
     # older. After a crash during a snapshot installation, that index may also be past the end of
@@ -179,7 +179,7 @@ def _persisted(wal: Wal, applier: Applier) -> Persisted:
             position,
             term,
             applier.membership.conf_state,
-            load_epochs(applier.keyspace.tables.state),
+            load_epochs(applier.keyspace.backend.state),
         ),
         HardState(state.term, state.vote, commit),
         tuple(_entries(wal, position, applier.membership.is_alone)),
@@ -221,7 +221,7 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
         set(membership.removed),
         membership.conf_state,
     )
-    applied = applier.keyspace.log_extent.position
+    applied = applier.keyspace.consistent_index.position
     has_epochs = applier.level.has("raft entry EPOCH")
     for entry in wal.entries(applied):
         has_epochs |= entry.kind == EntryKind.EPOCH
@@ -269,7 +269,7 @@ def _log_recovery(applier: Applier, persisted: Persisted, log: Logger) -> None:
             "local-member-id": f"{membership.local_id:x}",
             "members": len(membership.members),
             "current-revision": keyspace.revision,
-            "compact-revision": keyspace.compacted,
+            "compact-revision": keyspace.compacted_revision,
             "keys": len(keyspace.content),
             "leases": len(applier.lessor),
             "applied-index": persisted.snapshot.index,

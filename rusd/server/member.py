@@ -61,7 +61,7 @@ from rusd.membership.rejoin import RejoinServer
 from rusd.membership.repair import CorruptionRepair
 from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
-from rusd.mvcc.watch import Watchers
+from rusd.mvcc.watch import WatchHub
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.divergence import report_divergence
 from rusd.node.entry_applier import EntryApplier
@@ -257,7 +257,7 @@ class Member:
         self.threads = environment.executor(2, "background")
         self.scrubber = Scrubber(
             engine,
-            lambda: keyspace.log_extent.position,
+            lambda: keyspace.consistent_index.position,
             self.damage,
             config.scrub_interval,
             log,
@@ -322,11 +322,11 @@ class Member:
         self.archiver = self._archiver(data, keyring)
         self.diagnostics = self._create_diagnostics()
         """The sources of this member's findings, for `rusd doctor` and the console."""
-        self.watchers = Watchers(keyspace, environment.now)
+        self.watchers = WatchHub(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),
             lambda _: self.times.reset(),
-            self.watchers.catch_up,
+            self.watchers.on_snapshot_installed,
         ]
         after_entry = self.entry_applier.after_entry
         after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.truncation.check)
@@ -348,7 +348,7 @@ class Member:
             self.rights.store,
             self.level,
             self.membership,
-            self.keyspace.log_extent.term,
+            self.keyspace.consistent_index.term,
             status_of,
             self._log,
             limits,

@@ -19,18 +19,25 @@ from typing import Any, Final, TypeVar
 from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.mvcc import incremental_txn, txn
-from rusd.mvcc.backend import DamagedTableError
-from rusd.mvcc.bulk_delete import LARGE, NotAtOnceError, Steps, erase_ahead, in_order, write_ahead
+from rusd.mvcc.backend import CorruptBackendError
+from rusd.mvcc.bulk_delete import (
+    INCREMENTAL_THRESHOLD_KEYS,
+    IncrementalApplyRequiredError,
+    Steps,
+    discard_staged_tombstones,
+    sort_live_keys,
+    stage_tombstones,
+)
 from rusd.mvcc.errors import (
-    AnswerTooLargeError,
     CompactedError,
     FutureRevisionError,
     KeyspaceError,
+    ResponseTooLargeError,
 )
-from rusd.mvcc.fast_path import Txn, known_txn, plain_put
+from rusd.mvcc.fast_path import ParsedTxn, parse_fast_path_txn, parse_plain_put
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import LogExtent
-from rusd.mvcc.txn import PlainPut, Plan, Result
+from rusd.mvcc.metadata import ConsistentIndex
+from rusd.mvcc.txn import PlainPut, TxnPlan, WriteResult
 from rusd.pb import rpc_pb2
 from rusd.pb.rpc_pb2 import (
     AlarmRequest,
@@ -102,12 +109,12 @@ class Work:
 
 def parse_put(message: bytes) -> PutRequest | PlainPut:
     """Parses a PutRequest, by the same code on every member. Raises DecodeError."""
-    return plain_put(message) or PutRequest.FromString(message)
+    return parse_plain_put(message) or PutRequest.FromString(message)
 
 
-def parse_txn(message: bytes) -> Txn:
+def parse_txn(message: bytes) -> ParsedTxn:
     """Parses a TxnRequest, by the same code on every member. Raises DecodeError."""
-    return known_txn(message) or Plan(TxnRequest.FromString(message))
+    return parse_fast_path_txn(message) or TxnPlan(TxnRequest.FromString(message))
 
 
 PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
@@ -130,7 +137,7 @@ PARSE: Final[dict[int, Callable[[bytes], Any]]] = {
 """The parser for the message of each request kind."""
 
 
-Handler = Callable[[Any], Result]
+Handler = Callable[[Any], WriteResult]
 """Applies a parsed request. Returns the revision for the response header, and the response body."""
 
 OnDefect = Callable[[Exception, int, bytes], None]
@@ -148,10 +155,10 @@ class Applier:
         self.lessor: Final = lessor
         self.membership: Final = membership
         self.on_defect = on_defect
-        store = AuthStore.load(keyspace.tables.state)
-        self.alarms: Final = Alarms(keyspace.tables.state.get(Alarms.ROW))
+        store = AuthStore.load(keyspace.backend.state)
+        self.alarms: Final = Alarms(keyspace.backend.state.get(Alarms.ROW))
         self.authority: Final = Authority(store, keyspace)
-        self.level: Final = Level(keyspace.tables.state.get(Level.ROW))
+        self.level: Final = Level(keyspace.backend.state.get(Level.ROW))
         self.rights: Final = Rights(store, lessor)
         self.writers = Writers(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
@@ -193,7 +200,7 @@ class Applier:
 
         Afterwards, `keyspace` holds this member's previous state.
         """
-        self.keyspace.exchange(keyspace)
+        self.keyspace.swap_state(keyspace)
         self.lessor.take(lessor)
         self.authority.tokens.clear()
         self.writers.reload()
@@ -202,7 +209,7 @@ class Applier:
 
     def _reload(self) -> None:
         """Reloads everything except keys and leases from the state table."""
-        state = self.keyspace.tables.state
+        state = self.keyspace.backend.state
         self.membership.reload(state)
         self.authority.store.reload(state)
         self.rights.forget()
@@ -226,7 +233,7 @@ class Applier:
         requests = [
             EntryRequest(kind, message, PARSE[kind](message)) for kind, message in decode(data)
         ]
-        return Work(term, position, requests, data, self.keyspace.log_extent.requests)
+        return Work(term, position, requests, data, self.keyspace.consistent_index.requests)
 
     def apply(self, work: Work) -> Steps[None]:
         """Applies an entry. This generator yields only during a large request, which is rare."""
@@ -246,8 +253,8 @@ class Applier:
             except Exception as error:
                 if _is_local(error):
                     raise
-                self.keyspace.undo()
-                erase_ahead(self.keyspace.content)
+                self.keyspace.rollback()
+                discard_staged_tombstones(self.keyspace.content)
                 work.failures.append((caller, tag, self._undo(work, number, error)))
             else:
                 work.results.append((caller, tag, revision, body))
@@ -255,7 +262,7 @@ class Applier:
             self._write(work.position, number + 1)
         self.finish(work.term, work.position, work.data)
 
-    def _carry_out(self, work: Work) -> Steps[Result] | None:
+    def _carry_out(self, work: Work) -> Steps[WriteResult] | None:
         """Applies requests until the entry ends or one is large. Returns that one's steps,
         or None.
         """
@@ -268,7 +275,7 @@ class Applier:
                 revision, body = handlers[request.kind](request.parsed)
             except REFUSALS as error:
                 failures.append((caller, tag, without_frames(error)))
-            except NotAtOnceError as long:
+            except IncrementalApplyRequiredError as long:
                 work.done = number
                 return long.steps
             except Exception as error:
@@ -287,9 +294,9 @@ class Applier:
         if _is_local(error):
             raise error
         requests = work.requests
-        self.keyspace.undo()
+        self.keyspace.rollback()
         self.writers.reload()
-        done = self.keyspace.log_extent.requests
+        done = self.keyspace.consistent_index.requests
         if not _KEYS_ALONE.issuperset(request.kind for request in requests[done : number + 1]):
             self._reload()
         self._identify(requests[:done])
@@ -300,7 +307,7 @@ class Applier:
         self._identify(requests[number : number + 1])
         # Write now, so that another failure in this entry does not apply these requests again.
         self._write(work.position, number + 1)
-        if isinstance(error, AnswerTooLargeError):
+        if isinstance(error, ResponseTooLargeError):
             return without_frames(error)
         self._count(error, requests[number].kind, requests[number].message)
         return DefectError()
@@ -325,17 +332,17 @@ class Applier:
         """Records that all entries before `position` are applied, and `requests` requests of that
         entry.
         """
-        self.keyspace.content.log_extent = LogExtent(
-            self.keyspace.log_extent.term, position - 1, requests
+        self.keyspace.content.consistent_index = ConsistentIndex(
+            self.keyspace.consistent_index.term, position - 1, requests
         )
 
     def finish(self, term: int, position: int, data: bytes = b"") -> None:
         """Records the entry at `position` as applied, and writes all its changes to the backend."""
         journal = self.keyspace.journal
         if journal is not None:
-            batch = self.keyspace.content.unwritten.batch
+            batch = self.keyspace.content.pending.batch
             journal.mark_entry(batch, position, self.keyspace.revision, data)
-        self.keyspace.content.log_extent = LogExtent(term, position)
+        self.keyspace.content.consistent_index = ConsistentIndex(term, position)
         began = monotonic()
         self.keyspace.write()
         self.commits.observe(monotonic() - began)
@@ -350,22 +357,22 @@ class Applier:
         except Exception as error:
             self.on_defect(error, Kind.BATCH, b"")
 
-    def _identity(self, identity: AuthIdentity | None) -> Result:
+    def _identity(self, identity: AuthIdentity | None) -> WriteResult:
         self.caller = identity
         return self.keyspace.revision, b""
 
-    def _noted_identity(self, identity: AuthIdentity | None) -> Result:
+    def _noted_identity(self, identity: AuthIdentity | None) -> WriteResult:
         self.writers.note("" if identity is None else identity.user)
         return self._identity(identity)
 
-    def _txn(self, request: Txn) -> Result:
-        if isinstance(request, Plan):
+    def _txn(self, request: ParsedTxn) -> WriteResult:
+        if isinstance(request, TxnPlan):
             return incremental_txn.apply(self.keyspace, request)
         return request.apply(self.keyspace)
 
-    def _compact(self, request: CompactionRequest) -> Result:
+    def _compact(self, request: CompactionRequest) -> WriteResult:
         keyspace = self.keyspace
-        if request.revision <= keyspace.compacted:
+        if request.revision <= keyspace.compacted_revision:
             raise CompactedError
         if request.revision > keyspace.revision:
             raise FutureRevisionError
@@ -375,39 +382,43 @@ class Applier:
             follow_up()
         return keyspace.revision, b""
 
-    def _lease_grant(self, request: LeaseGrantRequest) -> Result:
-        self.lessor.grant(request.ID, request.TTL, self.keyspace.log_extent.position + 1)
+    def _lease_grant(self, request: LeaseGrantRequest) -> WriteResult:
+        self.lessor.grant(request.ID, request.TTL, self.keyspace.consistent_index.position + 1)
         self._store_lease(request.ID)
         response = LeaseGrantResponse(ID=request.ID, TTL=request.TTL)
         return self.keyspace.revision, response.SerializeToString()
 
-    def _lease_revoke(self, request: LeaseRevokeRequest) -> Result:
+    def _lease_revoke(self, request: LeaseRevokeRequest) -> WriteResult:
         return self._end_lease(self.lessor.get(request.ID))
 
-    def _lease_expire(self, expiry: Expiry) -> Result:
+    def _lease_expire(self, expiry: Expiry) -> WriteResult:
         lease = self.lessor.due(expiry)
         self.lessor.expiries += 1
         return self._end_lease(lease)
 
-    def _end_lease(self, lease: Lease) -> Result:
-        if lease.keys and len(lease.keys) + len(self.keyspace.content.unwritten.changed) > LARGE:
-            raise NotAtOnceError(self._end_large_lease(lease))
+    def _end_lease(self, lease: Lease) -> WriteResult:
+        if (
+            lease.keys
+            and len(lease.keys) + len(self.keyspace.content.pending.changed_keys)
+            > INCREMENTAL_THRESHOLD_KEYS
+        ):
+            raise IncrementalApplyRequiredError(self._end_large_lease(lease))
         keys = sorted(lease.keys)
         self.lessor.revoke(lease.id)
         for key in keys:
             self.keyspace.delete(key)
         self._store_lease(lease.id)
-        return self.keyspace.end(), b""
+        return self.keyspace.end_txn(), b""
 
-    def _end_large_lease(self, lease: Lease) -> Steps[Result]:
-        keys = yield from in_order(self.keyspace.content, lease.keys)
-        deletion = yield from write_ahead(self.keyspace.content, keys, 0)
+    def _end_large_lease(self, lease: Lease) -> Steps[WriteResult]:
+        keys = yield from sort_live_keys(self.keyspace.content, lease.keys)
+        deletion = yield from stage_tombstones(self.keyspace.content, keys, 0)
         self.lessor.revoke(lease.id)
-        self.keyspace.delete_together(deletion)
+        self.keyspace.bulk_delete(deletion)
         self._store_lease(lease.id)
-        return self.keyspace.end(), b""
+        return self.keyspace.end_txn(), b""
 
-    def _lease_checkpoint(self, request: LeaseCheckpointRequest) -> Result:
+    def _lease_checkpoint(self, request: LeaseCheckpointRequest) -> WriteResult:
         for checkpoint in request.checkpoints:
             self.lessor.checkpoint(checkpoint.ID, checkpoint.remaining_TTL)
             self._store_lease(checkpoint.ID)
@@ -416,30 +427,30 @@ class Applier:
     def _store_lease(self, lease: int) -> None:
         self.keyspace.set_state(self.lessor.row_name(lease), self.lessor.row(lease))
 
-    def _alarm(self, request: AlarmRequest) -> Result:
+    def _alarm(self, request: AlarmRequest) -> WriteResult:
         raised = self.alarms.apply(request)
         self.keyspace.set_state(Alarms.ROW, self.alarms.row())
         self._guard()
         return self.keyspace.revision, raised
 
-    def _downgrade(self, info: DowngradeInfo) -> Result:
+    def _downgrade(self, info: DowngradeInfo) -> WriteResult:
         """Stores a downgrade request from rusd 0.1.0. It has no effect, but keeps all backends
         identical.
         """
         self.keyspace.set_state(b"downgrade", info.SerializeToString(deterministic=True))
         return self.keyspace.revision, b""
 
-    def _raise_level(self, number: int) -> Result:
+    def _raise_level(self, number: int) -> WriteResult:
         if number > self.level.number:
             self.keyspace.set_state(*level_row(number))
             self.level.set(number)
         return self.keyspace.revision, b""
 
-    def _update_archive(self, update: Update) -> Result:
+    def _update_archive(self, update: Update) -> WriteResult:
         self.archive.apply(update)
         return self.keyspace.revision, b""
 
-    def _switch_auth(self, kind: int, request: Any) -> Result:
+    def _switch_auth(self, kind: int, request: Any) -> WriteResult:
         result = self.authority.handlers[kind](request)
         self._guard()
         if kind == Kind.AUTH_DISABLE:
@@ -484,7 +495,7 @@ class Applier:
     def _after(self, check: Callable[[AuthIdentity | None, Any], None], handle: Handler) -> Handler:
         """Wraps `handle` so that `check` runs first, with the current identity."""
 
-        def checked(request: Any) -> Result:
+        def checked(request: Any) -> WriteResult:
             check(self.caller, request)
             return handle(request)
 
@@ -507,7 +518,7 @@ class Applier:
         if refusal is None:
             return
 
-        def refuse(_: Any) -> Result:
+        def refuse(_: Any) -> WriteResult:
             raise refusal
 
         if refusal is CorruptError:
@@ -529,7 +540,7 @@ class Applier:
         except Exception as error:
             if _is_local(error):
                 raise
-            self.keyspace.undo()
+            self.keyspace.rollback()
             self._reload()
             self._count(error, Kind.MEMBER, change.member.SerializeToString())
             return DefectError()
@@ -543,14 +554,16 @@ class Applier:
         for name, row in rows:
             self.keyspace.set_state(name, row)
 
-    def _member(self, request: Member) -> Result:
+    def _member(self, request: Member) -> WriteResult:
         self._store(self.membership.publish(request))
         return self.keyspace.revision, b""
 
 
 def _is_local(error: Exception) -> bool:
     """Returns whether an error may be specific to this member. RocksDB raises plain Exceptions."""
-    return isinstance(error, (MemoryError, OSError, DamagedTableError)) or type(error) is Exception
+    return (
+        isinstance(error, (MemoryError, OSError, CorruptBackendError)) or type(error) is Exception
+    )
 
 
 _CHANGES: Final = (

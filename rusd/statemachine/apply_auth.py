@@ -10,7 +10,7 @@ from rusd.auth.errors import AuthFailedError, AuthNotEnabledError, PermissionNot
 from rusd.auth.simple_tokens import NoTokens, TokenProvider, TokenRecord
 from rusd.auth.store import AuthStore, RowWrites
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.txn import Result
+from rusd.mvcc.txn import WriteResult
 from rusd.pb import rpc_pb2
 from rusd.pb import rpc_pb2 as rpc
 from rusd.statemachine.entry import Kind
@@ -43,7 +43,7 @@ class Authority:
         self.tokens: TokenProvider = NoTokens()
         """The token provider. It accepts no token until `activate_tokens` is called."""
         self._keyspace = keyspace
-        self.handlers: dict[int, Callable[[Any], Result]] = {
+        self.handlers: dict[int, Callable[[Any], WriteResult]] = {
             Kind.AUTH_ENABLE: self._enable,
             Kind.AUTH_DISABLE: self._disable,
             Kind.AUTHENTICATE: self._authenticate,
@@ -66,14 +66,14 @@ class Authority:
         """
         self.tokens = tokens
 
-    def _enable(self, _: Any) -> Result:
+    def _enable(self, _: Any) -> WriteResult:
         return self._store(self.store.enable())
 
-    def _disable(self, _: Any) -> Result:
+    def _disable(self, _: Any) -> WriteResult:
         self.tokens.clear()
         return self._store(self.store.disable())
 
-    def _authenticate(self, login: TokenRecord) -> Result:
+    def _authenticate(self, login: TokenRecord) -> WriteResult:
         """Registers a login. The response lacks the token's secret part, which the serving member
         adds.
         """
@@ -82,49 +82,49 @@ class Authority:
         user = self.store.find_user(login.user)
         if user is None or sha256(user.password).digest() != login.password_hash_digest:
             raise AuthFailedError
-        index = self._keyspace.log_extent.position + 1
+        index = self._keyspace.consistent_index.position + 1
         self.tokens.add(login, index)
         response = rpc.AuthenticateResponse(token=f".{index}")
         return self._keyspace.revision, response.SerializeToString()
 
-    def _user_add(self, request: rpc.AuthUserAddRequest) -> Result:
+    def _user_add(self, request: rpc.AuthUserAddRequest) -> WriteResult:
         hashed = request.hashedPassword.encode()
         return self._store(self.store.add_user(request.name, hashed, request.options))
 
-    def _user_delete(self, request: rpc.AuthUserDeleteRequest) -> Result:
+    def _user_delete(self, request: rpc.AuthUserDeleteRequest) -> WriteResult:
         rows = self.store.delete_user(request.name)
         self.tokens.revoke_user(request.name)
         return self._store(rows)
 
-    def _user_change_password(self, request: rpc.AuthUserChangePasswordRequest) -> Result:
+    def _user_change_password(self, request: rpc.AuthUserChangePasswordRequest) -> WriteResult:
         before, hashed = self.store.find_user(request.name), request.hashedPassword.encode()
         rows = self.store.change_password(request.name, hashed)
         if before is not None and before.password != hashed:
             self.tokens.revoke_user(request.name)
         return self._store(rows)
 
-    def _user_grant_role(self, request: rpc.AuthUserGrantRoleRequest) -> Result:
+    def _user_grant_role(self, request: rpc.AuthUserGrantRoleRequest) -> WriteResult:
         return self._store(self.store.grant_role(request.user, request.role))
 
-    def _user_revoke_role(self, request: rpc.AuthUserRevokeRoleRequest) -> Result:
+    def _user_revoke_role(self, request: rpc.AuthUserRevokeRoleRequest) -> WriteResult:
         return self._store(self.store.revoke_role(request.name, request.role))
 
-    def _role_add(self, request: rpc.AuthRoleAddRequest) -> Result:
+    def _role_add(self, request: rpc.AuthRoleAddRequest) -> WriteResult:
         return self._store(self.store.add_role(request.name))
 
-    def _role_delete(self, request: rpc.AuthRoleDeleteRequest) -> Result:
+    def _role_delete(self, request: rpc.AuthRoleDeleteRequest) -> WriteResult:
         return self._store(self.store.delete_role(request.role))
 
-    def _role_grant_permission(self, request: rpc.AuthRoleGrantPermissionRequest) -> Result:
+    def _role_grant_permission(self, request: rpc.AuthRoleGrantPermissionRequest) -> WriteResult:
         if not request.HasField("perm"):
             raise PermissionNotGivenError
         return self._store(self.store.grant_permission(request.name, request.perm))
 
-    def _role_revoke_permission(self, request: rpc.AuthRoleRevokePermissionRequest) -> Result:
+    def _role_revoke_permission(self, request: rpc.AuthRoleRevokePermissionRequest) -> WriteResult:
         rows = self.store.revoke_permission(request.role, request.key, request.range_end)
         return self._store(rows)
 
-    def _store(self, rows: RowWrites) -> Result:
+    def _store(self, rows: RowWrites) -> WriteResult:
         """Writes changed auth rows to the state table, and returns an empty response."""
         for name, row in rows:
             self._keyspace.set_state(name, row)

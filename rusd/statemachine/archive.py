@@ -51,13 +51,13 @@ class ArchiveRows:
         self.reload()
 
     def reload(self) -> None:
-        """Reads the rows from the state table. Raises DamagedTableError."""
+        """Reads the rows from the state table. Raises CorruptBackendError."""
         keyspace = self._keyspace
-        state = keyspace.tables.state
+        state = keyspace.backend.state
         self.values = {name: get(state, name) or b"" for name in _ROWS}
         keyspace.journal = None
         if self.values[SETTINGS_ROW]:
-            keyspace.journal = Journal(mark_at(state, keyspace.log_extent.position))
+            keyspace.journal = Journal(mark_at(state, keyspace.consistent_index.position))
         self._notify()
 
     def apply(self, update: Update) -> None:
@@ -69,7 +69,7 @@ class ArchiveRows:
         keyspace.set_state(update.name, update.value or None)
         if not self.values[SETTINGS_ROW]:
             keyspace.journal = None
-            delete_journal(keyspace.content.unwritten.batch)
+            delete_journal(keyspace.content.pending.batch)
         elif keyspace.journal is None:
             keyspace.journal = Journal(None)
         self._notify()

@@ -5,8 +5,8 @@ from typing import Final, Protocol
 
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError, UserEmptyError
 from rusd.auth.store import AccessType, AuthIdentity, AuthStore
-from rusd.mvcc.fast_path import Txn
-from rusd.mvcc.txn import DELETE_RANGE, PUT, Need, PlainPut, needs_of
+from rusd.mvcc.fast_path import ParsedTxn
+from rusd.mvcc.txn import DELETE_RANGE, PUT, PlainPut, RequiredPermission, permissions_for_op
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from rusd.statemachine.lessor import Lease, Lessor
 
@@ -66,24 +66,24 @@ class Rights:
         if isinstance(request, PlainPut):
             self.store.check(identity, WRITE, request.key, b"")
         else:
-            self._have(identity, needs_of(PUT, request))
+            self._have(identity, permissions_for_op(PUT, request))
 
     def delete_range(self, identity: AuthIdentity | None, request: DeleteRangeRequest) -> None:
         """Requires write permission on the range, and read permission if `prev_kv` is set."""
-        self._have(identity, needs_of(DELETE_RANGE, request))
+        self._have(identity, permissions_for_op(DELETE_RANGE, request))
 
-    def txn(self, identity: AuthIdentity | None, request: Txn) -> None:
+    def txn(self, identity: AuthIdentity | None, request: ParsedTxn) -> None:
         """Requires the permissions for every comparison and operation of a transaction.
 
         As in etcd, an empty transaction needs no permission, but its token must have the current
         auth revision.
         """
-        needs = request.needs()
+        needs = request.required_permissions()
         if not needs and identity is not None and identity.revision < self.store.revision:
             raise AuthOldRevisionError
         self._have(identity, needs)
 
-    def _have(self, identity: AuthIdentity | None, needs: list[Need]) -> None:
+    def _have(self, identity: AuthIdentity | None, needs: list[RequiredPermission]) -> None:
         """Checks each required permission. Attaching a key to a lease requires write permission on
         all of that lease's keys.
         """

@@ -6,7 +6,7 @@ from typing import Final
 
 from rocksdict import Rdict
 
-from rusd.mvcc.backend import rows_under
+from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.encoding import U64
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch, decode_epoch
 
@@ -20,10 +20,10 @@ def epoch_row(epoch: Epoch) -> tuple[bytes, bytes]:
 
 
 def load_epochs(state: Rdict) -> tuple[Epoch, ...]:
-    """Returns the applied epochs in ascending order of index. Raises DamagedTableError."""
+    """Returns the applied epochs in ascending order of index. Raises CorruptBackendError."""
     return tuple(
         decode_epoch(U64.unpack_from(name, len(EPOCH_PREFIX))[0], value)
-        for name, value in rows_under(state, EPOCH_PREFIX)
+        for name, value in scan_prefix(state, EPOCH_PREFIX)
     )
 
 

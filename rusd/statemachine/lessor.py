@@ -109,7 +109,7 @@ class Lessor:
         """(start, end of the grace period) of each recent outage; see `defer_expiry`."""
         self._leases: dict[int, Lease] = {}
         self._undo: list[tuple[Callable[..., object], tuple[Any, ...]]] = []
-        """For each change since `settle`, a function that reverts it and its arguments."""
+        """For each change since `commit`, a function that reverts it and its arguments."""
         self._queue: list[tuple[float, int]] = []
         """A heap of (check time, lease ID). A renewal does not update it: the check finds the new
         expiry time and requeues the lease. An item is valid only if its time equals
@@ -204,12 +204,12 @@ class Lessor:
             self._undo.append((found.keys.update, (keys,)))
             found.keys.difference_update(keys)
 
-    def settle(self) -> None:
-        """Marks the changes so far as written to the backend, so that `undo` keeps them."""
+    def commit(self) -> None:
+        """Marks the changes so far as written to the backend, so that `rollback` keeps them."""
         self._undo.clear()
 
-    def undo(self) -> None:
-        """Reverts the replicated changes made since `settle`."""
+    def rollback(self) -> None:
+        """Reverts the replicated changes made since `commit`."""
         steps, self._undo = self._undo[::-1], []
         for function, arguments in steps:
             function(*arguments)

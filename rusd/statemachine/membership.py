@@ -12,7 +12,7 @@ from typing import Final, NamedTuple
 
 from rocksdict import Rdict
 
-from rusd.mvcc.backend import rows_under
+from rusd.mvcc.backend import scan_prefix
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import Change, ChangeKind, ConfChange
 from rusd.raft.message import ConfState
@@ -157,12 +157,12 @@ class Membership:
     def reload(self, state: Rdict) -> None:
         """Replaces the members and the Raft configuration with those in the state table."""
         self.members.clear()
-        for _, row in rows_under(state, _MEMBER):
+        for _, row in scan_prefix(state, _MEMBER):
             member = Member.FromString(row)
             self.members[member.ID] = member
         self.removed.clear()
         self.vacant.clear()
-        for name, row in rows_under(state, _REMOVED):
+        for name, row in scan_prefix(state, _REMOVED):
             (id_,) = _ID.unpack_from(name, -8)
             self.removed.add(id_)
             if row:

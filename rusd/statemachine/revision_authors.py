@@ -7,7 +7,7 @@ from typing import Final
 
 from rocksdict import Rdict
 
-from rusd.mvcc.backend import backwards
+from rusd.mvcc.backend import scan_reverse
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.keyspace import Keyspace
 
@@ -33,7 +33,7 @@ def _at(state: Rdict, revision: int) -> tuple[bytes, str]:
     """Returns the name and the user of the row that covers `revision`; both are empty
     without one.
     """
-    for name, user in backwards(state, ROWS, ROWS + U64.pack(revision)):
+    for name, user in scan_reverse(state, ROWS, ROWS + U64.pack(revision)):
         return name, user.decode()
     return b"", ""
 
@@ -47,7 +47,7 @@ class Writers:
 
     def reload(self) -> None:
         """Reads the current author from the state table, discarding any unwritten change."""
-        self._user = _at(self._keyspace.tables.state, 2**64 - 1)[1]
+        self._user = _at(self._keyspace.backend.state, 2**64 - 1)[1]
 
     def note(self, user: str) -> None:
         """Records `user` as the author of the following revisions. An empty name means unknown."""
@@ -58,7 +58,7 @@ class Writers:
 
     def shorten(self) -> None:
         """Deletes the rows that are older than the retention limit. Call it after a compaction."""
-        oldest = max(0, self._keyspace.compacted - KEPT)
-        name, _ = _at(self._keyspace.tables.state, oldest)
+        oldest = max(0, self._keyspace.compacted_revision - KEPT)
+        name, _ = _at(self._keyspace.backend.state, oldest)
         if name:
-            self._keyspace.content.unwritten.batch.delete_range(ROWS, name)
+            self._keyspace.content.pending.batch.delete_range(ROWS, name)

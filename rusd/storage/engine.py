@@ -31,7 +31,7 @@ from rocksdict import (
     SstFileWriter,
 )
 
-from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, Tables
+from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, Backend
 from rusd.storage.datadir import checkpoint_folder, current, make_directory
 from rusd.wire.fd_budget import database_files
 
@@ -112,16 +112,18 @@ class Engine:
         options.set_max_log_file_size(8 * _MIB)
         options.set_stats_dump_period_sec(0)
         options.set_max_open_files(database_files())
-        families = {name: _options(cache, block) for name in (LATEST, EVENTS, HISTORY)}
+        families = {
+            name: _options(cache, block) for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE)
+        }
         # New history rows are short and spread over the whole key range. Leveled compaction would
         # merge each MiB of them with 64 MiB, which cost more CPU time than the rest of a put.
-        families[HISTORY].set_compaction_style(DBCompactionStyle.universal())
+        families[HISTORY_TABLE].set_compaction_style(DBCompactionStyle.universal())
         # Overwriting keys in order creates level-0 files that do not overlap. RocksDB compacts each
         # of them separately with a whole level-1 file, so level-1 files are kept small.
-        families[LATEST].set_target_file_size_base(_MIB)
+        families[LATEST_TABLE].set_target_file_size_base(_MIB)
         with _told(f"the database in {self.path} cannot be opened"):
             self._db = Rdict(str(self.path), options, families)
-            self.tables = Tables.of(self._db)
+            self.tables = Backend.from_db(self._db)
             self._delay_rewrites(_REWRITE_DELAY)
         self._overcome: dict[Path, int | None] = {}
         """For each database, its background error count at the last flush that succeeded anyway."""
@@ -367,18 +369,18 @@ def state_table(path: Path) -> Iterator[Rdict]:
 
 
 @contextmanager
-def tables_of(path: Path) -> Iterator[Tables]:
+def tables_of(path: Path) -> Iterator[Backend]:
     """Opens all column families of a checkpoint, or of another idle database, read-only.
 
     Raises OSError.
     """
     with _opened_to_read(path, _reading()) as db:
-        yield Tables.of(db)
+        yield Backend.from_db(db)
 
 
 @contextmanager
 def _opened_to_read(path: Path, options: Options) -> Iterator[Rdict]:
-    families = dict.fromkeys((LATEST, EVENTS, HISTORY), _reading())
+    families = dict.fromkeys((LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE), _reading())
     with _told(f"the database in {path} cannot be opened"):
         db = Rdict(str(path), options, families, AccessType.read_only())
     try:

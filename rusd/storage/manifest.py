@@ -15,7 +15,7 @@ from typing import Final
 
 import google_crc32c
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint_at
 
 STATE: Final = "default"
@@ -70,12 +70,12 @@ class LiveFile:
 def live_files(database: Path, pace: Callable[[], None] = lambda: None) -> list[LiveFile]:
     """Returns the table files of a database that is not being written to, the oldest first.
 
-    `pace` is called after each record. Raises DamagedTableError and OSError.
+    `pace` is called after each record. Raises CorruptBackendError and OSError.
     """
     try:
         name = (database / "CURRENT").read_bytes().decode("ascii", "replace")
         if not (name.startswith("MANIFEST-") and name.endswith("\n") and name[9:-1].isdigit()):
-            raise DamagedTableError(f"Corruption: {database / 'CURRENT'} names no MANIFEST")
+            raise CorruptBackendError(f"Corruption: {database / 'CURRENT'} names no MANIFEST")
         path = database / name[:-1]
         files = _FileSet()
         for record in _records(path):
@@ -84,11 +84,11 @@ def live_files(database: Path, pace: Callable[[], None] = lambda: None) -> list[
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.EIO):
             raise
-        raise DamagedTableError(
+        raise CorruptBackendError(
             f"Corruption: cannot read the MANIFEST of {database}: {error.strerror}"
         ) from None
     if not files.has_records:
-        raise DamagedTableError(f"Corruption: {path} is empty")
+        raise CorruptBackendError(f"Corruption: {path} is empty")
     return [files.live[number] for number in sorted(files.live)]
 
 
@@ -179,7 +179,7 @@ def _records(path: Path) -> Iterator[bytes]:
                     return
                 if end > len(block) or _masked(google_crc32c.value(checked)) != checksum:
                     offset = file.tell() - len(block) + position
-                    raise DamagedTableError(
+                    raise CorruptBackendError(
                         f"Corruption: record checksum mismatch in {path} offset {offset}"
                     )
                 fragments.append(checked[1:])

@@ -12,7 +12,7 @@ from itertools import chain
 from pathlib import Path
 from typing import Final, Generic, NamedTuple, TypeVar
 
-from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, DamagedTableError
+from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, CorruptBackendError
 from rusd.mvcc.encoding import REVISION
 from rusd.storage.manifest import KEY_SUFFIX_BYTES, LiveFile
 from rusd.storage.sst import PROPERTIES, RANGE_DELETIONS, Handle, TableFile, entries, open_table
@@ -136,7 +136,7 @@ class TableReader:
             with open_table(self._database / file.name) as table:
                 self._read_range_deletions(table, file)
                 self._survey_blocks(table, survey)
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             self.errors.append(str(error))
             self.gaps.append(Gap(file.first_key, file.last_key, file))
         return survey
@@ -147,17 +147,17 @@ class TableReader:
             for stored_key, end in entries(table.block(handle)) if handle else ():
                 key, sequence, _ = _split(stored_key, file.first_sequence)
                 self._deletions.append(_RangeDeletion(key, end, sequence))
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             self.errors.append(str(error))
             # In other tables, range deletions only remove rows that a snapshot file does not have.
-            if file.table == LATEST:
+            if file.table == LATEST_TABLE:
                 self.gaps.append(Gap(file.first_key, file.last_key, file))
 
     def _survey_blocks(self, table: TableFile, survey: _Survey) -> None:
         file, is_in_gap = survey.file, False
         try:
             handles = [handle for _, handle in table.data_blocks()]
-        except DamagedTableError as error:
+        except CorruptBackendError as error:
             self.errors.append(str(error))
             survey.blocks = list(_blocks_without_index(table, file))
             if not survey.blocks or _keys(table, survey.blocks[-1])[-1] != file.last_key:
@@ -166,7 +166,7 @@ class TableReader:
         for handle in handles:
             try:
                 table.verified(handle)
-            except DamagedTableError as error:
+            except CorruptBackendError as error:
                 self.errors.append(str(error))
                 is_in_gap = True
                 continue
@@ -199,7 +199,7 @@ class _Overlaps(Generic[_Range]):
 def describe_file(path: Path) -> LiveFile | None:
     """Describes a table file without the MANIFEST. Returns None for a file without rows.
 
-    Raises DamagedTableError and OSError.
+    Raises CorruptBackendError and OSError.
     """
     with open_table(path) as table:
         meta = table.meta_blocks()
@@ -220,14 +220,14 @@ def _ingested_table(value: bytes) -> str:
     See `rusd.mvcc.encoding` for the value formats.
     """
     if len(value) == REVISION.size:
-        return HISTORY
-    return EVENTS if value and value[REVISION.size] else LATEST
+        return HISTORY_TABLE
+    return EVENTS_TABLE if value and value[REVISION.size] else LATEST_TABLE
 
 
 def _blocks_without_index(table: TableFile, file: LiveFile) -> Iterator[Handle]:
     """Yields the data blocks up to the first corrupt one. They are contiguous, and in key order."""
     offset, last = 0, file.first_key
-    with suppress(DamagedTableError, IndexError):  # the filter follows them: it has no entries
+    with suppress(CorruptBackendError, IndexError):  # the filter follows them: it has no entries
         while handle := table.find_block(offset, _MAX_BLOCK_BYTES):
             keys = [last, *_keys(table, handle), file.last_key]
             if len(keys) < 3 or keys != sorted(keys):

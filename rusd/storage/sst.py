@@ -25,7 +25,7 @@ from typing import Final, NamedTuple
 
 from xxhash import xxh3_64, xxh3_64_intdigest
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.encoding import varint, varint_at
 
 RANGE_DELETIONS: Final = b"rocksdb.range_del"
@@ -50,7 +50,7 @@ class Handle(NamedTuple):
 
 
 class TableFile:
-    """An open table file. All methods raise DamagedTableError for corrupt contents, or OSError."""
+    """An open table file. All methods raise CorruptBackendError for corrupt contents, or OSError."""
 
     def __init__(self, path: Path, descriptor: int) -> None:
         self.path, self._descriptor = path, descriptor
@@ -139,17 +139,17 @@ class TableFile:
                     return data
         raise self._corrupt("unreadable sector", offset)
 
-    def _corrupt(self, reason: str, offset: int) -> DamagedTableError:
-        return DamagedTableError(f"Corruption: {reason} in {self.path} offset {offset}")
+    def _corrupt(self, reason: str, offset: int) -> CorruptBackendError:
+        return CorruptBackendError(f"Corruption: {reason} in {self.path} offset {offset}")
 
 
 @contextmanager
 def open_table(path: Path) -> Iterator[TableFile]:
-    """Opens a table file. Raises DamagedTableError if it is missing, and OSError."""
+    """Opens a table file. Raises CorruptBackendError if it is missing, and OSError."""
     try:
         descriptor = os.open(path, os.O_RDONLY)
     except FileNotFoundError:
-        raise DamagedTableError(f"Corruption: the table file {path} is missing") from None
+        raise CorruptBackendError(f"Corruption: the table file {path} is missing") from None
     try:
         yield TableFile(path, descriptor)
     finally:

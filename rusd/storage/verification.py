@@ -4,7 +4,7 @@ from collections.abc import Callable
 from itertools import chain
 from pathlib import Path
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.storage.manifest import live_files
 from rusd.storage.sst import open_table
 
@@ -17,13 +17,13 @@ def verify_database(database: Path, pace: Callable[[], None] = lambda: None) -> 
         pace: Called after each block. It may sleep to limit the rate, or raise to cancel.
 
     Raises:
-        DamagedTableError: A file is corrupt, truncated, missing or has an unreadable sector.
+        CorruptBackendError: A file is corrupt, truncated, missing or has an unreadable sector.
         OSError: Verification failed for another reason, which says nothing about the data.
     """
     for file in live_files(database, pace):
         with open_table(database / file.name) as table:
             if table.size != file.size:
-                raise DamagedTableError(
+                raise CorruptBackendError(
                     f"Corruption: {table.path} has {table.size} bytes instead of {file.size}"
                 )
             data_blocks = (handle for _, handle in table.data_blocks())

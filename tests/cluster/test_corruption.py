@@ -10,7 +10,7 @@ from random import Random
 import grpc
 import pytest
 
-from rusd.mvcc.backend import EVENTS, LATEST
+from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.pb import rpc_pb2 as rpc
 from rusd.storage.engine import Engine
 from tests.cluster.calls import ask
@@ -76,8 +76,8 @@ def _damage(member: Member, table: str) -> Path:
 def _table_of(start_key: bytes) -> str:
     """Returns the table of an SST file, given its first key. These tests never overwrite a key."""
     if start_key.startswith(b"key"):
-        return LATEST
-    return EVENTS if start_key.startswith(b"\0") else STATE
+        return LATEST_TABLE
+    return EVENTS_TABLE if start_key.startswith(b"\0") else STATE
 
 
 def _refusal(member: Member, request: rpc.RangeRequest | rpc.HashKVRequest) -> str:
@@ -140,7 +140,7 @@ def test_damaged_values_are_refused_and_named_where_they_are_read_and_harm_no_ot
             30,
             "all puts on the follower",
         )
-        file = _damage(damaged, EVENTS)
+        file = _damage(damaged, EVENTS_TABLE)
         damaged.start()
 
         corrupt = "DATA_LOSS etcdserver: corrupt cluster"
@@ -203,7 +203,7 @@ def test_single_member_keeps_serving_after_scrub_and_compaction_find_corruption(
 ) -> None:
     with running(rusd_command(), tmp_path, ["--scrub-interval=100ms"]) as member:
         _put_all(member)
-        file = _damage(member, EVENTS)
+        file = _damage(member, EVENTS_TABLE)
         member.start()
         wait_for(lambda: str(file) in member.log, 30, "the scrub's report")
 
@@ -219,7 +219,7 @@ def test_single_member_keeps_serving_after_scrub_and_compaction_find_corruption(
         assert 0 < _readable(member).count(False) < KEYS / 2
 
 
-@pytest.mark.parametrize("table", [LATEST, STATE])
+@pytest.mark.parametrize("table", [LATEST_TABLE, STATE])
 def test_a_member_whose_keys_or_state_are_damaged_does_not_start(
     tmp_path: Path, table: str
 ) -> None:

@@ -12,7 +12,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import rows
+from rusd.mvcc.backend import scan
 from rusd.storage.engine import Engine
 from tests.cluster.child import ChildError
 from tests.cluster.disk import Disk
@@ -84,5 +84,5 @@ def test_a_flush_that_found_no_room_is_made_up_for_by_one_that_does(tmp_path: Pa
         shutil.copytree(folder, tmp_path / "crashed")
     engine = Engine(tmp_path / "crashed")
     assert engine.tables.state.get(b"number") == b"10"
-    assert sum(1 for _ in rows(engine.tables.events, b"", None)) == 10
+    assert sum(1 for _ in scan(engine.tables.events, b"", None)) == 10
     engine.close()

@@ -99,7 +99,7 @@ class _Interruptions:
 
     def _written(self) -> None:
         self._write()
-        if not self._keyspace.log_extent.requests:
+        if not self._keyspace.consistent_index.requests:
             return
         self._count += 1
         if not self._count & (self._count - 1):
@@ -145,7 +145,7 @@ class Served:
         """Updates the value pool from the member's state, for generating the next calls."""
         applier, world = self.member.applier, self.world
         world.revision = applier.keyspace.revision
-        world.compacted = applier.keyspace.compacted
+        world.compacted = applier.keyspace.compacted_revision
         world.members = sorted(applier.membership.members)
         world.auth = applier.rights.store.enabled
         raised = AlarmResponse.FromString(applier.alarms.row()).alarms
@@ -239,7 +239,10 @@ async def _at_rest(member: Running) -> None:
             await asyncio.wait(under_way)
     await member.pipeline.idle()
     member.compactor.start()
-    await until(lambda: keyspace.swept == keyspace.compacted, "the end of a compaction")
+    await until(
+        lambda: keyspace.physically_compacted_revision == keyspace.compacted_revision,
+        "the end of a compaction",
+    )
 
 
 def _is_fault(method: Method, status: Status) -> bool:
@@ -322,7 +325,7 @@ def _state(member: Running) -> dict[str, Any]:
     keyspace, applier = member.keyspace, member.applier
     store = applier.rights.store
     return {
-        "revisions": (keyspace.revision, keyspace.compacted),
+        "revisions": (keyspace.revision, keyspace.compacted_revision),
         "HashKV": finished(hash_history(keyspace, 0)),
         "keys": [(key, keyspace.content.meta(key)) for key in sorted(keyspace.content.index)],
         "leases": sorted(
@@ -337,7 +340,7 @@ def _state(member: Running) -> dict[str, Any]:
         "roles": [(name, store.permissions(name)) for name in store.roles()],
         "state": {
             name: row
-            for name, row in keyspace.tables.state.items()
+            for name, row in keyspace.backend.state.items()
             if name not in (b"applied", b"swept")
         },
     }

@@ -88,8 +88,8 @@ def _small_limits() -> Iterator[None]:
         stack.enter_context(patch.object(wal, "SEGMENT_BYTES", 4 << 20))
         for module in (bulk_delete, incremental_txn, apply):
             stack.enter_context(patch.object(module, "LARGE", 6))
-        stack.enter_context(patch.object(bulk_delete, "_STEP", 4))
-        stack.enter_context(patch.object(tombstone_blocks, "MOST", 3))
+        stack.enter_context(patch.object(bulk_delete, "_KEYS_PER_STEP", 4))
+        stack.enter_context(patch.object(tombstone_blocks, "MAX_BLOCK_KEYS", 3))
         yield
 
 

@@ -8,7 +8,7 @@ from google.protobuf.message import Message
 
 from rusd.mvcc import txn
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.txn import Result
+from rusd.mvcc.txn import WriteResult
 from rusd.pb.rpc_pb2 import DeleteRangeRequest
 from rusd.statemachine.lessor import Lessor
 from tests.compat.side_by_side import RunFailedError
@@ -56,7 +56,7 @@ def _note(message: Message, seen: Counter[str]) -> None:
 def test_an_exception_while_a_request_is_applied_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
     applied = txn.delete_range
 
-    def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> Result:
+    def delete_range(keyspace: Keyspace, request: DeleteRangeRequest) -> WriteResult:
         if request.key == b"j":
             raise ValueError("injected failure")
         return applied(keyspace, request)

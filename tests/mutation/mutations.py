@@ -534,7 +534,7 @@ MUTATIONS: Final = {
     ),
     "compaction-gap-ignored": Mutation(
         "backup/archive/writer.py",
-        "if keyspace.compacted > start.revision:",
+        "if keyspace.compacted_revision > start.revision:",
         "if False:",
         (f"{_LEADER}::test_gap_is_followed_by_a_base_backup_and_is_never_restored",),
     ),

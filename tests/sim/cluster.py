@@ -26,7 +26,7 @@ from rocksdict import Env
 from rusd.backup.producer import OpenBackup
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.mvcc import bulk_delete, incremental_txn
-from rusd.mvcc.backend import rows
+from rusd.mvcc.backend import scan
 from rusd.mvcc.hashing import hash_history
 from rusd.node import log_truncation
 from rusd.node.after_entry import AfterEntryPhase
@@ -64,9 +64,9 @@ _OVER_QUOTA: Final = 20_000
 """The amount by which the data may exceed the quota, before and after the NOSPACE alarm."""
 _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (wal, "SEGMENT_BYTES", 4 << 10),
-    (incremental_txn, "LARGE", 3),
-    (apply, "LARGE", 3),
-    (bulk_delete, "_STEP", 2),
+    (incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 3),
+    (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
+    (bulk_delete, "_KEYS_PER_STEP", 2),
     *FAST_ARCHIVE,
     (log_truncation, "_MARK_ENTRIES", 3),
     (log_truncation, "_KEPT_MARKS", 1),
@@ -418,7 +418,7 @@ class Cluster:
             if not self._emptied and member.raw.commit and not member.raw.position().epoch:
                 self._is_unidentified = True
                 self._empty_when_stopped(simulated, member.replica.id)
-        self._seen[simulated.name] = max(1, member.keyspace.compacted)
+        self._seen[simulated.name] = max(1, member.keyspace.compacted_revision)
         member.entry_applier.after_entry.subscribe(
             AfterEntryPhase.OBSERVE, partial(self.observe, simulated)
         )
@@ -883,7 +883,9 @@ class Cluster:
         keyspaces = [each.member.keyspace for each in self.members.values() if each.member]
         revision = self.history.revision
         return all(
-            each.revision == revision and each.swept == each.compacted for each in keyspaces
+            each.revision == revision
+            and each.physically_compacted_revision == each.compacted_revision
+            for each in keyspaces
         ) and all(watcher.next == revision + 1 for watcher in self._watchers)
 
     def _is_archived(self, moment: float) -> bool:
@@ -916,7 +918,7 @@ def _size(engine: Engine) -> int:
     return sum(
         len(row) + len(value)
         for table in (tables.latest, tables.events)
-        for row, value in rows(table, b"", None)
+        for row, value in scan(table, b"", None)
     )
 
 

@@ -15,7 +15,7 @@ from contextlib import suppress
 from itertools import combinations
 from typing import Final
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from tests.sim.members import SimulatedMember
 from tests.sim.runner import Simulation, main
 from tests.sim.safety import serves
@@ -69,7 +69,7 @@ class Disaster(Site):
         for each in self.members:
             self._images.setdefault(each, []).append(self.save(each))
         if self.members[name].serving:
-            with suppress(DamagedTableError, OSError):
+            with suppress(CorruptBackendError, OSError):
                 self._snapshots.append(self.snapshot(name))
 
     def _some(self) -> list[str]:

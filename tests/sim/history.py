@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from typing import Any, Final
 
 from rusd.mvcc.encoding import REVISION
-from rusd.mvcc.tombstone_blocks import events_in
+from rusd.mvcc.tombstone_blocks import scan_events
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest, RangeRequest
 from rusd.server.member import Member
@@ -57,10 +57,10 @@ class History:
         revision = keyspace.revision
         if revision <= seen:
             return revision
-        first = max(seen, keyspace.compacted) + 1
+        first = max(seen, keyspace.compacted_revision) + 1
         found: defaultdict[int, list[Event]] = defaultdict(list)
         bounds = REVISION.pack(first, 0), REVISION.pack(revision + 1, 0)
-        for row, value in events_in(keyspace.tables.events, *bounds):
+        for row, value in scan_events(keyspace.backend.events, *bounds):
             found[REVISION.unpack(row)[0]].append(Event.FromString(value[_EVENT:]))
         for each in range(first, revision + 1):
             known = self.changes.get(each)

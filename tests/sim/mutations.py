@@ -10,7 +10,7 @@ from rusd.auth.store import AuthStore
 from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.quota import QuotaMonitor
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
-from rusd.mvcc.watch import Watchers
+from rusd.mvcc.watch import WatchHub
 from rusd.node.lease_expiry import LeaseExpiry
 from rusd.node.lease_renewal import Renewals
 from rusd.node.linearizable_read import Reads
@@ -83,20 +83,20 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "failover-after-lease-checkpoints",
     ),
     "live-watchers-miss-what-came-meanwhile": Mutation(
-        Watchers.add,
-        "watcher.next_revision > self._taken",
-        "watcher.next_revision >= self._taken",
+        WatchHub.add,
+        "watcher.next_revision > self._dispatched_revision",
+        "watcher.next_revision >= self._dispatched_revision",
         "watches-resumed-when-idle",
     ),
     "lagging-watchers-get-a-batch-twice": Mutation(
-        Watchers._step,
-        "watcher.next_revision = batch.last + 1",
-        "watcher.next_revision = batch.first",
+        WatchHub._sync_one_batch,
+        "watcher.next_revision = batch.last_revision + 1",
+        "watcher.next_revision = batch.first_revision",
         "crashes-under-load",
     ),
     "watchers-miss-what-a-snapshot-brought": Mutation(
-        Watchers.catch_up,
-        "seen < self._keyspace.revision",
+        WatchHub.on_snapshot_installed,
+        "previous_revision < self._keyspace.revision",
         "False",
         "watches-and-leases-across-snapshots",
     ),

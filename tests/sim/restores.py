@@ -117,10 +117,13 @@ class Restores(Site):
     @contextmanager
     def running(self) -> Iterator[None]:
         small = (
-            *((journal, "_KEPT_ENTRIES", 60), (journal, "_TRUNCATION_STEP_ENTRIES", 8)),
+            *((journal, "_RETAINED_ENTRIES", 60), (journal, "_TRUNCATION_STEP_ENTRIES", 8)),
             *((writer, "_SEGMENT_BYTES", 300), (writer, "_MAX_BLOCK_BYTES", 300)),
             *((writer, "_STEP_BYTES", 100), (writer, "_STEP_ROWS", 5)),
-            *((incremental_txn, "LARGE", 3), (apply, "LARGE", 3)),
+            *(
+                (incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", 3),
+                (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
+            ),
         )
         begin = OpenBackup.start
 
@@ -423,7 +426,7 @@ class Restores(Site):
                 await member.resign()
                 member.rest()
                 await member.settle(5.0)
-            index = member.keyspace.log_extent.position
+            index = member.keyspace.consistent_index.position
             stopped.append((index, history_of(member.applier), member.archiver.timeline))
 
         for each in members:

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
-from rusd.mvcc.backend import DamagedTableError, rows
+from rusd.mvcc.backend import CorruptBackendError, scan
 from rusd.mvcc.encoding import REVISION
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import Event
@@ -103,8 +103,8 @@ class Judge:
         try:
             # Revision 1 is the empty state, and every later revision is one put.
             start = REVISION.pack(len(copy.applied) + 2, 0)
-            values = [value for _, value in rows(member.keyspace.tables.events, start, None)]
-        except DamagedTableError:
+            values = [value for _, value in scan(member.keyspace.backend.events, start, None)]
+        except CorruptBackendError:
             require(copy.is_flipped, simulated, "has corrupt data that no fault has put there")
             return
         for value in values:
@@ -119,7 +119,7 @@ class Judge:
             not conflict(copy.applied, copy.committed),
             simulated, "has replaced its committed", copy.committed[-1:], "by", copy.applied[-1:],
         )  # fmt: skip
-        copy.undurable.append((member.keyspace.log_extent.position, copy.applied))
+        copy.undurable.append((member.keyspace.consistent_index.position, copy.applied))
         while copy.undurable and copy.undurable[0][0] <= member.wal.hard_state.commit:
             copy.committed = max(copy.committed, copy.undurable.popleft()[1], key=len)
 
@@ -198,10 +198,10 @@ def serves(simulated: SimulatedMember) -> bool:
 
 
 def _is_readable(member: Member) -> bool:
-    tables = member.keyspace.tables
+    tables = member.keyspace.backend
     try:
         for table in (tables.state, tables.latest, tables.events, tables.history):
-            deque(rows(table, b"", None), maxlen=0)
-    except DamagedTableError:
+            deque(scan(table, b"", None), maxlen=0)
+    except CorruptBackendError:
         return False
     return True

@@ -44,7 +44,7 @@ class Applied:
 def state_of(applier: Applier) -> State:
     """Returns a member's state from its memory, also in the middle of an entry."""
     keyspace, auth = applier.keyspace, applier.authority.store
-    items = {key: keyspace.get(key) or b"" for key in list(keyspace.live(b"", None))}
+    items = {key: keyspace.get(key) or b"" for key in list(keyspace.live_keys(b"", None))}
     return State(
         {key: Event.FromString(item).kv for key, item in items.items()},
         {lease.id: lease.ttl for lease in applier.lessor},
@@ -91,7 +91,7 @@ class Truth:
     @contextmanager
     def recording(self) -> Iterator[None]:
         """Records what members apply within the block. Needs the interpreted modules."""
-        initialize, end, finish = Applier.__init__, Keyspace.end, Applier.finish
+        initialize, end, finish = Applier.__init__, Keyspace.end_txn, Applier.finish
 
         def initialized(applier: Applier, keyspace: Keyspace, *more: Any) -> None:
             initialize(applier, keyspace, *more)
@@ -114,7 +114,7 @@ class Truth:
 
         with (
             patch.object(Applier, "__init__", initialized),
-            patch.object(Keyspace, "end", ended),
+            patch.object(Keyspace, "end_txn", ended),
             patch.object(Applier, "finish", finished),
         ):
             yield
@@ -134,7 +134,7 @@ class Truth:
 
 def epochs_of(applier: Applier) -> tuple[Epoch, ...]:
     """Returns the epochs that a member has applied."""
-    return load_epochs(applier.keyspace.tables.state)
+    return load_epochs(applier.keyspace.backend.state)
 
 
 def history_of(applier: Applier) -> History:

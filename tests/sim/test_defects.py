@@ -18,13 +18,13 @@ import pytest
 import rusd
 from rusd.auth.store import AuthIdentity
 from rusd.mvcc import bulk_delete, incremental_txn
-from rusd.mvcc.backend import rows, rows_under
-from rusd.mvcc.bulk_delete import NotAtOnceError, Steps
+from rusd.mvcc.backend import scan, scan_prefix
+from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError, Steps
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import LogExtent
-from rusd.mvcc.ranges import run
-from rusd.mvcc.txn import Result
+from rusd.mvcc.metadata import ConsistentIndex
+from rusd.mvcc.ranges import run_to_completion
+from rusd.mvcc.txn import WriteResult
 from rusd.pb.auth_pb2 import Permission
 from rusd.pb.rpc_pb2 import (
     NOSPACE,
@@ -82,15 +82,15 @@ class StateMachine:
         self.engine = Engine(self.directory)
         state = self.engine.tables.state
         lessor = Lessor(lambda: 0.0)
-        lessor.load(rows_under(state, ROW_PREFIX))
+        lessor.load(scan_prefix(state, ROW_PREFIX))
         keyspace = Keyspace(self.engine.tables, lessor)
-        keyspace.watched = True
+        keyspace.has_watchers = True
         membership = Membership.load(state)
         if membership is None:
             membership = Membership(1, 1, {1: Member(ID=1)})
             for row in membership.rows():
                 keyspace.set_state(*row)
-            keyspace.content.log_extent = LogExtent(1, 1)
+            keyspace.content.consistent_index = ConsistentIndex(1, 1)
             keyspace.write()
         self.applier = Applier(keyspace, lessor, membership, lambda *_: None)
 
@@ -125,11 +125,13 @@ class StateMachine:
         applier = self.applier
         keyspace, store = applier.keyspace, applier.authority.store
         return {
-            "revision": (keyspace.revision, keyspace.compacted),
+            "revision": (keyspace.revision, keyspace.compacted_revision),
             "index": {key: keyspace.content.meta(key) for key in keyspace.content.index},
             "keys": list(keyspace.content.keys),
             "items": {key: keyspace.get(key) for key in keyspace.content.keys},
-            "transactions": [(revision, list(made)) for revision, made in keyspace.transactions],
+            "transactions": [
+                (revision, list(made)) for revision, made in keyspace.undelivered_txns
+            ],
             "leases": {
                 lease.id: (lease.ttl, lease.remaining, lease.granted, set(lease.keys))
                 for lease in applier.lessor
@@ -142,12 +144,12 @@ class StateMachine:
 
     def tables(self) -> dict[str, Any]:
         """Returns all rows except the applied index."""
-        tables = self.applier.keyspace.tables
-        state = dict(rows(tables.state, b"", None))
+        tables = self.applier.keyspace.backend
+        state = dict(scan(tables.state, b"", None))
         del state[b"applied"]
         return {
             "state": state,
-            "latest": dict(rows(tables.latest, b"", None)),
+            "latest": dict(scan(tables.latest, b"", None)),
             "events": self.past(tables.events),
             "history": self.past(tables.history),
         }
@@ -155,10 +157,10 @@ class StateMachine:
     def past(self, table: Any) -> dict[bytes, bytes]:
         """Returns a history table's rows, except those that a large delete has written ahead."""
         last = self.applier.keyspace.revision
-        of_event = table is self.applier.keyspace.tables.events
+        of_event = table is self.applier.keyspace.backend.events
         return {
             row: value
-            for row, value in rows(table, b"", None)
+            for row, value in scan(table, b"", None)
             if int.from_bytes((row if of_event else value)[:8], "big") <= last
         }
 
@@ -169,23 +171,23 @@ class Defect:
     def __init__(self, line: int) -> None:
         self.left, self.met = line, False
 
-    def meet(self, handle: Handler, request: Any) -> Result:
+    def meet(self, handle: Handler, request: Any) -> WriteResult:
         sys.settrace(self._trace)
         try:
             return handle(request)
-        except NotAtOnceError as long:
+        except IncrementalApplyRequiredError as long:
             sys.settrace(None)
-            raise NotAtOnceError(self._steps(long.steps)) from None
+            raise IncrementalApplyRequiredError(self._steps(long.steps)) from None
         finally:
             sys.settrace(None)
 
-    def _steps(self, steps: Steps[Result]) -> Steps[Result]:
+    def _steps(self, steps: Steps[WriteResult]) -> Steps[WriteResult]:
         while True:
             sys.settrace(self._trace)
             try:
                 write = next(steps)
             except StopIteration as finished:
-                result: Result = finished.value
+                result: WriteResult = finished.value
                 return result
             finally:
                 sys.settrace(None)
@@ -273,9 +275,9 @@ def directory() -> Iterator[Path]:
 def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member(
     large: int, stride: int, directory: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(incremental_txn, "LARGE", large)
-    monkeypatch.setattr(apply, "LARGE", large)
-    monkeypatch.setattr(bulk_delete, "_STEP", 2)
+    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
+    monkeypatch.setattr(apply, "INCREMENTAL_THRESHOLD_KEYS", large)
+    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
     first, second, other = members = [StateMachine(directory / name) for name in "abc"]
     identity = Kind.IDENTITY, encode_identity(AuthIdentity("root", 99))
     before, after = (
@@ -303,12 +305,12 @@ def test_a_request_that_meets_a_defect_at_any_line_changes_nothing_on_any_member
             if neighbours or not met:
                 assert first.tables() == second.tables() == other.tables(), where
             for member in members:
-                member.applier.keyspace.transactions.clear()
+                member.applier.keyspace.undelivered_txns.clear()
     for member in members:
         member.restart()
     assert first.memory() == second.memory() == other.memory()
     assert first.tables() == second.tables() == other.tables()
-    hashes = {run(hash_history(member.applier.keyspace, 0)) for member in members}
+    hashes = {run_to_completion(hash_history(member.applier.keyspace, 0)) for member in members}
     assert len(hashes) == 1
     for member in members:
         member.engine.close()  # else RocksDB may still write while the directory is removed

@@ -247,7 +247,7 @@ class Site:
         self.judge.replace_disk(name, Copy(image.committed, image.is_flipped))
 
     def snapshot(self, name: str) -> Snapshot:
-        """Returns a backup of a running member. Raises DamagedTableError and OSError."""
+        """Returns a backup of a running member. Raises CorruptBackendError and OSError."""
         member = self.members[name].member
         assert member is not None
         with tempfile.TemporaryDirectory(dir=self._folder) as scratch:

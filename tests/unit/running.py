@@ -11,7 +11,7 @@ from typing import Any, Self
 
 from rusd.api.errors import status_of
 from rusd.config import Config, load
-from rusd.mvcc.backend import Tables
+from rusd.mvcc.backend import Backend
 from rusd.node.environment import REAL, Environment
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
@@ -193,7 +193,7 @@ class Running(Member):
         await self.close(has_failed)
         # RocksDB's lock is released with the last reference to a column family, but tests keep the
         # member.
-        self.keyspace.content.tables = Tables.__new__(Tables)
+        self.keyspace.content.backend = Backend.__new__(Backend)
         vars(self.engine).clear()
         self.log.close()
 

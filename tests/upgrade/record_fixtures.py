@@ -27,7 +27,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import rusd
-from rusd.mvcc.bulk_delete import LARGE
+from rusd.mvcc.bulk_delete import INCREMENTAL_THRESHOLD_KEYS
 from rusd.pb import auth_pb2 as auth
 from rusd.pb import rpc_pb2 as rpc
 from rusd.raft.confchange import ConfChange
@@ -156,7 +156,7 @@ def _is_done(member: Member, method: str, request: Any) -> bool:
 
 def _delete_many(member: Member) -> None:
     """Deletes enough keys in one request that the delete is applied incrementally."""
-    count, size = LARGE + 100, 100
+    count, size = INCREMENTAL_THRESHOLD_KEYS + 100, 100
     for start in range(0, count, size):
         puts = [rpc.PutRequest(key=b"many/%d" % each) for each in range(start, start + size)]
         operations = [rpc.RequestOp(request_put=each) for each in puts]

@@ -18,7 +18,7 @@ from typing import Any, Final
 import pytest
 
 from rusd.membership.local import DataDirState, LocalState
-from rusd.mvcc.backend import Tables, rows
+from rusd.mvcc.backend import Backend, scan
 from rusd.node.environment import REAL
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
@@ -81,10 +81,10 @@ entries.
 _SWEPT: Final = b"swept"
 
 
-def content(tables: Tables) -> set[tuple[str, bytes, bytes]]:
+def content(tables: Backend) -> set[tuple[str, bytes, bytes]]:
     """Returns all rows except the applied index, as (table, name, value)."""
     names = ("state", "latest", "events", "history")
-    found = {(name, *row) for name in names for row in rows(getattr(tables, name), b"", None)}
+    found = {(name, *row) for name in names for row in scan(getattr(tables, name), b"", None)}
     return {row for row in found if row[:2] != ("state", _POSITION)}
 
 
@@ -117,7 +117,7 @@ def test_the_log_gives_the_same_rows_again(
 
     async def replay() -> None:
         async with running(again, *flags, environment=replace(REAL, level=level)) as member:
-            tables = member.keyspace.tables
+            tables = member.keyspace.backend
             await until(lambda: tables.state.get(_SWEPT) == swept, "the physical compaction")
             found = content(tables)
             assert not wanted ^ found, f"only {release.version} has {wanted - found}"

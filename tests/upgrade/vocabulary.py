@@ -9,9 +9,15 @@ from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
 from rusd.auth.store import AUTH_REVISION_ROW as AUTH_REVISION_ROW
-from rusd.mvcc.backend import EVENTS, HISTORY, LATEST
+from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE
 from rusd.mvcc.journal import JOURNAL_PREFIX
-from rusd.mvcc.metadata import APPLIED_ROW, COMPACTED_ROW, LOGGED_ROW, REVISION_ROW, SWEPT_ROW
+from rusd.mvcc.metadata import (
+    COMPACTED_ROW,
+    CONSISTENT_INDEX_ROW,
+    DURABLE_LOG_POSITION_ROW,
+    PHYSICALLY_COMPACTED_ROW,
+    REVISION_ROW,
+)
 from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
 from rusd.peers.protocol import FrameKind, Method, Purpose, Reason
@@ -60,7 +66,13 @@ STORED: Final = (
 
 
 ROWS: Final = (
-    *(APPLIED_ROW, REVISION_ROW, COMPACTED_ROW, SWEPT_ROW, LOGGED_ROW),
+    *(
+        CONSISTENT_INDEX_ROW,
+        REVISION_ROW,
+        COMPACTED_ROW,
+        PHYSICALLY_COMPACTED_ROW,
+        DURABLE_LOG_POSITION_ROW,
+    ),
     *(
         CLUSTER_ROW,
         b"conf_state",
@@ -82,7 +94,7 @@ def vocabulary() -> Iterator[str]:
     """Yields one line for each item that the current version may store or send."""
     for sort, numbers in NUMBERED.items():
         yield from (f"{sort} {each.name} = {each.value}" for each in numbers)
-    yield from (f"table {name}" for name in (LATEST, EVENTS, HISTORY))
+    yield from (f"table {name}" for name in (LATEST_TABLE, EVENTS_TABLE, HISTORY_TABLE))
     yield from (f"row {name.decode()}" for name in ROWS)
     known: dict[str, None] = {}
     waiting = [each.DESCRIPTOR for each in STORED]

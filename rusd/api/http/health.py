@@ -143,7 +143,7 @@ class HealthChecks:
 
     def _check_serializable_read(self, done: CheckCallback) -> None:
         keyspace = self._keyspace
-        first = next(keyspace.live(b"", None), None)
+        first = next(keyspace.live_keys(b"", None), None)
         if first is not None:
             keyspace.get(first)
         done("")

@@ -20,7 +20,7 @@ from rusd.backup.archive.settings import DISABLED_URL, agreed_settings, differin
 from rusd.backup.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.errors import TransferError
 from rusd.node.leader_transfer import Transfer
 from rusd.node.linearizable_read import UNCONFIRMED
@@ -62,7 +62,7 @@ _NEW_TIMELINE_INTERVAL_S: Final = 240.0
 _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving at shutdown. Docker kills a container 10 s after SIGTERM."""
 _CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
-_WRITE_ERRORS: Final = (ArchiveError, DamagedTableError, OSError, StoreError, *UNCONFIRMED)
+_WRITE_ERRORS: Final = (ArchiveError, CorruptBackendError, OSError, StoreError, *UNCONFIRMED)
 _MISSING_PACKAGES_MESSAGE: Final = f"the archive needs optional packages: {INSTALL_HINT}"
 
 
@@ -166,7 +166,7 @@ class Archiver:
 
     def _on_lead(self) -> None:
         self._changed.set()
-        raw, applied = self._replica.raw, self._context.keyspace.log_extent.position
+        raw, applied = self._replica.raw, self._context.keyspace.consistent_index.position
         if self._tasks and raw.commit == applied:  # a quorum has just confirmed this leader
             self._context.times.confirm(self._now())
 
@@ -484,7 +484,7 @@ class Archiver:
         first, _ = self._takeover_offers.pop(member, (now, now))
         if request.stopping_at_index:
             # This member will archive what it has applied, at the latest when it stops itself.
-            applied = self._context.keyspace.log_extent.position
+            applied = self._context.keyspace.consistent_index.position
             if not self._is_started or self._member_failure or applied < request.stopping_at_index:
                 raise PeerCallError("this member may not archive these changes")
         elif request.can_archive:
@@ -557,7 +557,7 @@ class Archiver:
                     return None
             finally:
                 flushing.cancel()
-        elif await self._poll_leader(context.keyspace.log_extent.position):
+        elif await self._poll_leader(context.keyspace.consistent_index.position):
             return None
         await self.cancel()
         while True:
@@ -574,7 +574,7 @@ class Archiver:
 
     def _report_unflushed(self, reason: str) -> None:
         keyspace = self._context.keyspace
-        if self._status.index == keyspace.log_extent.position:
+        if self._status.index == keyspace.consistent_index.position:
             return
         self._log.warn(
             "stopping before the archive has all changes; keep this member's data directory",
@@ -582,5 +582,5 @@ class Archiver:
             archived_revision=self._status.revision,
             revision=keyspace.revision,
             archived_index=self._status.index,
-            index=keyspace.log_extent.position,
+            index=keyspace.consistent_index.position,
         )

@@ -46,7 +46,7 @@ class CommitTimes:
 
     def record_applied(self) -> None:
         """Records a commit interval for the entries that were applied since the last call."""
-        index = self._keyspace.log_extent.position
+        index = self._keyspace.consistent_index.position
         if index > self._index:
             self._intervals.append(
                 CommitInterval(self._index, index, self.up_to_date_at, self._now())

@@ -6,7 +6,7 @@ from itertools import chain
 from typing import Final
 
 from rusd.auth.store import AUTH_ENABLED_ROW, ROLE_PREFIX, USER_PREFIX
-from rusd.mvcc.backend import get, rows_under
+from rusd.mvcc.backend import get, scan_prefix
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.hashing import hash_keys
 from rusd.mvcc.keyspace import Keyspace
@@ -19,13 +19,13 @@ _ROWS_PER_STEP: Final = 500
 def compute_digest(keyspace: Keyspace) -> Generator[None, None, Digest]:
     """Hashes keys, leases, users, roles and the auth flag, as they are at the first step.
 
-    Each step takes about a millisecond. Raises DamagedTableError.
+    Each step takes about a millisecond. Raises CorruptBackendError.
     """
-    index, state = keyspace.log_extent.position, keyspace.tables.state
+    index, state = keyspace.consistent_index.position, keyspace.backend.state
     digest = sha256(get(state, AUTH_ENABLED_ROW) or b"\0")
     # A lease's row starts with its TTL. A restore changes the rest.
-    leases = ((name, row[: U64.size]) for name, row in rows_under(state, ROW_PREFIX))
-    rows = chain(leases, rows_under(state, USER_PREFIX), rows_under(state, ROLE_PREFIX))
+    leases = ((name, row[: U64.size]) for name, row in scan_prefix(state, ROW_PREFIX))
+    rows = chain(leases, scan_prefix(state, USER_PREFIX), scan_prefix(state, ROLE_PREFIX))
     keys = yield from hash_keys(keyspace, 0)
     for number, (name, row) in enumerate(rows, 1):
         digest.update(U64.pack(len(name) << 32 | len(row)) + name + row)

@@ -250,7 +250,7 @@ class ArchiveSession:
         interval, hashed = _MIN_DIGEST_INTERVAL_S, 0
         while True:
             await asyncio.sleep(interval)
-            if self._is_intact and self._context.keyspace.log_extent.position != hashed:
+            if self._is_intact and self._context.keyspace.consistent_index.position != hashed:
                 cut = await self._writer.cut(with_digest=True)
                 started_at = self._now()
                 assert cut.digest is not None
@@ -445,7 +445,7 @@ async def flush_without_leader(
     end = await client.run(partial(read_timeline_end, keyring, timeline))
     if end.tail is None or not end.is_intact:
         raise ArchiveError("the timeline's last segment is missing or invalid")
-    position, applied = end.tail.header.end, context.keyspace.log_extent.position
+    position, applied = end.tail.header.end, context.keyspace.consistent_index.position
     if position.index <= applied and not is_own_history(context, position):
         raise ArchiveError("the timeline has another history")
     if position.index < applied:

@@ -9,7 +9,7 @@ from typing import Final
 from google.protobuf.message import DecodeError
 
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
-from rusd.mvcc.change_capture import PUT_MARK, piece_of
+from rusd.mvcc.change_capture import PUT_EVENT_TAG, encode_events
 from rusd.mvcc.encoding import REVISION, varint, varint_at
 from rusd.pb.archive_pb2 import Changes
 
@@ -43,10 +43,10 @@ def split_events(chunk: bytes, max_bytes: int) -> Iterator[bytes]:
         events.append(event)
         size += len(event[1])
         if size > max_bytes:
-            yield bytes(piece_of(events).data)
+            yield bytes(encode_events(events).data)
             events, size = [], 0
     if events:
-        yield bytes(piece_of(events).data)
+        yield bytes(encode_events(events).data)
 
 
 def decode_events(payload: bytes) -> Iterator[EventRow]:
@@ -94,7 +94,7 @@ def _decode_chunk(data: bytes) -> Iterator[EventRow]:
     position, row = 0, b""
     while position < len(data):
         mark = position + REVISION.size
-        is_bare_put = data[mark] == PUT_MARK
+        is_bare_put = data[mark] == PUT_EVENT_TAG
         size, rest = varint_at(data, mark + is_bare_put)
         if is_bare_put:
             row, start = row and REVISION.pack(REVISION.unpack(row)[0] + 1, 0), position

@@ -48,7 +48,7 @@ from rusd.backup.schema import SchemaError
 from rusd.backup.writer import event_to_record, leases_from_rows
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import COMPACTED_ROW
-from rusd.mvcc.tombstone_blocks import single_events
+from rusd.mvcc.tombstone_blocks import expand_blocks
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
@@ -299,7 +299,7 @@ class BackupChain:
         """Yields the events up to a revision. Raises InvalidObjectError if one is missing."""
         revision = self.start.revision
         for payload in (each for group in self._groups for each in self._payloads(group)):
-            for event in single_events(decode_events(payload), b""):
+            for event in expand_blocks(decode_events(payload), b""):
                 (main,) = U64.unpack_from(event[0])
                 if main > last_revision == revision:
                     return

@@ -51,7 +51,7 @@ def is_own_history(context: ArchiveContext, end: pb.Position) -> bool:
     """Returns whether the log position `end` is part of the history that this member has
     applied.
     """
-    if end.index > context.keyspace.log_extent.position:
+    if end.index > context.keyspace.consistent_index.position:
         return False
     own = position_of(context, end.index)
     if own is None:  # older than the journal

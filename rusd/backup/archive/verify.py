@@ -31,9 +31,9 @@ from rusd.backup.archive.restore import (
 )
 from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
-from rusd.mvcc.backend import rows_under
+from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import run
+from rusd.mvcc.ranges import run_to_completion
 from rusd.node.identity import founder
 from rusd.pb.archive_pb2 import Digest, Summary
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
@@ -124,12 +124,12 @@ def _restore(
         )
     with tables_of(current(data / "member")) as tables:
         lessor = Lessor(lambda: 0.0)
-        lessor.load(rows_under(tables.state, ROW_PREFIX))
+        lessor.load(scan_prefix(tables.state, ROW_PREFIX))
         keyspace, auth = Keyspace(tables, lessor), AuthStore.load(tables.state)
         summary = Summary(
             keys=len(keyspace.content), leases=len(lessor), auth_revision=auth.revision
         )
-        digest = run(compute_digest(keyspace))
+        digest = run_to_completion(compute_digest(keyspace))
     shutil.rmtree(data)
     return summary, digest
 

@@ -20,10 +20,10 @@ from rusd.backup.archive.envelope import MAX_PAYLOAD_BYTES, Segment, seal
 from rusd.backup.archive.errors import ArchiveError
 from rusd.backup.archive.payload import encode_changes, events_prefix, split_events
 from rusd.backup.archive.spool import Upload, UploadSpool
-from rusd.mvcc.backend import rows
-from rusd.mvcc.change_capture import Packs, Piece, Recorder, piece_of
+from rusd.mvcc.backend import scan
+from rusd.mvcc.change_capture import ChangeCapture, EncodedEvents, TombstoneBlockRefs, encode_events
 from rusd.mvcc.encoding import REVISION
-from rusd.mvcc.journal import Mark, StateChange, mark_at, read_journal
+from rusd.mvcc.journal import JournalMark, StateChange, mark_at, read_journal
 from rusd.pb import archive_pb2 as pb
 from rusd.statemachine.revision_authors import current_row
 
@@ -53,7 +53,7 @@ class _CompressedBlock:
     raw_size: int
 
 
-_RecordedEvents = Future[list[_CompressedBlock]] | Packs
+_RecordedEvents = Future[list[_CompressedBlock]] | TombstoneBlockRefs
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class SegmentCut:
 
 def position_of(context: ArchiveContext, index: int) -> pb.Position | None:
     """Returns the position of an applied entry; None if the journal does not have it."""
-    mark = mark_at(context.keyspace.tables.state, index)
+    mark = mark_at(context.keyspace.backend.state, index)
     if mark is None:
         return None
     epoch = context.replica.raw.position_at(index).epoch
@@ -96,7 +96,7 @@ class SegmentWriter:
         self._tail = pb.Header() if tail is None else tail.header
         self._tail_hash = b"" if tail is None else tail.hash
         self._content = self._keyspace.content
-        self._recorder: Recorder | None = None
+        self._recorder: ChangeCapture | None = None
         self._recorded: list[_RecordedEvents] = []
         self._recorded_bytes = 0
         self._cut_lock = asyncio.Lock()
@@ -160,7 +160,7 @@ class SegmentWriter:
         """Queues segments with all changes that are applied now.
 
         Without changes it queues nothing, unless `is_forced`. Raises ArchiveError,
-        DamagedTableError and OSError.
+        CorruptBackendError and OSError.
         """
         async with self._cut_lock:
             if self._is_closed:
@@ -177,12 +177,12 @@ class SegmentWriter:
 
     async def _wait_for_entry_boundary(self) -> None:
         keyspace = self._keyspace
-        while keyspace.log_extent.requests or not keyspace.content.unwritten.batch.is_empty():
+        while keyspace.consistent_index.requests or not keyspace.content.pending.batch.is_empty():
             await asyncio.sleep(_ENTRY_POLL_S)  # a long request is being applied
 
     async def _cut(self, is_forced: bool, with_digest: bool) -> SegmentCut:
         # 1. Capture everything without yielding, so that it belongs to one log position.
-        context, state, floor = self._context, self._keyspace.tables.state, self._tail.time
+        context, state, floor = self._context, self._keyspace.backend.state, self._tail.time
         end, now, offsets = self._position(), context.environment.now(), self._clocks.offsets()
         header = pb.Header(start=self._tail.end, end=end, summary=self._summary())
         after, events = self._covered_index, self._take_events(end)
@@ -230,7 +230,7 @@ class SegmentWriter:
         keyspace = self._keyspace
         if keyspace.content is not self._content:
             raise ArchiveError("a snapshot has replaced this member's data")
-        position = position_of(self._context, keyspace.log_extent.position)
+        position = position_of(self._context, keyspace.consistent_index.position)
         if position is None:
             raise ArchiveError("the archive has been turned off")
         return position
@@ -315,33 +315,33 @@ class SegmentWriter:
         """Returns the events since the last cut, and records from now on. None for a gap."""
         keyspace, recorder, start = self._keyspace, self._recorder, self._tail.end
         if recorder is not None:
-            recorder.cut()
+            recorder.flush()
         is_recorded = self._recorder is not None  # `cut` may have exceeded the limit
         recorded, self._recorded, self._recorded_bytes = self._recorded, [], 0
         if not is_recorded:
-            self._recorder = Recorder(self._record)
+            self._recorder = ChangeCapture(self._record)
             keyspace.start_capture(self._recorder)
-        if mark_at(keyspace.tables.state, self._covered_index) is None:
+        if mark_at(keyspace.backend.state, self._covered_index) is None:
             return None
         if is_recorded:
             return self._recorded_blocks(recorded)
-        if keyspace.compacted > start.revision:
+        if keyspace.compacted_revision > start.revision:
             return None
         bounds = REVISION.pack(start.revision + 1, 0), REVISION.pack(end.revision + 1, 0)
-        return self._stored_blocks(rows(keyspace.tables.events, *bounds))
+        return self._stored_blocks(scan(keyspace.backend.events, *bounds))
 
-    def _record(self, events: Piece | Packs) -> None:
+    def _record(self, events: EncodedEvents | TombstoneBlockRefs) -> None:
         """Takes events from the recorder, and compresses them at once to keep memory low."""
         recorder = self._recorder
         if recorder is None:
             return
-        if isinstance(events, Packs):
+        if isinstance(events, TombstoneBlockRefs):
             self._recorded.append(events)
             return
 
         def compress() -> list[_CompressedBlock]:
             blocks = self._compress_events(events.data)
-            recorder.reuse(events)
+            recorder.recycle(events)
             return blocks
 
         self._recorded_bytes += len(events.data)
@@ -354,8 +354,8 @@ class SegmentWriter:
         self, recorded: list[_RecordedEvents]
     ) -> AsyncIterator[_CompressedBlock]:
         for each in recorded:
-            if isinstance(each, Packs):
-                async for block in self._chunk_blocks(each.pieces()):
+            if isinstance(each, TombstoneBlockRefs):
+                async for block in self._chunk_blocks(each.read_chunks()):
                     yield block
             else:
                 for block in await asyncio.wrap_future(each):
@@ -364,9 +364,11 @@ class SegmentWriter:
     def _stored_blocks(
         self, events: Iterator[tuple[bytes, bytes]]
     ) -> AsyncIterator[_CompressedBlock]:
-        return self._chunk_blocks(map(piece_of, _batch_events(events)))
+        return self._chunk_blocks(map(encode_events, _batch_events(events)))
 
-    async def _chunk_blocks(self, chunks: Iterable[Piece]) -> AsyncIterator[_CompressedBlock]:
+    async def _chunk_blocks(
+        self, chunks: Iterable[EncodedEvents]
+    ) -> AsyncIterator[_CompressedBlock]:
         for chunk in chunks:
             for block in await self._context.run(partial(self._compress_events, chunk.data)):
                 yield block
@@ -415,7 +417,9 @@ class _JournalEncoder:
     floor_ms: int
     """The previous segment's time. Later labels never change what it restores to."""
 
-    def encode(self, journal: Iterator[Mark | StateChange], revision: int) -> Iterator[bytes]:
+    def encode(
+        self, journal: Iterator[JournalMark | StateChange], revision: int
+    ) -> Iterator[bytes]:
         """Yields a part of the payload for each step of a few milliseconds; it may be empty.
 
         `revision` is the one before the journal's first entry.

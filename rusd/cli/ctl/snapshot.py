@@ -173,7 +173,7 @@ def salvage(
     written but is incomplete.
     """
     from rusd.backup.salvage import salvage as write_snapshot
-    from rusd.mvcc.backend import DamagedTableError
+    from rusd.mvcc.backend import CorruptBackendError
 
     if len(args) != 1 or not data_dir:
         raise bad_arguments_error("snapshot salvage requires --data-dir and exactly one argument")
@@ -182,7 +182,7 @@ def salvage(
         report = write_snapshot(
             data, wal_dir, target, progress_bar, include_uncommitted=include_uncommitted
         )
-    except (OSError, DamagedTableError) as error:
+    except (OSError, CorruptBackendError) as error:
         raise CommandError(str(error)) from None
     for line in report.corruption:
         click.echo(f"FOUND: {line}")

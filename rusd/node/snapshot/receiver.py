@@ -8,7 +8,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, Final, TypeVar
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import REAL, Environment
 from rusd.node.snapshot import protocol
@@ -210,7 +210,7 @@ class SnapshotReceiver:
             del preparing
             if not self._stopped:
                 self._tasks.start(self._remove(staging.folder))
-            if isinstance(error, DamagedTableError):
+            if isinstance(error, CorruptBackendError):
                 raise protocol.CorruptSnapshotError(f"the snapshot is corrupt: {error}") from error
             raise protocol.SnapshotError(f"failed to open the snapshot: {error}") from error
         finally:
@@ -243,7 +243,7 @@ class SnapshotReceiver:
         self._log.info(
             "installed a snapshot",
             **{
-                "applied-index": self._keyspace.log_extent.position,
+                "applied-index": self._keyspace.consistent_index.position,
                 "current-revision": self._keyspace.revision,
             },
         )

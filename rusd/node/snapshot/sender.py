@@ -15,9 +15,9 @@ from pathlib import Path
 from typing import Final, NamedTuple, TypeVar
 from zlib import crc32
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import extent_in
+from rusd.mvcc.metadata import read_consistent_index
 from rusd.node.environment import REAL, Environment
 from rusd.node.snapshot import protocol
 from rusd.node.snapshot.channel import CUT_OFF, Channel
@@ -213,7 +213,7 @@ class SnapshotSender:
                 self._engine.checkpoint(path)
                 try:
                     with state_table(path) as state:
-                        applied, membership = extent_in(state), Membership.load(state)
+                        applied, membership = read_consistent_index(state), Membership.load(state)
                         epochs = load_epochs(state)
                         prune(path, state)
                 except Exception as error:  # rocksdict has no error classes
@@ -310,7 +310,7 @@ def _checkpoint_error(path: Path, reason: str) -> protocol.SnapshotError:
     """Returns the error for a checkpoint that cannot be read, after testing it for corruption."""
     try:
         verify_database(path)
-    except DamagedTableError as error:
+    except CorruptBackendError as error:
         return protocol.CorruptSnapshotError(str(error))
     return protocol.SnapshotError(reason)
 

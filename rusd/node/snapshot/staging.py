@@ -13,9 +13,9 @@ from pathlib import Path
 from typing import Final
 from zlib import crc32
 
-from rusd.mvcc.backend import new_batch, rows_under
+from rusd.mvcc.backend import new_batch, scan_prefix
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import LOGGED_ROW, LogExtent
+from rusd.mvcc.metadata import DURABLE_LOG_POSITION_ROW, ConsistentIndex
 from rusd.node.environment import REAL, Environment
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.peers.errors import PeerProtocolError
@@ -136,7 +136,7 @@ class Staging:
 
         `cluster_row` holds this member's identity, and replaces the sender's. `is_small` is passed
         to `Engine`. Raises SnapshotError if the data's index or term differs from the snapshot's,
-        or if its feature level is unsupported. Raises DamagedTableError if it is corrupt, and
+        or if its feature level is unsupported. Raises CorruptBackendError if it is corrupt, and
         OSError if it cannot be opened.
         """
         # The transfer's checksums were computed from the sender's files, corrupt or not.
@@ -146,15 +146,15 @@ class Staging:
             self._check_level(engine)
             batch = new_batch()
             batch.put(*cluster_row)
-            batch.delete(LOGGED_ROW)  # it describes the sender's WAL
+            batch.delete(DURABLE_LOG_POSITION_ROW)  # it describes the sender's WAL
             engine.tables.write(batch)
             engine.flush()
             prepared = Prepared(engine)
         except BaseException:
             engine.close()
             raise
-        applied = prepared.keyspace.log_extent
-        if applied != LogExtent(snapshot.term, snapshot.index):
+        applied = prepared.keyspace.consistent_index
+        if applied != ConsistentIndex(snapshot.term, snapshot.index):
             prepared.close()
             raise SnapshotError(f"the data is at {applied}, but the message announced {snapshot}")
         return prepared
@@ -185,13 +185,13 @@ class Prepared:
         state = engine.tables.state
         # The clock is a dummy, because only the checkpointed TTLs are used.
         self.lessor = Lessor(lambda: 0.0)
-        self.lessor.load(rows_under(state, ROW_PREFIX))
+        self.lessor.load(scan_prefix(state, ROW_PREFIX))
         self.keyspace = Keyspace(engine.tables, self.lessor)
         self.epochs = load_epochs(state)
 
     def close(self) -> None:
         """Closes the database and frees its memory. Blocks, so call it on a worker thread."""
-        self.keyspace.content.forget()
+        self.keyspace.content.free_index()
         with suppress(OSError):
             # Flush first, because closing would flush the memtables while holding the GIL.
             self.engine.flush()

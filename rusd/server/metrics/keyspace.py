@@ -5,7 +5,7 @@ from rusd.api.watch import WatchService
 from rusd.auth.store import AuthStore
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.watch import Watchers
+from rusd.mvcc.watch import WatchHub
 from rusd.server.metrics.family import Family, counter, gauge, histogram
 from rusd.statemachine.lessor import Lessor
 
@@ -13,7 +13,7 @@ from rusd.statemachine.lessor import Lessor
 def keyspace_families(
     keyspace: Keyspace,
     auth_store: AuthStore,
-    watchers: Watchers,
+    watchers: WatchHub,
     watch: WatchService,
     lessor: Lessor,
     compactor: Compactor,
@@ -76,13 +76,13 @@ def keyspace_families(
     ]
 
 
-def _watching(watchers: Watchers, watch: WatchService) -> list[Family]:
+def _watching(watchers: WatchHub, watch: WatchService) -> list[Family]:
     return [
         gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers.", lambda: len(watchers)),
         gauge(
             "etcd_debugging_mvcc_slow_watcher_total",
             "Number of unsynced (slow) watchers.",
-            lambda: watchers.lagging,
+            lambda: watchers.unsynced_count,
         ),
         gauge(
             "etcd_debugging_mvcc_watch_stream_total",
@@ -92,7 +92,7 @@ def _watching(watchers: Watchers, watch: WatchService) -> list[Family]:
         counter(
             "etcd_debugging_mvcc_events_total",
             "Total number of events sent, counted once for each watcher.",
-            lambda: watchers.delivered,
+            lambda: watchers.events_delivered,
         ),
     ]
 
@@ -134,7 +134,7 @@ def _compaction(keyspace: Keyspace, compactor: Compactor) -> list[Family]:
         gauge(
             "etcd_debugging_mvcc_compact_revision",
             "The revision of the last compaction; -1 if there was none.",
-            lambda: keyspace.compacted,
+            lambda: keyspace.compacted_revision,
         ),
         gauge(
             "etcd_debugging_mvcc_db_compaction_last",
@@ -144,7 +144,7 @@ def _compaction(keyspace: Keyspace, compactor: Compactor) -> list[Family]:
         counter(
             "etcd_debugging_mvcc_db_compaction_keys_total",
             "Total number of key revisions scanned by physical compactions.",
-            lambda: counters.swept,
+            lambda: counters.compacted_events,
         ),
         histogram(
             "etcd_debugging_mvcc_db_compaction_total_duration_milliseconds",

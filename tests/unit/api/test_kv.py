@@ -9,7 +9,7 @@ import pytest
 
 from rusd.api import errors
 from rusd.mvcc import ranges, read_view
-from rusd.mvcc.read_view import View
+from rusd.mvcc.read_view import ReadView
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -123,10 +123,10 @@ async def test_a_physical_compaction_is_answered_when_its_work_is_done(tmp_path:
         await member.ask_all(*[PutRequest(key=b"a")] * 50)
         soon = await member.ask(CompactionRequest(revision=30))
         assert soon.header.revision == 51
-        assert keyspace.swept < 30
+        assert keyspace.physically_compacted_revision < 30
         done = await member.ask(CompactionRequest(revision=51, physical=True))
         assert done.header.revision == 51
-        assert keyspace.swept == 51
+        assert keyspace.physically_compacted_revision == 51
         refused = await member.ask_all(
             CompactionRequest(revision=51, physical=True),
             CompactionRequest(revision=52),
@@ -144,8 +144,8 @@ async def test_a_physical_compaction_is_answered_when_its_work_is_done(tmp_path:
 async def test_a_range_stream_is_the_range_at_the_clients_pace(
     tmp_path: Path, monkeypatch: Any
 ) -> None:
-    monkeypatch.setattr(ranges, "_SLICE", 10)
-    monkeypatch.setattr(read_view, "_FROM_MEMORY", 0)
+    monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 10)
+    monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 0)
 
     async with running(tmp_path, *LIMITS) as member:
         keys = [b"%03d" % number for number in range(95)]
@@ -231,9 +231,9 @@ async def test_reads_whose_leader_is_gone_are_answered_with_the_next_one(trio: T
 async def test_a_read_that_fails_takes_no_other_with_it(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    answer, slices = ranges._answer, 0
+    answer, slices = ranges._build_response, 0
 
-    def fails_for_b(request: RangeRequest, view: View, *more: Any) -> ranges.Slices:
+    def fails_for_b(request: RangeRequest, view: ReadView, *more: Any) -> ranges.ReadSteps:
         nonlocal slices
         if request.key == b"b":
             slices += 1
@@ -242,7 +242,7 @@ async def test_a_read_that_fails_takes_no_other_with_it(
             raise ValueError("a bug")
         return (yield from answer(request, view, *more))
 
-    monkeypatch.setattr(ranges, "_answer", fails_for_b)
+    monkeypatch.setattr(ranges, "_build_response", fails_for_b)
 
     reported: list[Any] = []
     asyncio.get_running_loop().set_exception_handler(lambda _, context: reported.append(context))

@@ -96,9 +96,11 @@ async def test_a_compaction_changes_no_hash_of_a_revision_and_holds_none_up(tmp_
         await service.member.propose(Kind.COMPACT, CompactionRequest(revision=deleted))
         keyspace = service.member.keyspace
         during = [await service.hash_kv(at) for at in (deleted, deleted + 1)]
-        assert keyspace.swept < deleted, "physical compaction is still running"
+        assert keyspace.physically_compacted_revision < deleted, (
+            "physical compaction is still running"
+        )
         await service.ask(HashRequest())
-        assert keyspace.swept == deleted
+        assert keyspace.physically_compacted_revision == deleted
         after = [await service.hash_kv(at) for at in (deleted, deleted + 1)]
         for answers in zip(before, during, after, strict=True):
             found = [answer for answer in answers if isinstance(answer, HashKVResponse)]

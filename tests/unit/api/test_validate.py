@@ -5,7 +5,7 @@ from rusd.api.validate import (
     check_txn,
     has_too_many_fields,
 )
-from rusd.mvcc.txn import Plan
+from rusd.mvcc.txn import TxnPlan
 from rusd.pb.rpc_pb2 import (
     Compare,
     PutRequest,
@@ -29,9 +29,11 @@ A, B = put(b"a"), put(b"b")
 
 def test_compares_are_checked_and_counted() -> None:
     compare = Compare(key=b"a")
-    assert check_txn(Plan(TxnRequest(compare=[compare] * MOST)), MOST) is None
-    assert check_txn(Plan(TxnRequest(compare=[compare] * (MOST + 1))), MOST) == errors.TOO_MANY_OPS
-    assert check_txn(Plan(TxnRequest(compare=[Compare()])), MOST) == errors.EMPTY_KEY
+    assert check_txn(TxnPlan(TxnRequest(compare=[compare] * MOST)), MOST) is None
+    assert (
+        check_txn(TxnPlan(TxnRequest(compare=[compare] * (MOST + 1))), MOST) == errors.TOO_MANY_OPS
+    )
+    assert check_txn(TxnPlan(TxnRequest(compare=[Compare()])), MOST) == errors.EMPTY_KEY
 
 
 def test_only_a_flood_of_operations_is_refused_before_it_is_parsed() -> None:

@@ -83,8 +83,8 @@ async def test_progress_is_told_when_all_watchers_have_their_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Even during a broadcast, no revision is reported before its events are delivered."""
-    monkeypatch.setattr(watch, "_RUN", 1)
-    monkeypatch.setattr(watch, "_TURN", 0)
+    monkeypatch.setattr(watch, "_WATCHERS_PER_STEP", 1)
+    monkeypatch.setattr(watch, "_TIME_SLICE_S", 0)
 
     async with watching(tmp_path) as scene:
         for number in range(50):
@@ -92,7 +92,7 @@ async def test_progress_is_told_when_all_watchers_have_their_events(
         await scene.responses(50)
         put = asyncio.create_task(scene.put(b"x"))
         await scene.client.messages(1)
-        assert scene.watchers.settled == 1
+        assert scene.watchers.synced_revision == 1
         scene.ask_progress()
         scene.service._notify_progress()
         await put
@@ -155,7 +155,7 @@ async def test_a_stream_ends_alone_and_leaves_nothing_behind(tmp_path: Path) -> 
         await scene.put(b"a")
         assert scene.client.sent == []
         assert not scene.service.streams
-        assert not scene.member.keyspace.watched
+        assert not scene.member.keyspace.has_watchers
 
 
 async def test_a_stopping_member_ends_its_streams(tmp_path: Path) -> None:

@@ -9,11 +9,11 @@ from rusd.backup import schema
 from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.writer import export
-from rusd.mvcc.compaction import sweep
+from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.metadata import Marks
-from rusd.mvcc.ranges import read_range, run
+from rusd.mvcc.metadata import StoreMetadata
+from rusd.mvcc.ranges import read_range, run_to_completion
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover
 from rusd.pb.kv_pb2 import KeyValue
@@ -68,8 +68,12 @@ def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
                 site.apply((Kind.TXN, TxnRequest(success=ops).SerializeToString()))
             case 2 if step < 60:
                 site.grant(chance.randrange(-(1 << 63), 1 << 63), chance.randrange(1, 9000))
-            case 3 if chance.randrange(10) == 0 and keyspace.revision > keyspace.compacted + 1:
-                revision = chance.randrange(max(1, keyspace.compacted + 1), keyspace.revision + 1)
+            case 3 if (
+                chance.randrange(10) == 0 and keyspace.revision > keyspace.compacted_revision + 1
+            ):
+                revision = chance.randrange(
+                    max(1, keyspace.compacted_revision + 1), keyspace.revision + 1
+                )
                 request_ = CompactionRequest(revision=revision)
                 site.apply((Kind.COMPACT, request_.SerializeToString()))
                 if chance.randrange(2):
@@ -86,8 +90,8 @@ def fill(site: Site, chance: random.Random, steps: int = 150) -> None:
 
 def swept(keyspace: Keyspace) -> None:
     """Runs the pending physical compaction, if there is one."""
-    if keyspace.swept < keyspace.compacted:
-        for _ in sweep(keyspace):
+    if keyspace.physically_compacted_revision < keyspace.compacted_revision:
+        for _ in compact_physically(keyspace):
             pass
 
 
@@ -101,7 +105,9 @@ def exported(site: Site, target: Path) -> Path:
     return target
 
 
-def restored(backup: Path, data: Path, bump: RevisionBump | None = None, wal: str = "") -> Marks:
+def restored(
+    backup: Path, data: Path, bump: RevisionBump | None = None, wal: str = ""
+) -> StoreMetadata:
     """Restores a snapshot file into the data directory `data`."""
     with BackupReader(backup) as opened:
         return restore(opened, IDENTITY, data, wal, bump or RevisionBump(), lambda _: None)
@@ -128,13 +134,15 @@ def content(applier: Applier) -> tuple[object, ...]:
     """
     keyspace = applier.keyspace
     ranges = [
-        run(read_range(keyspace, RangeRequest(key=b"\0", range_end=b"\0", revision=revision)))
-        for revision in range(max(1, keyspace.compacted), keyspace.revision + 1)
+        run_to_completion(
+            read_range(keyspace, RangeRequest(key=b"\0", range_end=b"\0", revision=revision))
+        )
+        for revision in range(max(1, keyspace.compacted_revision), keyspace.revision + 1)
     ]
     leases = {
         lease.id: (lease.ttl, lease.remaining, sorted(lease.keys)) for lease in applier.lessor
     }
-    marks = (keyspace.revision, keyspace.compacted, keyspace.swept)
+    marks = (keyspace.revision, keyspace.compacted_revision, keyspace.physically_compacted_revision)
     return ranges, leases, applier.alarms.row(), marks, finished(hash_history(keyspace, 0))
 
 

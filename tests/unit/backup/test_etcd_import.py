@@ -179,7 +179,7 @@ def test_a_crash_anywhere_leaves_etcds_directory_or_the_converted_one(
             continue
         with serving(data) as applier:
             assert applier.keyspace.revision == 2
-            assert list(applier.keyspace.live(b"", None)) == [b"k"]
+            assert list(applier.keyspace.live_keys(b"", None)) == [b"k"]
         shutil.rmtree(data)
         if not has_crashed:
             break

@@ -10,7 +10,7 @@ from rusd.backup import reader, schema, sst_builder
 from rusd.backup.reader import BackupReader, DigestError
 from rusd.backup.restore import RestoreError, RevisionBump
 from rusd.backup.schema import SchemaError
-from rusd.mvcc.encoding import field
+from rusd.mvcc.encoding import encode_field
 from rusd.pb.auth_pb2 import Role, User
 from rusd.pb.lease_pb2 import Lease
 from rusd.pb.rpc_pb2 import AlarmMember
@@ -65,13 +65,13 @@ async def test_a_bump_raises_the_revision_and_compacts(tmp_path: Path) -> None:
         keyspace = before.applier.keyspace
         wanted, revision = before.content(), keyspace.revision + 1000
     marks = restored(backup, tmp_path / "after", RevisionBump(1000, True))
-    assert (marks.revision, marks.compacted) == (revision, revision)
+    assert (marks.revision, marks.compacted_revision) == (revision, revision)
     with serving(tmp_path / "after") as after:
         swept(after.keyspace)
-        live = after.keyspace.live(b"", None)
+        live = after.keyspace.live_keys(b"", None)
         assert {key: after.keyspace.get(key) for key in live} == wanted
         after.keyspace.put(b"next", b"", 0)
-        assert after.keyspace.end() == revision + 1
+        assert after.keyspace.end_txn() == revision + 1
 
 
 def test_records_are_taken_however_they_are_written(tmp_path: Path) -> None:
@@ -89,9 +89,9 @@ def test_records_are_taken_however_they_are_written(tmp_path: Path) -> None:
     assert not (tmp_path / "data" / "member" / "wal").exists()
     with serving(tmp_path / "data", wal) as after:
         assert after.keyspace.get(b"k") == b"\x12" + bytes((len(plain),)) + plain
-        assert after.keyspace.get(b"k" * 200) == field(b"\x12", long)
+        assert after.keyspace.get(b"k" * 200) == encode_field(b"\x12", long)
         after.keyspace.put(b"k", b"new", 0)
-        after.keyspace.end()
+        after.keyspace.end_txn()
 
 
 def test_users_and_roles_and_whether_they_count_are_taken(tmp_path: Path) -> None:
@@ -109,7 +109,7 @@ def test_users_and_roles_and_whether_they_count_are_taken(tmp_path: Path) -> Non
         )
         restored(backup, folder / "data")
         with serving(folder / "data") as after:
-            store = AuthStore.load(after.keyspace.tables.state)
+            store = AuthStore.load(after.keyspace.backend.state)
             assert (store.enabled, store.revision) == (enabled == b"\x01", 9)
 
 
@@ -118,7 +118,7 @@ def test_an_empty_store_is_restored(tmp_path: Path) -> None:
     restored(made(tmp_path / "backup", {}), tmp_path / "data")
     assert claim(tmp_path / "data") is None, "it has this program's format"
     with serving(tmp_path / "data") as after:
-        assert (after.keyspace.revision, after.keyspace.compacted) == (1, -1)
+        assert (after.keyspace.revision, after.keyspace.compacted_revision) == (1, -1)
 
 
 def test_a_revision_that_only_a_compaction_knows_counts(tmp_path: Path) -> None:

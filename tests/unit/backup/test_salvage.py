@@ -18,8 +18,8 @@ from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.backup.salvage import SalvageReport, salvage
 from rusd.backup.wal_replay import quote_key
-from rusd.mvcc.backend import EVENTS, HISTORY, LATEST, rows_under
-from rusd.mvcc.compaction import sweep
+from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, scan_prefix
+from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.identity import Identity
 from rusd.node.recovery import recover
@@ -44,7 +44,7 @@ Items = dict[bytes, bytes | None]
 
 
 def _items(keyspace: Keyspace) -> Items:
-    return {key: keyspace.get(key) for key in keyspace.live(b"", None)}
+    return {key: keyspace.get(key) for key in keyspace.live_keys(b"", None)}
 
 
 @dataclass
@@ -103,7 +103,7 @@ class Source:
         assert marks.revision == report.revision
         with closing(Engine(restored / "member")) as engine:
             lessor = Lessor(lambda: 0.0)
-            lessor.load(rows_under(engine.tables.state, ROW_PREFIX))
+            lessor.load(scan_prefix(engine.tables.state, ROW_PREFIX))
             return report, _items(Keyspace(engine.tables, lessor))
 
     def is_auth_enabled_in_snapshot(self) -> bool:
@@ -121,7 +121,7 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
             data = encode(
                 [EntryRequest(kind, request.SerializeToString()) for request in requests], 0, 0
             )
-            entry = Entry(1, keyspace.log_extent.position + 1, data)
+            entry = Entry(1, keyspace.consistent_index.position + 1, data)
             wal.write([entry], HardState(1, 0, entry.index))
             applier.replay(1, entry.index, data)
 
@@ -142,7 +142,7 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
                 engine.compact()
             elif generation == 2:
                 apply(Kind.COMPACT, rpc.CompactionRequest(revision=keyspace.revision - 30))
-                list(sweep(keyspace))
+                list(compact_physically(keyspace))
                 apply(Kind.DELETE_RANGE, rpc.DeleteRangeRequest(key=b"bulk", range_end=b"bull"))
             engine.flush()
         if has_auth:
@@ -150,7 +150,7 @@ def _build(data: Path, *, has_auth: bool = False) -> Source:
             keyspace.set_state(AUTH_ENABLED_ROW, b"\x01")
             keyspace.write()
         wal.sync()
-        return Source(data, _items(keyspace), keyspace.revision, keyspace.log_extent.position)
+        return Source(data, _items(keyspace), keyspace.revision, keyspace.consistent_index.position)
 
 
 @pytest.fixture
@@ -179,7 +179,7 @@ def test_salvage_of_intact_data_applies_committed_wal_entries(source: Source) ->
     assert items == source.items
 
 
-@pytest.mark.parametrize("table", [LATEST, HISTORY])
+@pytest.mark.parametrize("table", [LATEST_TABLE, HISTORY_TABLE])
 def test_salvage_loses_nothing_without_any_one_redundant_file(source: Source, table: str) -> None:
     for path in _paths(source, table):
         contents = path.read_bytes()
@@ -190,7 +190,7 @@ def test_salvage_loses_nothing_without_any_one_redundant_file(source: Source, ta
         path.write_bytes(contents)
 
 
-@pytest.mark.parametrize("table", [STATE, LATEST, EVENTS])
+@pytest.mark.parametrize("table", [STATE, LATEST_TABLE, EVENTS_TABLE])
 def test_salvage_loses_nothing_with_corrupt_footers(source: Source, table: str) -> None:
     for path in _paths(source, table):
         flip(path, -1)
@@ -200,7 +200,7 @@ def test_salvage_loses_nothing_with_corrupt_footers(source: Source, table: str) 
 
 
 def test_salvage_names_exactly_the_keys_of_lost_events(source: Source) -> None:
-    list(_paths(source, EVENTS))[-1].unlink()
+    list(_paths(source, EVENTS_TABLE))[-1].unlink()
     report, items = source.salvage()
     lost = _named(report, source.items)
     assert lost
@@ -224,7 +224,7 @@ def test_salvage_never_exports_a_deleted_key_or_an_old_value(source: Source, see
 
 
 def test_salvage_applies_no_entry_that_depends_on_a_lost_value(source: Source) -> None:
-    list(_paths(source, EVENTS))[-1].unlink()
+    list(_paths(source, EVENTS_TABLE))[-1].unlink()
     overwritten, compared, *_ = sorted(_named(source.salvage()[0], source.items))
     is_empty = rpc.Compare(key=compared, target=rpc.Compare.VALUE, value=b"")
     write = rpc.RequestOp(request_put=rpc.PutRequest(key=b"wrong"))
@@ -290,7 +290,7 @@ def test_salvage_without_a_manifest_uses_all_files_and_says_so(source: Source) -
         source.data.with_name("restored").rename(source.data.with_name("b")), {}, 0, 0
     )
     for each in (source, restored):
-        assert largest_file(each.database, EVENTS)
+        assert largest_file(each.database, EVENTS_TABLE)
         for manifest in each.database.glob("MANIFEST-*"):
             flip(manifest, 50)
         report, items = each.salvage()
@@ -318,7 +318,7 @@ def test_salvage_command_reads_quarantined_data_and_exits_7_after_a_loss(
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 0, done
     assert f"at revision {source.revision + 1}" in done.stdout
-    flip(largest_file(current(aside / "member"), EVENTS), 10)
+    flip(largest_file(current(aside / "member"), EVENTS_TABLE), 10)
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert done.returncode == 7, done
     assert "LOST: the history" in done.stdout

@@ -3,7 +3,7 @@
 from pathlib import Path
 from typing import Any
 
-from rusd.mvcc.backend import Tables
+from rusd.mvcc.backend import Backend
 from rusd.pb.rpc_pb2 import CompactionRequest, PutRequest
 from rusd.statemachine.entry import Kind
 from tests.unit.running import running, until
@@ -21,9 +21,9 @@ async def test_a_sweep_that_cannot_write_stops_the_member(tmp_path: Path, monkey
             raise failure
 
         with monkeypatch.context() as patched:
-            patched.setattr(Tables, "write", fail)
+            patched.setattr(Backend, "write", fail)
             member.compactor.start()
             await until(lambda: member.failures, "the failure")
         assert member.failures == [failure]
-        assert member.keyspace.swept < 3, "the next start sweeps again"
+        assert member.keyspace.physically_compacted_revision < 3, "the next start sweeps again"
         member.failures.clear()

@@ -13,7 +13,7 @@ from rusd.maintenance.corruption_check import (
     HashMismatchWithPeersError,
     find_corrupt_members,
 )
-from rusd.mvcc.backend import rows
+from rusd.mvcc.backend import scan
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmMember, AlarmResponse, CompactionRequest
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import CorruptError
@@ -35,8 +35,8 @@ async def comparing(trio: Trio) -> list[CorruptionChecker]:
 
 def spoil(member: Member) -> None:
     """Flips one bit of a member's stored data."""
-    events = member.keyspace.tables.events
-    row, value = next(iter(rows(events, b"", b"\xff" * 20)))
+    events = member.keyspace.backend.events
+    row, value = next(iter(scan(events, b"", b"\xff" * 20)))
     events[row] = value[:-1] + bytes([value[-1] ^ 1])
 
 
@@ -49,7 +49,10 @@ def alarms(member: Member) -> list[tuple[int, int]]:
 
 async def compact(trio: Trio, revision: int) -> None:
     trio[1].submit(Kind.COMPACT, CompactionRequest(revision=revision))
-    await until(lambda: all(m.keyspace.swept == revision for m in trio), "all have compacted")
+    await until(
+        lambda: all(m.keyspace.physically_compacted_revision == revision for m in trio),
+        "all have compacted",
+    )
 
 
 @pytest.mark.parametrize("spoiled", [1, 3])

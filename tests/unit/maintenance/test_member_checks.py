@@ -13,7 +13,7 @@ from rusd.config import load
 from rusd.config.url import parse_urls
 from rusd.maintenance import member_checks
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.pb.rpc_pb2 import CompactionRequest, Member, PutRequest
 from tests.unit.running import Running, running
 
@@ -75,7 +75,7 @@ async def test_quarantine_check_names_directories_in_data_and_wal_dir(tmp_path: 
 
 async def test_checksum_check_reports_a_failed_read(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        member.keyspace.on_damage(DamagedTableError("block checksum mismatch"))
+        member.keyspace.on_corruption(CorruptBackendError("block checksum mismatch"))
         (finding,) = findings(member, DoctorCheck.CHECKSUMS)
         assert finding.severity is Severity.CRITICAL
 

@@ -9,7 +9,7 @@ from itertools import count
 from pathlib import Path
 
 from rusd.maintenance.scrub import Scrubber
-from rusd.mvcc.backend import EVENTS, DamagedTableError
+from rusd.mvcc.backend import EVENTS_TABLE, CorruptBackendError
 from rusd.node.environment import REAL, Environment
 from rusd.node.error_reporter import Damage
 from rusd.raft.message import Message, MessageKind
@@ -47,7 +47,7 @@ async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_
             assert scrubber.completed_at
             assert not scrubber.has_verified(site.position + 1, HOUR_S)
             assert not scrubber.has_verified(site.position, -1)
-            damage.report(DamagedTableError("Corruption"))
+            damage.report(CorruptBackendError("Corruption"))
             assert not scrubber.has_verified(site.position, HOUR_S)
             damage.found = False
             assert not scrubber.has_verified(site.position, HOUR_S)
@@ -59,7 +59,7 @@ async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: 
         site.fill(10)
         await until(lambda: scrubber.has_verified(site.position, HOUR_S), "a pass")
         assert all(site.engine.tables.events.values())
-        file = largest_file(site.engine.path, EVENTS)
+        file = largest_file(site.engine.path, EVENTS_TABLE)
         flip(file, 100)
         await until(lambda: damage.found, "the report")
         assert str(file) in damage.error

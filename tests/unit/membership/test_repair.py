@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rusd.membership import repair
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.protocol import Method
 from tests.unit.running import SECONDS, until
@@ -31,7 +31,7 @@ async def verify_leader(trio: Trio) -> None:
 async def test_corrupt_leader_replaces_nobody(tmp_path: Path) -> None:
     async with three(tmp_path) as trio:
         await verify_leader(trio)
-        trio[1].damage.report(DamagedTableError("Corruption"))
+        trio[1].damage.report(CorruptBackendError("Corruption"))
         assert "not verified" in await request_replacement(trio, 3)
         assert 3 in trio[1].membership.members
 

@@ -9,14 +9,14 @@ from typing import Any
 from hypothesis import settings
 
 from rusd.mvcc import incremental_txn, txn
-from rusd.mvcc.bulk_delete import NotAtOnceError
-from rusd.mvcc.compaction import sweep
+from rusd.mvcc.bulk_delete import IncrementalApplyRequiredError
+from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.fast_path import known_txn
+from rusd.mvcc.fast_path import parse_fast_path_txn
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
-from rusd.mvcc.ranges import read_range, run
-from rusd.mvcc.txn import Plan
+from rusd.mvcc.ranges import read_range, run_to_completion
+from rusd.mvcc.txn import TxnPlan
 from rusd.pb.rpc_pb2 import (
     DeleteRangeRequest,
     DeleteRangeResponse,
@@ -58,7 +58,7 @@ class Opened:
         self.leases = Lessor(lambda: 0.0)
         for lease in leases:
             self.leases.grant(lease, 60, 1)
-        self.leases.settle()
+        self.leases.commit()
         self.keyspace = Keyspace(self.engine.tables, self.leases, cache)
 
     def copy(self) -> "Opened":
@@ -76,7 +76,7 @@ class Opened:
         self.keyspace.write()
         other.keyspace.write()
         self.engine.exchange(other.engine)
-        self.keyspace.exchange(other.keyspace)
+        self.keyspace.swap_state(other.keyspace)
         self.leases.take(other.leases)
         other.close()
 
@@ -99,20 +99,22 @@ class Opened:
         match request:
             case RangeRequest():
                 keyspace.write()
-                return RangeResponse.FromString(run(read_range(keyspace, request)))
+                return RangeResponse.FromString(run_to_completion(read_range(keyspace, request)))
             case PutRequest():
                 return PutResponse.FromString(txn.put(keyspace, request)[1])
             case DeleteRangeRequest():
                 answer = whole(keyspace, lambda: incremental_txn.delete_range(keyspace, request))
                 return DeleteRangeResponse.FromString(answer)
             case TxnRequest():
-                known = known_txn(request.SerializeToString())
+                known = parse_fast_path_txn(request.SerializeToString())
                 if known is not None:
                     return TxnResponse.FromString(known.apply(keyspace)[1])
-                plan = Plan(request)
+                plan = TxnPlan(request)
                 if plan.read_only:
                     keyspace.write()
-                    return TxnResponse.FromString(run(txn.read_only_txn(keyspace, plan)))
+                    return TxnResponse.FromString(
+                        run_to_completion(txn.read_only_txn(keyspace, plan))
+                    )
                 return TxnResponse.FromString(
                     whole(keyspace, lambda: incremental_txn.apply(keyspace, plan))
                 )
@@ -120,13 +122,13 @@ class Opened:
 
     def compact(self, revision: int) -> None:
         """Compacts to `revision` if that is valid, without physical compaction."""
-        if self.keyspace.compacted < revision <= self.keyspace.revision:
+        if self.keyspace.compacted_revision < revision <= self.keyspace.revision:
             self.keyspace.compact(revision)
             self.keyspace.write()
 
     def sweep(self) -> None:
-        if self.keyspace.swept < self.keyspace.compacted:
-            for _ in sweep(self.keyspace):
+        if self.keyspace.physically_compacted_revision < self.keyspace.compacted_revision:
+            for _ in compact_physically(self.keyspace):
                 pass
 
     def hash(self, revision: int = 0) -> HashResult:
@@ -140,15 +142,15 @@ class Opened:
         """Returns the hash of the keys at a revision, without waiting for physical compaction."""
         self.keyspace.write()
         result: HashResult = finished(hash_keys(self.keyspace, revision))
-        assert result[1:] == (revision or self.keyspace.revision, self.keyspace.compacted)
+        assert result[1:] == (revision or self.keyspace.revision, self.keyspace.compacted_revision)
         return result.hash
 
 
-def whole(keyspace: Keyspace, carry_out: Callable[[], txn.Result]) -> bytes:
+def whole(keyspace: Keyspace, carry_out: Callable[[], txn.WriteResult]) -> bytes:
     """Applies a request to completion, even if it is incremental, and returns the response body."""
     try:
         return carry_out()[1]
-    except NotAtOnceError as long:
+    except IncrementalApplyRequiredError as long:
         keyspace.write()
         body: bytes = finished(long.steps)[1]
         return body

@@ -3,7 +3,7 @@
 from hypothesis import strategies as st
 
 from rusd.api.validate import check_txn
-from rusd.mvcc.txn import Plan
+from rusd.mvcc.txn import TxnPlan
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -147,6 +147,6 @@ txns = st.one_of(
 )
 
 changes = st.one_of(
-    puts, delete_ranges, txns.filter(lambda request: check_txn(Plan(request), 1000) is None)
+    puts, delete_ranges, txns.filter(lambda request: check_txn(TxnPlan(request), 1000) is None)
 )
 """Valid requests that may modify keys."""

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from rocksdict import Options, Rdict
 
-from rusd.mvcc.backend import DamagedTableError, get, rows, values
+from rusd.mvcc.backend import CorruptBackendError, get, scan, scan_values
 
 FIRST_READ = """
 import sys
@@ -30,7 +30,7 @@ print(len(list({read}(table, b"lease/", b"lease/" + bytes([255]) * 9{more}))))
 """
 
 
-@pytest.mark.parametrize(("read", "more"), [(rows.__name__, ""), (values.__name__, ", 30")])
+@pytest.mark.parametrize(("read", "more"), [(scan.__name__, ""), (scan_values.__name__, ", 30")])
 def test_the_first_read_of_a_process_keeps_its_upper_bound(
     tmp_path: Path, read: str, more: str
 ) -> None:
@@ -76,11 +76,11 @@ def flip_a_bit(folder: Path) -> Path:
 
 
 def all_rows(table: Rdict) -> int:
-    return sum(1 for _ in rows(table, b"", None))
+    return sum(1 for _ in scan(table, b"", None))
 
 
 def all_values(table: Rdict) -> int:
-    return sum(1 for _ in values(table, b"", None, ROWS))
+    return sum(1 for _ in scan_values(table, b"", None, ROWS))
 
 
 def all_by_key(table: Rdict) -> int:
@@ -88,7 +88,7 @@ def all_by_key(table: Rdict) -> int:
 
 
 def around_the_end(table: Rdict) -> int:
-    return sum(1 for _ in rows(table, b"%08d" % (ROWS - 5), b"%08d" % (ROWS + 5)))
+    return sum(1 for _ in scan(table, b"%08d" % (ROWS - 5), b"%08d" % (ROWS + 5)))
 
 
 @pytest.mark.parametrize("read", [all_rows, all_values, all_by_key])
@@ -103,7 +103,7 @@ def test_a_read_that_meets_a_damaged_block_names_the_file(
     del table
     damaged = flip_a_bit(tmp_path / "db")
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
-    with pytest.raises(DamagedTableError, match=re.escape(str(damaged))):
+    with pytest.raises(CorruptBackendError, match=re.escape(str(damaged))):
         read(table)
     assert around_the_end(table) == 5, "intact blocks stay readable"
     table.close()
@@ -114,11 +114,11 @@ def test_rows_are_those_of_the_moment_in_which_they_were_asked_for(tmp_path: Pat
     table = Rdict(str(tmp_path / "db"), Options(raw_mode=True))
     for key in (b"a", b"b", b"c"):
         table.put(key, b"v")
-    found = rows(table, b"", None)
+    found = scan(table, b"", None)
     assert next(found) == (b"a", b"v")
     table.delete(b"c")
     table.put(b"d", b"v")
     table.flush()
     assert [key for key, _ in found] == [b"b", b"c"]
-    assert [key for key, _ in rows(table, b"", None)] == [b"a", b"b", b"d"]
+    assert [key for key, _ in scan(table, b"", None)] == [b"a", b"b", b"d"]
     table.close()

@@ -4,15 +4,15 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.mvcc.encoding import (
-    DELETED,
+    DELETE_EVENT_TAG,
     delete_event,
-    escape,
+    encode_kv,
+    escape_key,
     event_key,
-    item_of,
     signed_varint,
     varint,
 )
-from rusd.mvcc.read_view import item_value, without_value
+from rusd.mvcc.read_view import kv_value, without_value
 from rusd.pb.kv_pb2 import Event, KeyValue
 from rusd.pb.rpc_pb2 import RangeResponse
 
@@ -60,11 +60,11 @@ def test_an_item_is_an_element_of_an_answer_and_an_event(
         value=value,
         lease=lease,
     )
-    item = item_of(key, create, mod, version, value, lease)
+    item = encode_kv(key, create, mod, version, value, lease)
     assert item == RangeResponse(kvs=[kv]).SerializeToString()
     assert Event.FromString(item) == Event(kv=kv)
     assert event_key(item) == key
-    assert item_value(item) == value
+    assert kv_value(item) == value
     kv.ClearField("value")
     assert without_value(item) == RangeResponse(kvs=[kv]).SerializeToString()
 
@@ -72,7 +72,7 @@ def test_an_item_is_an_element_of_an_answer_and_an_event(
 @given(some_keys, revisions)
 def test_a_delete_is_an_event(key: bytes, mod: int) -> None:
     event = delete_event(key, mod)
-    assert event[0] == DELETED
+    assert event[0] == DELETE_EVENT_TAG
     assert Event.FromString(event) == Event(
         type=Event.DELETE, kv=KeyValue(key=key, mod_revision=mod)
     )
@@ -81,11 +81,11 @@ def test_a_delete_is_an_event(key: bytes, mod: int) -> None:
 
 @given(keys_with_edges, keys_with_edges)
 def test_escaped_keys_keep_their_order_and_none_starts_another(one: bytes, two: bytes) -> None:
-    assert (escape(one) < escape(two)) == (one < two)
+    assert (escape_key(one) < escape_key(two)) == (one < two)
     if one != two:
-        assert not escape(one).startswith(escape(two))
+        assert not escape_key(one).startswith(escape_key(two))
 
 
 @given(keys_with_edges)
 def test_a_key_comes_back_from_its_escaped_form(key: bytes) -> None:
-    assert escape(key)[:-2].replace(b"\x00\xff", b"\x00") == key
+    assert escape_key(key)[:-2].replace(b"\x00\xff", b"\x00") == key

@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc.fast_path import GuardedPut, ManyPuts, known_txn, plain_put
-from rusd.mvcc.txn import Plan
+from rusd.mvcc.fast_path import CompareAndPut, MultiPut, parse_fast_path_txn, parse_plain_put
+from rusd.mvcc.txn import TxnPlan
 from rusd.pb.rpc_pb2 import Compare, PutRequest, RangeRequest, RequestOp, TxnRequest
 from tests.unit.mvcc.requests import plain_puts, puts, txns
 
@@ -26,13 +26,13 @@ def many(*puts: PutRequest) -> TxnRequest:
     return TxnRequest(success=[RequestOp(request_put=put) for put in puts])
 
 
-def rebuilt(put: GuardedPut | ManyPuts) -> TxnRequest:
+def rebuilt(put: CompareAndPut | MultiPut) -> TxnRequest:
     """Converts a parsed fast path transaction back to a TxnRequest."""
-    if isinstance(put, ManyPuts):
+    if isinstance(put, MultiPut):
         return many(*(PutRequest(key=key, value=v, lease=to) for key, v, to in put.requests))
-    read = [put.read] if put.read else []
-    request = update(put.key, put.value, put.expected, put.lease, *read)
-    request.compare[0].key = put.guard
+    read = [put.failure_read_key] if put.failure_read_key else []
+    request = update(put.key, put.value, put.expected_mod_revision, put.lease, *read)
+    request.compare[0].key = put.compare_key
     return request
 
 
@@ -42,10 +42,10 @@ def rebuilt(put: GuardedPut | ManyPuts) -> TxnRequest:
 def test_updates_of_kubernetes_are_recognized(key: bytes, size: int, mod: int, lease: int) -> None:
     for read in ([key], []):
         request = update(key, b"v" * size, mod, lease, *read)
-        found = known_txn(request.SerializeToString())
-        assert isinstance(found, GuardedPut)
+        found = parse_fast_path_txn(request.SerializeToString())
+        assert isinstance(found, CompareAndPut)
         assert rebuilt(found) == request
-        assert set(found.needs()) == set(Plan(request).needs())
+        assert set(found.required_permissions()) == set(TxnPlan(request).required_permissions())
 
 
 @given(st.lists(st.one_of(plain_puts, puts), min_size=1, max_size=4))
@@ -58,21 +58,21 @@ def test_puts_of_different_keys_are_recognized(given: list[PutRequest]) -> None:
         for put in given
     ) and len({put.key for put in given}) == len(given)
     message = request.SerializeToString()
-    found = known_txn(message)
+    found = parse_fast_path_txn(message)
     assert (found is not None) == is_known
     if found is not None:
         assert rebuilt(found) == request
-        assert set(found.needs()) == set(Plan(request).needs())
-        assert known_txn(message, len(given) - 1) is None
+        assert set(found.required_permissions()) == set(TxnPlan(request).required_permissions())
+        assert parse_fast_path_txn(message, len(given) - 1) is None
 
 
 @given(st.one_of(plain_puts, puts), st.binary(max_size=10), st.integers(0, 10))
 def test_a_plain_put_is_what_protobuf_reads(request: PutRequest, rest: bytes, cut: int) -> None:
     whole = request.SerializeToString()
     is_plain = request == PutRequest(key=request.key, value=request.value)
-    assert (plain_put(whole) is not None) == bool(is_plain and request.key and request.value)
+    assert (parse_plain_put(whole) is not None) == bool(is_plain and request.key and request.value)
     for message in (whole, whole + rest, rest + whole, whole[: len(whole) - cut]):
-        found = plain_put(message)
+        found = parse_plain_put(message)
         if found is not None:
             assert PutRequest(key=found.key, value=found.value) == PutRequest.FromString(message)
 
@@ -86,11 +86,13 @@ def test_what_is_recognized_is_what_protobuf_reads(
     for request in (request_, update_, many(*(PutRequest(key=each) for each in (key, b"a", b"b")))):
         message = request.SerializeToString()
         for _ in range(20):
-            found = known_txn(message)
+            found = parse_fast_path_txn(message)
             if found is not None:
                 plan = TxnRequest.FromString(message)
                 assert rebuilt(found) == plan
-                assert set(found.needs()) == set(Plan(plan).needs())
+                assert set(found.required_permissions()) == set(
+                    TxnPlan(plan).required_permissions()
+                )
             damaged = bytearray(request.SerializeToString())
             for _ in range(source.randint(1, 3)):
                 if damaged:

@@ -9,7 +9,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.mvcc import interval_tree
-from rusd.mvcc.interval_tree import RangeIndex
+from rusd.mvcc.interval_tree import IntervalTree
 
 Range = tuple[bytes, bytes | None]
 
@@ -23,8 +23,8 @@ ranges = st.one_of(
 @pytest.fixture(autouse=True)
 def small_nodes(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes nodes tiny, so that short tests build trees of many levels."""
-    monkeypatch.setattr(interval_tree, "_WIDTH", 3)
-    monkeypatch.setattr(interval_tree, "_MOST_APART", 4)
+    monkeypatch.setattr(interval_tree, "_MAX_NODE_ENTRIES", 3)
+    monkeypatch.setattr(interval_tree, "_MAX_DISJOINT_RANGES", 4)
 
 
 def holding(present: set[Range], key: bytes) -> list[Range]:
@@ -34,7 +34,7 @@ def holding(present: set[Range], key: bytes) -> list[Range]:
 @given(st.lists(ranges, max_size=60), keys)
 def test_all_ranges_of_a_key_are_found_and_no_others(changes: list[Range], key: bytes) -> None:
     """Each step removes its range if it is present, and adds it otherwise."""
-    index: RangeIndex[Range] = RangeIndex()
+    index: IntervalTree[Range] = IntervalTree()
     present: set[Range] = set()
     for change in changes:
         if change in present:
@@ -84,7 +84,7 @@ def test_thousands_of_ranges_cost_little(
 ) -> None:
     """This covers add, remove and find, for every kind of overlap."""
     monkeypatch.undo()
-    index: RangeIndex[int] = RangeIndex()
+    index: IntervalTree[int] = IntervalTree()
 
     def comparisons(work: Callable[[], object]) -> int:
         Compared.number = 0

@@ -5,7 +5,7 @@ from pathlib import Path
 import pytest
 
 from rusd.mvcc import journal
-from rusd.mvcc.journal import Mark, StateChange, mark_at, read_journal
+from rusd.mvcc.journal import JournalMark, StateChange, mark_at, read_journal
 from rusd.node.proposal import Proposal
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.archive import SETTINGS_ROW, Update
@@ -21,11 +21,11 @@ async def update_settings(member: Running, expected: bytes, value: bytes) -> int
     update, proposal = Update(SETTINGS_ROW, expected, value), Proposal()
     member.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
     assert await proposal.failure is None
-    return member.keyspace.log_extent.position
+    return member.keyspace.consistent_index.position
 
 
-def rows_of(member: Running) -> list[Mark | StateChange]:
-    return list(read_journal(member.keyspace.tables.state, 0, 1 << 60))
+def rows_of(member: Running) -> list[JournalMark | StateChange]:
+    return list(read_journal(member.keyspace.backend.state, 0, 1 << 60))
 
 
 async def test_journal_orders_lease_changes_among_revisions(tmp_path: Path) -> None:
@@ -36,7 +36,10 @@ async def test_journal_orders_lease_changes_among_revisions(tmp_path: Path) -> N
         await member.ask(PutRequest(key=b"k", lease=7))
         await member.ask(LeaseRevokeRequest(ID=7))
         rows = [
-            (row.entry - start, row.revision if isinstance(row, Mark) else -row.next_revision)
+            (
+                row.entry - start,
+                row.revision if isinstance(row, JournalMark) else -row.next_revision,
+            )
             for row in rows_of(member)
         ]
         assert rows == [(0, 2), (1, -3), (1, 2), (2, 3), (3, -4), (3, 4)]
@@ -52,20 +55,20 @@ async def test_replay_after_a_crash_gives_the_same_journal(tmp_path: Path) -> No
         member.crash_copy(tmp_path / "crashed")
     async with running(tmp_path / "crashed") as member:
         assert rows_of(member)[: len(expected)] == expected
-    assert len({row.checksum for row in expected if isinstance(row, Mark)}) == len(expected)
+    assert len({row.checksum for row in expected if isinstance(row, JournalMark)}) == len(expected)
 
 
 async def test_stale_update_changes_nothing(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         index = await update_settings(member, b"", _SETTINGS)
         await update_settings(member, b"stale", b"")
-        assert mark_at(member.keyspace.tables.state, index) is not None
+        assert mark_at(member.keyspace.backend.state, index) is not None
         await update_settings(member, _SETTINGS, b"")
         assert not rows_of(member)
 
 
 async def test_journal_is_truncated(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(journal, "_KEPT_ENTRIES", 10)
+    monkeypatch.setattr(journal, "_RETAINED_ENTRIES", 10)
     monkeypatch.setattr(journal, "_TRUNCATION_STEP_ENTRIES", 4)
     async with running(tmp_path) as member:
         await update_settings(member, b"", _SETTINGS)

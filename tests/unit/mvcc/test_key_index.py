@@ -1,11 +1,11 @@
 """The key index spreads keys evenly over its shards."""
 
-from rusd.mvcc.key_index import Index
+from rusd.mvcc.key_index import KeyIndex
 
 
 def test_no_dictionary_has_a_twentieth_of_keys_that_are_nearly_alike() -> None:
     """Resizing a large shard would block all requests."""
-    index, keys = Index(), [b"/nodes/%06d/lease" % number for number in range(50_000)]
+    index, keys = KeyIndex(), [b"/nodes/%06d/lease" % number for number in range(50_000)]
     for key in keys:
         index.shard(key)[key] = key
     assert max(len(index.shard(key)) for key in keys) < len(keys) / 20

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.read_view import Present, parse
+from rusd.mvcc.read_view import CurrentView, decode_kv
 from rusd.pb.rpc_pb2 import DeleteRangeRequest, PutRequest
 from tests.unit.mvcc.keyspace_harness import Opened
 
@@ -22,17 +22,17 @@ def store(tmp_path: Path) -> Iterator[Opened]:
 
 
 def begin_read(store: Opened) -> Iterator[bytes]:
-    return Present(store.keyspace, b"a", None).bare_items()
+    return CurrentView(store.keyspace, b"a", None).keys_only_kvs()
 
 
 def versions(items: Iterator[bytes]) -> dict[bytes, int]:
-    return {kv.key: kv.version for kv in map(parse, items)}
+    return {kv.key: kv.version for kv in map(decode_kv, items)}
 
 
 @pytest.mark.parametrize("puts", [1, 5], ids=["few changes", "more changes than cached items"])
 def test_keys_only_sees_changes_to_cached_keys(store: Opened, puts: int) -> None:
     assert versions(begin_read(store)) == {b"a": 1, b"b": 1, b"c": 1}
-    assert len(store.keyspace.content.bare_items) == 3
+    assert len(store.keyspace.content.keys_only_cache) == 3
     for _ in range(puts):
         store.ask(PutRequest(key=b"a"))
     store.ask(DeleteRangeRequest(key=b"b"))
@@ -52,5 +52,5 @@ def test_keys_only_does_not_cache_a_key_that_changed_during_the_read(store: Open
 def test_keys_only_does_not_cache_a_change_that_is_undone(store: Opened) -> None:
     store.ask(PutRequest(key=b"b"))
     assert versions(begin_read(store))[b"b"] == 2
-    store.keyspace.undo()
+    store.keyspace.rollback()
     assert versions(begin_read(store))[b"b"] == 1

@@ -22,12 +22,12 @@ from rusd.mvcc import (
 )
 from rusd.mvcc import keyspace as keyspace_module
 from rusd.mvcc import state as state_module
-from rusd.mvcc.backend import DamagedTableError, values
-from rusd.mvcc.bulk_delete import write_ahead
-from rusd.mvcc.compaction import sweep
+from rusd.mvcc.backend import CorruptBackendError, scan_values
+from rusd.mvcc.bulk_delete import stage_tombstones
+from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.encoding import META_SIZE
 from rusd.mvcc.errors import KeyspaceError
-from rusd.mvcc.ranges import read_range, run, stream_range
+from rusd.mvcc.ranges import read_range, run_to_completion, stream_range
 from rusd.pb.rpc_pb2 import (
     Compare,
     DeleteRangeRequest,
@@ -50,21 +50,21 @@ ALL = RangeRequest(key=b"\x00", range_end=b"\x00")
 def small_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Lowers all step sizes, so that short tests yield often."""
     monkeypatch.setattr(ranges, "_CHUNK_BYTES", 200)
-    monkeypatch.setattr(read_view, "_FROM_MEMORY", 3)
+    monkeypatch.setattr(read_view, "_MAX_IN_MEMORY_RANGE_KEYS", 3)
     monkeypatch.setattr(key_usage, "_ROWS_PER_CHUNK", 3)
     monkeypatch.setattr(key_usage, "_TOMBSTONE_STRIDE", 1)
-    monkeypatch.setattr(ranges, "_SLICE", 2)
-    monkeypatch.setattr(read_view, "_SLICE", 2)
-    monkeypatch.setattr(revision_delta, "_SLICE", 2)
+    monkeypatch.setattr(ranges, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(read_view, "_ROWS_PER_STEP", 2)
+    monkeypatch.setattr(revision_delta, "_EVENTS_PER_STEP", 2)
     monkeypatch.setattr(key_history, "_EVENTS_PER_YIELD", 2)
-    monkeypatch.setattr(keyspace_module, "LARGE", 500)
-    monkeypatch.setattr(state_module, "_BLOCK", 2)
-    monkeypatch.setattr(state_module, "_FEW", 1)
-    monkeypatch.setattr(bulk_delete, "_STEP", 5)
-    monkeypatch.setattr(tombstone_blocks, "MOST", 2)
-    monkeypatch.setattr(incremental_txn, "_FEW", 1)
-    monkeypatch.setattr(incremental_txn, "_READ", 2)
-    monkeypatch.setattr(hashing, "_SLICE_BYTES", 800)
+    monkeypatch.setattr(keyspace_module, "LARGE_KV_BYTES", 500)
+    monkeypatch.setattr(state_module, "_CACHE_LOOKUP_BATCH_KEYS", 2)
+    monkeypatch.setattr(state_module, "_MAX_CACHE_MISSES_PER_BATCH", 1)
+    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 5)
+    monkeypatch.setattr(tombstone_blocks, "MAX_BLOCK_KEYS", 2)
+    monkeypatch.setattr(incremental_txn, "_MAX_UNPREPARED_KEYS", 1)
+    monkeypatch.setattr(incremental_txn, "_KEYS_PER_STEP", 2)
+    monkeypatch.setattr(hashing, "_BYTES_PER_STEP", 800)
 
 
 def ask_model(model: Model, request: Any) -> Answer:
@@ -171,8 +171,11 @@ class Pair:
 
     def sweep_slice(self) -> None:
         keyspace = self.opened.keyspace
-        if self.sweep is None and keyspace.swept < keyspace.compacted:
-            self.sweep = sweep(keyspace, 3)
+        if (
+            self.sweep is None
+            and keyspace.physically_compacted_revision < keyspace.compacted_revision
+        ):
+            self.sweep = compact_physically(keyspace, 3)
         if self.sweep is not None and next(self.sweep, self) is self:
             self.sweep = None
 
@@ -203,7 +206,7 @@ class Pair:
         while self.reads:
             self.go_on(0)
         keyspace, model = self.opened.keyspace, self.model
-        assert (keyspace.revision, keyspace.compacted) == (model.revision, model.compacted)
+        assert (keyspace.revision, keyspace.compacted_revision) == (model.revision, model.compacted)
         for revision in range(max(1, model.compacted), model.revision + 1):
             self.ask(RangeRequest(key=b"\x00", range_end=b"\x00", revision=revision))
         for lease in self.opened.leases:
@@ -265,8 +268,8 @@ def test_answers_as_the_model_whatever_happens(
         fresh_directory() as directory,
         closing(Pair(directory)) as pair,
     ):
-        monkeypatch.setattr(read_view, "_EVENTS_AT_LEAST", events_at_least)
-        monkeypatch.setattr(incremental_txn, "LARGE", large)
+        monkeypatch.setattr(read_view, "_ALWAYS_SCANNED_REVISIONS", events_at_least)
+        monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
         for step in script:
             carry_out(pair, step)
         pair.check()
@@ -279,7 +282,7 @@ def test_what_a_large_delete_writes_ahead_is_in_no_hash(tmp_path: Path) -> None:
     for number in range(20):
         opened.ask(PutRequest(key=b"%d" % number))
     expected = [opened.hash_keys(), opened.hash_keys(10), opened.hash()]
-    steps = write_ahead(opened.keyspace.content, list(opened.keyspace.content.keys), 0)
+    steps = stage_tombstones(opened.keyspace.content, list(opened.keyspace.content.keys), 0)
     next(steps)
     assert [opened.hash_keys(), opened.hash_keys(10), opened.hash()] == expected
     opened.close()
@@ -364,7 +367,7 @@ def test_a_slice_of_a_sweep_reads_few_large_values(tmp_path: Path) -> None:
     for _ in range(10):
         opened.ask(PutRequest(key=b"k", value=bytes(300_000)))
     opened.compact(opened.keyspace.revision)
-    assert list(sweep(opened.keyspace)) == [4, 4]
+    assert list(compact_physically(opened.keyspace)) == [4, 4]
     assert len(list(opened.engine.tables.events.keys())) == 1
     opened.close()
 
@@ -376,16 +379,18 @@ def test_what_a_read_leaves_in_memory_is_of_the_newest_revision(tmp_path: Path) 
         opened.ask(PutRequest(key=key, value=b"old"))
     opened.close()
     opened = Opened(tmp_path)
-    assert opened.keyspace.content.items_from_memory(b"a", 3) is None
+    assert opened.keyspace.content.cached_range(b"a", 3) is None
     read = read_range(opened.keyspace, ALL)
     next(read)
     opened.ask(PutRequest(key=b"a", value=b"new"))
     opened.keyspace.write()
-    assert [kv.value for kv in RangeResponse.FromString(run(read)).kvs] == [b"old"] * 3
+    assert [kv.value for kv in RangeResponse.FromString(run_to_completion(read)).kvs] == [
+        b"old"
+    ] * 3
     for _ in range(2):
         found = opened.ask(ALL)
         assert [kv.value for kv in found.kvs] == [b"new", b"old", b"old"]
-        assert opened.keyspace.content.items_from_memory(b"a", 3) is not None
+        assert opened.keyspace.content.cached_range(b"a", 3) is not None
     opened.close()
 
 
@@ -393,7 +398,7 @@ def test_counting_and_limits_read_no_more_values_than_they_return(tmp_path: Path
     opened = Opened(tmp_path)
     for number in range(1000):
         opened.keyspace.put(b"%04d" % number, b"v" * 100, 0)
-    opened.keyspace.end()
+    opened.keyspace.end_txn()
     opened.keyspace.write()
     pauses = sum(
         1 for _ in read_range(opened.keyspace, RangeRequest(key=b"0", range_end=b"1", limit=8))
@@ -410,7 +415,7 @@ def test_a_database_with_a_key_missing_is_not_answered_from(tmp_path: Path) -> N
     opened.close()
     opened = Opened(tmp_path)
     opened.engine.tables.latest.delete(b"a")
-    with pytest.raises(DamagedTableError, match="lacks b'a'"):
+    with pytest.raises(CorruptBackendError, match="lacks b'a'"):
         opened.keyspace.get(b"a")
     opened.close()
 
@@ -420,7 +425,7 @@ def test_a_large_item_is_written_once(tmp_path: Path) -> None:
         for number in range(6):
             opened.ask(PutRequest(key=b"k%d" % number, value=b"v" * (1000 if number % 2 else 100)))
         opened.keyspace.write()
-        sizes = [len(row) for row in values(opened.keyspace.tables.latest, b"", None, 6)]
+        sizes = [len(row) for row in scan_values(opened.keyspace.backend.latest, b"", None, 6)]
         assert sizes == [sizes[0], META_SIZE] * 3
 
 
@@ -524,9 +529,9 @@ def test_the_cache_keeps_its_bound_with_tiny_values(tmp_path: Path) -> None:
     keyspace, content = opened.keyspace, opened.keyspace.content
     for number in range(10_000):
         keyspace.put(b"%d" % number, b"", 0)
-        keyspace.end()
+        keyspace.end_txn()
         keyspace.write()
-    parts = content.recent, content.older
+    parts = content.young_cache, content.old_cache
     held = [*parts, *(each for part in parts for pair in part.items() for each in pair)]
     opened.engine.close()
     assert sum(map(sys.getsizeof, held)) < 1 << 18

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.mvcc.sorted_keys import Keys
+from rusd.mvcc.sorted_keys import SortedKeys
 
 POSITIONS = st.integers(0, 6000)
 
@@ -12,7 +12,7 @@ POSITIONS = st.integers(0, 6000)
 def test_removed_slices_leave_what_a_plain_list_would_have(
     number: int, slices: list[tuple[int, int]]
 ) -> None:
-    keys = Keys(b"%05d" % each for each in range(number))
+    keys = SortedKeys(b"%05d" % each for each in range(number))
     plain = list(keys)
     for one, other in slices:
         first, last = sorted((min(one, len(plain)), min(other, len(plain))))

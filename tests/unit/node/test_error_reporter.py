@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import DamagedTableError
+from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.error_reporter import ADVICE, MAKE_ROOM, Damage, advice
 from rusd.runtime.log import Logger
 from rusd.storage.errors import DamagedLogError, NoRoomError
@@ -19,8 +19,8 @@ def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
     damage = Damage(Logger(outputs=[str(tmp_path / "log")]), lambda: now)
     assert not damage.found
     for _ in range(5):
-        damage.report(DamagedTableError(DAMAGED))
-        damage.report(DamagedTableError("another"))
+        damage.report(CorruptBackendError(DAMAGED))
+        damage.report(CorruptBackendError("another"))
     assert damage.found
 
     def logged_errors() -> list[str]:
@@ -30,21 +30,21 @@ def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
 
     assert logged_errors() == [DAMAGED, "another"]
     now += 61
-    damage.report(DamagedTableError(DAMAGED))
+    damage.report(CorruptBackendError(DAMAGED))
     assert logged_errors() == [DAMAGED, "another", DAMAGED]
 
 
 def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> None:
     damage = Damage(Logger(outputs=[str(tmp_path / "log")]))
     for number in range(1000):
-        damage.report(DamagedTableError(f"block {number}"))
+        damage.report(CorruptBackendError(f"block {number}"))
     assert len((tmp_path / "log").read_text().splitlines()) == 100
 
 
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (DamagedTableError(DAMAGED), {"advice": ADVICE}),
+        (CorruptBackendError(DAMAGED), {"advice": ADVICE}),
         (DamagedLogError(Path("/data/1.log"), 7, "a frame"), {"advice": ADVICE}),
         (OSError(f"the database in /data cannot be opened: {DAMAGED}"), {"advice": ADVICE}),
         (NoRoomError(errno.ENOSPC, "No space left on device"), {"advice": MAKE_ROOM}),

@@ -147,7 +147,7 @@ async def test_expiry_deletes_only_that_leases_keys_in_one_revision(tmp_path: Pa
         revision = member.keyspace.revision
         member.clock.now += 19.9
         await until(lambda: 1 not in member.lessor, "the lease expires")
-        assert list(member.keyspace.live(b"", None)) == [b"d"]
+        assert list(member.keyspace.live_keys(b"", None)) == [b"d"]
         assert member.keyspace.revision == revision + 1
 
 

@@ -10,7 +10,7 @@ import pytest
 
 from rusd.api import errors
 from rusd.mvcc import bulk_delete, incremental_txn, ranges, txn
-from rusd.mvcc.txn import Plan
+from rusd.mvcc.txn import TxnPlan
 from rusd.node import proposer
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.node.proposer import ProposalLimits
@@ -92,7 +92,7 @@ async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
         member.pipeline.limits = limits
         disk.go_on()
         assert isinstance(await member.propose(Kind.PUT, PutRequest(key=b"later")), bytes)
-        assert {b"k", b"later"} <= set(member.keyspace.live(b"", None))
+        assert {b"k", b"later"} <= set(member.keyspace.live_keys(b"", None))
 
 
 async def test_a_queue_that_never_gets_empty_is_not_late(
@@ -158,7 +158,7 @@ async def test_a_snapshot_in_place_of_a_long_entry_leaves_no_caller_without_an_a
 ) -> None:
     for module in (apply, bulk_delete, incremental_txn):
         monkeypatch.setattr(module, "LARGE", 10)
-    monkeypatch.setattr(bulk_delete, "_STEP", 2)
+    monkeypatch.setattr(bulk_delete, "_KEYS_PER_STEP", 2)
     async with running(tmp_path) as member:
         caller = Recorder()
         await member.ask_all(*(PutRequest(key=b"%d" % number) for number in range(100)))
@@ -196,7 +196,7 @@ async def test_an_answer_that_is_too_large_undoes_its_transaction(
     """
     for module in (ranges, txn, incremental_txn):
         monkeypatch.setattr(module, "MOST_BYTES", 5000)
-    monkeypatch.setattr(incremental_txn, "LARGE", large)
+    monkeypatch.setattr(incremental_txn, "INCREMENTAL_THRESHOLD_KEYS", large)
 
     async with running(tmp_path) as member:
         puts = [PutRequest(key=b"k%d" % number, value=b"v" * 200) for number in range(10)]
@@ -243,7 +243,7 @@ async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) 
         reads = [RequestOp(request_range=RangeRequest(key=b"k", revision=at)) for at in (2, 3, 0)]
         put = RequestOp(request_put=PutRequest(key=b"k", value=b"newest"))
         request = TxnRequest(success=[put, *reads])
-        member.pipeline.propose(Kind.TXN, request.SerializeToString(), Plan(request), caller, 3)
+        member.pipeline.propose(Kind.TXN, request.SerializeToString(), TxnPlan(request), caller, 3)
         answer = await caller.answer(3)
         assert isinstance(answer, bytes)
         responses = TxnResponse.FromString(answer).responses[1:]
@@ -259,7 +259,7 @@ async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -
 
         def write_and_flush() -> None:
             write()
-            if keyspace.log_extent.requests:
+            if keyspace.consistent_index.requests:
                 member.engine.flush()
                 flushed_mid_batch.append(True)
 
@@ -268,7 +268,7 @@ async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -
         request = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"other")), read])
         member.put(Recorder(), 1)
         member.pipeline.propose(
-            Kind.TXN, request.SerializeToString(), Plan(request), MEMBER_CALLER, 0
+            Kind.TXN, request.SerializeToString(), TxnPlan(request), MEMBER_CALLER, 0
         )
         member.put(Recorder(), 2)
         await member.pipeline.idle()

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.metadata import LogExtent, Logged
+from rusd.mvcc.metadata import ConsistentIndex, DurableLogPosition
 from rusd.node import recovery
 from rusd.node.errors import BootstrapError, DamagedDataError
 from rusd.node.identity import Identity
@@ -175,7 +175,7 @@ def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
     shutil.rmtree(directory.path / "wal")
     directory.append([put(2), put(3)])
     with directory.recovered() as (applier, _):
-        applier.keyspace.note_logged(Logged(3, 2))
+        applier.keyspace.set_durable_log_position(DurableLogPosition(3, 2))
         apply(applier, (put(2), put(3), put(4)))
     shutil.rmtree(directory.path / "wal")
     assert_corrupt("the end of the log is missing")
@@ -233,7 +233,7 @@ def test_a_member_that_is_forced_without_its_log_has_the_keys_of_its_tables(
         pass
     with directory.recovered() as (applier, _):
         apply(applier, (put(2), put(3, 7)))
-        applier.keyspace.content.log_extent = LogExtent(7, 3, requests=1)
+        applier.keyspace.content.consistent_index = ConsistentIndex(7, 3, requests=1)
         applier.keyspace.write()
     shutil.rmtree(directory.path / "wal")
     for force in (True, False):
@@ -268,7 +268,7 @@ def test_a_log_behind_the_tables_begins_after_them(directory: Directory, stale: 
     directory.append([put(2), put(3), *(put(index) for index in range(4, 4 + stale))])
     with directory.recovered() as (applier, _):
         apply(applier, (put(2), put(3)))
-        applier.keyspace.note_logged(Logged(3, 3))
+        applier.keyspace.set_durable_log_position(DurableLogPosition(3, 3))
         apply(applier, (put(4, 3), put(5, 3)))
     with directory.recovered() as (applier, persisted):
         assert persisted.snapshot.index == persisted.hard_state.commit == 5
@@ -284,7 +284,7 @@ def test_a_log_that_has_caught_up_stays(directory: Directory) -> None:
         pass
     directory.append([put(2)])
     with directory.recovered() as (applier, _):
-        applier.keyspace.note_logged(Logged(2, 2))
+        applier.keyspace.set_durable_log_position(DurableLogPosition(2, 2))
         apply(applier, (put(2), put(3)))
     directory.append([put(3), put(4)])
     with directory.recovered() as (_, persisted):

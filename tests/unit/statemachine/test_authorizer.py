@@ -13,8 +13,8 @@ from hypothesis import strategies as st
 from rusd.api import errors
 from rusd.auth.errors import AuthOldRevisionError, PermissionDeniedError
 from rusd.auth.store import AuthStore
-from rusd.mvcc.fast_path import GuardedPut
-from rusd.mvcc.txn import Plan
+from rusd.mvcc.fast_path import CompareAndPut
+from rusd.mvcc.txn import TxnPlan
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.auth_pb2 import Permission, UserAddOptions
@@ -65,7 +65,7 @@ def update(put: PutRequest, guard: bytes = b"a", read: bytes = b"a") -> Any:
     """Returns a Kubernetes-style update transaction, which takes a fast path."""
     compare = Compare(key=guard, target=Compare.MOD, mod_revision=0)
     request = txn(put, failure=(RangeRequest(key=read),), compare=(compare,))
-    assert isinstance(parse_txn(request.SerializeToString()), GuardedPut)
+    assert isinstance(parse_txn(request.SerializeToString()), CompareAndPut)
     return request
 
 
@@ -144,7 +144,7 @@ async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it
         revision = member.keyspace.revision
         done = []
         member.entry_applier.after_entry.subscribe(
-            AfterEntryPhase.FLUSH, lambda: done.append(member.keyspace.compacted)
+            AfterEntryPhase.FLUSH, lambda: done.append(member.keyspace.compacted_revision)
         )
         member.submit(Kind.COMPACT, CompactionRequest(revision=revision))
         member.pipeline.raise_alarm(NOSPACE, 5)
@@ -183,7 +183,7 @@ async def test_an_entry_of_a_member_that_did_not_know_of_auth_is_refused(tmp_pat
         revision = keyspace.revision
         put = EntryRequest(Kind.PUT, PUT_A.SerializeToString())
         root = EntryRequest(Kind.IDENTITY, encode_identity(users.identity("root")))
-        term, position = keyspace.log_extent.term, keyspace.log_extent.position
+        term, position = keyspace.consistent_index.term, keyspace.consistent_index.position
         applier.replay(term, position + 1, encode([put], 1, 1))
         assert keyspace.revision == revision
         applier.replay(term, position + 2, encode([root, put], 1, 2))
@@ -202,7 +202,7 @@ async def test_an_entry_says_who_asks_only_where_that_changes_and_only_while_aut
             callers = [users.propose(users.identity(user), Kind.PUT, PUT_A) for user in who]
             for caller in callers:
                 await caller.answer()
-            *_, last = member.wal.entries(member.keyspace.log_extent.position - 1)
+            *_, last = member.wal.entries(member.keyspace.consistent_index.position - 1)
             return [kind for kind, _ in decode(last.data)]
 
         i, p = Kind.IDENTITY, Kind.PUT
@@ -220,7 +220,7 @@ async def test_what_is_left_of_an_entry_is_judged_by_who_asked_at_its_beginning(
     async with acting(tmp_path) as users:
         applier = users.member.applier
         keyspace = applier.keyspace
-        term, position, revision = *keyspace.log_extent[:2], keyspace.revision
+        term, position, revision = *keyspace.consistent_index[:2], keyspace.revision
         root = EntryRequest(Kind.IDENTITY, encode_identity(users.identity("root")))
         puts = [
             EntryRequest(Kind.PUT, PutRequest(key=key).SerializeToString()) for key in (b"y", b"z")
@@ -370,8 +370,8 @@ def test_an_identity_of_an_earlier_revision_has_the_rights_that_it_has_in_etcd()
     rights.lease(root, 7)
     assert list(rights.shown(root, [[b"a"]])) == []
     rights.lease(one, 8)  # it has no keys
-    empty = Plan(TxnRequest())
-    nested = Plan(txn(failure=(TxnRequest(),)))
+    empty = TxnPlan(TxnRequest())
+    nested = TxnPlan(txn(failure=(TxnRequest(),)))
     for plan in (empty, nested):
         rights.txn(None, plan)
         rights.txn(store.identity("one"), plan)

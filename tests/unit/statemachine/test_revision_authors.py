@@ -84,6 +84,6 @@ def test_compaction_leaves_the_writers_of_the_last_million_revisions(tmp_path: P
         keyspace.write()
         writers.shorten()
         keyspace.write()
-        found = [writer_of(keyspace.tables.state, each) for each in (9, 10, 20, 29, 30, 99)]
+        found = [writer_of(keyspace.backend.state, each) for each in (9, 10, 20, 29, 30, 99)]
         assert found == ["", first, "b", "b", "c", "c"]
     opened.close()

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import Tables, new_batch, rows
+from rusd.mvcc.backend import Backend, new_batch, scan
 from rusd.storage.engine import Engine, destroy, prune, state_table, tables_of
 from tests.members import wait_for
 
@@ -29,7 +29,7 @@ def engine(tmp_path: Path) -> Iterator[Engine]:
     opened.close()
 
 
-def fill(tables: Tables, number: int) -> None:
+def fill(tables: Backend, number: int) -> None:
     """Writes one batch to all column families. `number` identifies it in a copy of the database."""
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family, tables.history_family):
@@ -39,16 +39,16 @@ def fill(tables: Tables, number: int) -> None:
     tables.write(batch)
 
 
-def found(tables: Tables) -> tuple[int, list[int]]:
+def found(tables: Backend) -> tuple[int, list[int]]:
     """Returns the last batch number in the state table, and the batch count of each other table."""
     number = int(tables.state.get(b"number") or b"-1")
     return number, [
-        sum(1 for _ in rows(table, b"", None)) // FILL_ROWS
+        sum(1 for _ in scan(table, b"", None)) // FILL_ROWS
         for table in (tables.latest, tables.events, tables.history)
     ]
 
 
-def crashed(engine: Engine, target: Path) -> Tables:
+def crashed(engine: Engine, target: Path) -> Backend:
     """Returns the tables that a crash would leave now."""
     shutil.copytree(engine.path.parent, target)
     return Engine(target).tables
@@ -152,7 +152,7 @@ def test_databases_are_exchanged_under_those_who_use_them(tmp_path: Path) -> Non
     other = Engine(tmp_path / "member", tmp_path / "member" / "keyspace-other")
     fill(other.tables, 1)
     fill(other.tables, 2)
-    reading = rows(engine.tables.latest, b"", None)
+    reading = scan(engine.tables.latest, b"", None)
     first = next(reading)
     old, new = engine.path, other.path
     engine.exchange(other)
@@ -206,7 +206,7 @@ def test_rows_that_a_read_kept_go_with_a_defragmentation(engine: Engine, has_end
     """Otherwise the NOSPACE alarm would outlast the defragmentation that should clear it."""
     tables, engine.is_small = engine.tables, True
     fill(tables, 0)
-    reads = [rows(tables.events, b"", None)]
+    reads = [scan(tables.events, b"", None)]
     batch = new_batch()
     for family in (tables.latest_family, tables.events_family):
         batch.delete_range(b"%08d" % 0, b"%08d" % 1, family)
@@ -351,7 +351,7 @@ def test_a_close_that_cannot_flush_all_families_flushes_none(tmp_path: Path) -> 
     subprocess.run([sys.executable, "-c", FAILING_CLOSE, str(tmp_path)], check=True, timeout=60)
     engine = Engine(tmp_path)
     assert engine.tables.state.get(b"number") == b"1"
-    assert [row for row, _ in rows(engine.tables.events, b"", None)] == [b"1"]
+    assert [row for row, _ in scan(engine.tables.events, b"", None)] == [b"1"]
     engine.close()
 
 
@@ -360,7 +360,7 @@ def test_a_defragmentation_does_not_count_twice(engine: Engine) -> None:
     for _ in range(3):
         fill(engine.tables, 0)
         engine.flush()
-    reader = rows(engine.tables.events, b"", None)
+    reader = scan(engine.tables.events, b"", None)
     engine.compact()
     assert engine.size_of_present() < 0.7 * engine.size()
     assert next(reader)

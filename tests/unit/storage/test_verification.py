@@ -9,7 +9,7 @@ from random import Random
 import pytest
 
 from rusd.backup.writer import export
-from rusd.mvcc.backend import DamagedTableError, new_batch
+from rusd.mvcc.backend import CorruptBackendError, new_batch
 from rusd.statemachine.membership import CLUSTER_ROW
 from rusd.storage.engine import Engine, state_table
 from rusd.storage.manifest import live_files
@@ -69,7 +69,7 @@ def test_verification_detects_a_flip_anywhere(checkpoint: Path) -> None:
         size = path.stat().st_size
         for offset in {*range(0, size, 23), *range(max(0, size - 100), size)}:
             flip(path, offset, offset % 8)
-            with pytest.raises(DamagedTableError):
+            with pytest.raises(CorruptBackendError):
                 verify_database(checkpoint)
             flip(path, offset, offset % 8)
     verify_database(checkpoint)
@@ -79,10 +79,10 @@ def test_verification_detects_truncated_and_missing_files(checkpoint: Path) -> N
     path = checkpoint / live_files(checkpoint)[0].name
     contents = path.read_bytes()
     path.unlink()
-    with pytest.raises(DamagedTableError, match="missing"):
+    with pytest.raises(CorruptBackendError, match="missing"):
         verify_database(checkpoint)
     path.write_bytes(contents[:-1])
-    with pytest.raises(DamagedTableError, match="bytes instead of"):
+    with pytest.raises(CorruptBackendError, match="bytes instead of"):
         verify_database(checkpoint)
 
 

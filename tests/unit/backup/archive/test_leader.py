@@ -33,7 +33,7 @@ def flip_bit(path: Path) -> None:
 async def fill_spool(member: Running) -> None:
     """Writes until the spool is full, and the recorder has been dropped."""
     async with asyncio.timeout(SECONDS):
-        while member.keyspace.recorder is not None:
+        while member.keyspace.change_capture is not None:
             await member.ask(PutRequest(key=b"filler", value=random.randbytes(5000)))
             await asyncio.sleep(0.01)
 
@@ -148,7 +148,7 @@ async def test_gap_is_followed_by_a_base_backup_and_is_never_restored(
     archive: Archive, monkeypatch: pytest.MonkeyPatch, cause: str
 ) -> None:
     if cause == "journal":
-        monkeypatch.setattr(journal, "_KEPT_ENTRIES", 20)
+        monkeypatch.setattr(journal, "_RETAINED_ENTRIES", 20)
         monkeypatch.setattr(journal, "_TRUNCATION_STEP_ENTRIES", 2)
     async with archive.member("data", "--archive-spool=10000") as member:
         before = await archive.put(member, b"before")
@@ -173,7 +173,7 @@ async def test_stop_archives_the_last_writes(
     """No periodic segment cut happens in time, and the first base backup may be incomplete."""
     monkeypatch.setattr(leader, "_CUT_INTERVAL_S", 1000.0)
     async with archive.member("data") as member:
-        await until(lambda: member.keyspace.recorder, "it has started")
+        await until(lambda: member.keyspace.change_capture, "it has started")
         await member.ask(PutRequest(key=b"k", value=b"last"))
     assert archive.value() == b"last"
 

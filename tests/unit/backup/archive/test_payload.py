@@ -9,12 +9,12 @@ from hypothesis import strategies as st
 from rusd.backup.archive import payload
 from rusd.backup.archive.errors import ArchiveError, InvalidObjectError
 from rusd.backup.archive.payload import decode_changes, decode_events, encode_changes, events_prefix
-from rusd.mvcc.change_capture import piece_of
-from rusd.mvcc.encoding import NO_REVISION, REVISION, item_of
+from rusd.mvcc.change_capture import encode_events
+from rusd.mvcc.encoding import NO_REVISION, REVISION, encode_kv
 from rusd.pb.archive_pb2 import Changes, Object, Row
 
-PUT = NO_REVISION + item_of(b"k", 2, 2, 1, b"v", 0)
-ROW = bytes(piece_of([(REVISION.pack(2, 0), PUT)]).data)
+PUT = NO_REVISION + encode_kv(b"k", 2, 2, 1, b"v", 0)
+ROW = bytes(encode_events([(REVISION.pack(2, 0), PUT)]).data)
 
 
 def test_payload_is_the_documented_message() -> None:

@@ -45,7 +45,7 @@ async def test_restore_gives_each_revision_and_index(
             await change(member, draw)
             keyspace = member.keyspace
             points.append(
-                (keyspace.log_extent.position, keyspace.revision, state_of(member.applier))
+                (keyspace.consistent_index.position, keyspace.revision, state_of(member.applier))
             )
             if number == 3:
                 await archive.caught_up(member)
@@ -55,7 +55,12 @@ async def test_restore_gives_each_revision_and_index(
         assert archive.state(key, f"--at={revision}") == state
         assert archive.state(key, f"--at-index={index}") == state
     async with running(archive.root / archive.restore(key, "--bump-revision=0")) as member:
-        await until(lambda: member.keyspace.swept == member.keyspace.compacted, "it is compacted")
+        await until(
+            lambda: (
+                member.keyspace.physically_compacted_revision == member.keyspace.compacted_revision
+            ),
+            "it is compacted",
+        )
         assert (await member.ask(rpc.HashKVRequest())).hash == hashed.hash
     async with running(archive.root / archive.restore(key)) as member:
         found = await member.ask(_ALL)
@@ -94,7 +99,7 @@ async def test_rows_after_the_revision_in_the_same_entry_are_left_out(archive: A
         revision = await archive.put(member, b"before") + 1
         member.submit(Kind.PUT, rpc.PutRequest(key=b"k"))
         await member.propose(Kind.LEASE_GRANT, rpc.LeaseGrantRequest(ID=7, TTL=1000))
-        index = member.keyspace.log_extent.position
+        index = member.keyspace.consistent_index.position
     assert not archive.state(f"--at={revision}").leases
     assert archive.state(f"--at-index={index}").leases == {7: 1000}
     assert archive.value(f"--at-index={index - 1}") == b"before"

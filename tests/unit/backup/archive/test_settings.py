@@ -7,7 +7,7 @@ import pytest
 
 from rusd.backup.archive.settings import agreed_settings
 from rusd.config import ConfigError
-from rusd.mvcc.backend import rows_under
+from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.journal import JOURNAL_PREFIX
 from rusd.pb.archive_pb2 import Settings
 from rusd.pb.rpc_pb2 import PutRequest
@@ -57,7 +57,7 @@ async def test_archive_goes_on_without_the_flag_until_it_is_turned_off(archive: 
         await until(lambda: member.archiver.report() is None, "it is off")
         missed = (await member.ask(PutRequest(key=b"k", value=b"missed"))).header.revision
         await member.ask(PutRequest(key=b"k", value=b"last"))
-        assert not [*rows_under(member.keyspace.tables.state, JOURNAL_PREFIX)]
+        assert not [*scan_prefix(member.keyspace.backend.state, JOURNAL_PREFIX)]
     assert archive.value() == b"inherited"
     async with archive.member("data") as member:
         await archive.caught_up(member)

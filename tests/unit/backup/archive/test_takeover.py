@@ -72,7 +72,7 @@ async def test_copy_of_a_running_process_has_another_history(archive: Archive) -
     async with archive.member("data") as member:
         await archive.put(member, b"v")
         context: ArchiveContext = member.archiver._context
-        position = position_of(context, member.keyspace.log_extent.position)
+        position = position_of(context, member.keyspace.consistent_index.position)
         assert position is not None
         assert is_own_history(context, position)
         position.checksum ^= 1

@@ -49,7 +49,7 @@ async def test_verify_fails_if_the_restore_omits_something(
     )
     async with archive.member("data") as member:
         await add_everything(archive, member)
-        session, index = member.archiver._session, member.keyspace.log_extent.position
+        session, index = member.archiver._session, member.keyspace.consistent_index.position
         assert session is not None
         writer = session._writer
 

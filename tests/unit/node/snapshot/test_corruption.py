@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.mvcc.backend import EVENTS, LATEST
+from rusd.mvcc.backend import EVENTS_TABLE, LATEST_TABLE
 from rusd.node.snapshot import protocol
 from rusd.storage.manifest import STATE
 from tests.unit.node.snapshot.transferring import pair
@@ -12,7 +12,7 @@ from tests.unit.running import until
 from tests.unit.storage.corruption import flip, largest_file
 
 
-@pytest.mark.parametrize("table", [EVENTS, LATEST, STATE])
+@pytest.mark.parametrize("table", [EVENTS_TABLE, LATEST_TABLE, STATE])
 async def test_corrupt_snapshot_is_rejected_and_its_files_are_not_reused(
     tmp_path: Path, table: str
 ) -> None:

@@ -288,9 +288,9 @@ def opened_after_a_crash(directory: Path) -> Content:
     engine, wal, log = Engine(directory), Wal(directory / "wal"), Logger(outputs=())
     applier, persisted = recover(engine, wal, Lessor(lambda: 0.0), None, log)
     keyspace = applier.keyspace
-    content = {key: keyspace.get(key) for key in keyspace.live(b"", None)}
-    found = content, keyspace.log_extent.position, wal.first_index, wal.last_index
-    assert persisted.snapshot.index == keyspace.log_extent.position
+    content = {key: keyspace.get(key) for key in keyspace.live_keys(b"", None)}
+    found = content, keyspace.consistent_index.position, wal.first_index, wal.last_index
+    assert persisted.snapshot.index == keyspace.consistent_index.position
     assert all(entry.index > persisted.snapshot.index for entry in persisted.entries)
     wal.close()
     engine.close()

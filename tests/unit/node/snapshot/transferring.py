@@ -49,7 +49,7 @@ class Site:
 
     @property
     def position(self) -> int:
-        return self.applier.keyspace.log_extent.position
+        return self.applier.keyspace.consistent_index.position
 
     def apply(self, *requests: tuple[int, bytes]) -> None:
         """Appends an entry to the log, and applies it."""
@@ -72,7 +72,7 @@ class Site:
 
     def content(self) -> dict[bytes, bytes | None]:
         keyspace = self.applier.keyspace
-        return {key: keyspace.get(key) for key in keyspace.live(b"", None)}
+        return {key: keyspace.get(key) for key in keyspace.live_keys(b"", None)}
 
     def message(self, term: int = 3) -> Message:
         """Returns the SNAPSHOT message that a Raft core would emit."""
