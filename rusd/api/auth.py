@@ -23,9 +23,9 @@ from rusd.auth.password_hasher import PasswordHasher, check_password_length
 from rusd.auth.simple_tokens import TokenRecord, new_secret, secret_digest
 from rusd.auth.store import AuthIdentity
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.linearizable_read import Reads
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import Tasks
@@ -68,10 +68,10 @@ class AuthService:
         self,
         proposer: Proposer,
         keyspace: Keyspace,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         auth_applier: Authority,
         hasher: PasswordHasher,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         log: Logger,
     ) -> None:
         self._pipeline, self._keyspace, self._reads = proposer, keyspace, reads
@@ -131,7 +131,7 @@ class AuthService:
             except errors.CLIENT_ERRORS as error:
                 caller.fail(tag, errors.status_of(error))
             else:
-                header = self._headers.at(self._keyspace.revision)
+                header = self._headers.encode(self._keyspace.revision)
                 caller.reply(tag, header + response.SerializeToString())
 
         def handle(calls: list[Call]) -> None:
@@ -265,7 +265,7 @@ class AuthService:
         if tokens.signs_tokens:
             identity = self._store.identity(name)
             token = await asyncio.to_thread(tokens.sign, identity)
-            header = self._headers.at(self._keyspace.revision)
+            header = self._headers.encode(self._keyspace.revision)
             caller.reply(tag, header + rpc.AuthenticateResponse(token=token).SerializeToString())
             return
         secret = new_secret()

@@ -7,8 +7,8 @@ from typing import Any, Final, Protocol, TypeVar
 from rusd.api import errors
 from rusd.api.decode import parse_calls
 from rusd.membership.reconfiguration import JOIN_METADATA_KEY, MembershipChanger
-from rusd.node.linearizable_read import Done
-from rusd.node.response_header import Headers
+from rusd.node.linearizable_read import ReadCallback
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.tasks import Tasks
 from rusd.wire.service import Call, Caller, UnaryMethod
@@ -31,7 +31,7 @@ class _ClusterResponse(Protocol):
 class ReadBarrier(Protocol):
     """The part of `rusd.node.linearizable_read` that a linearizable MemberList needs."""
 
-    def wait(self, done: Done) -> None:
+    def wait(self, done: ReadCallback) -> None:
         """Calls `done` when a linearizable read may proceed, or with the error that prevents it."""
 
 
@@ -39,7 +39,7 @@ class ClusterService:
     """Implements `etcdserverpb.Cluster`."""
 
     def __init__(
-        self, reconfiguration: MembershipChanger, reads: ReadBarrier, headers: Headers
+        self, reconfiguration: MembershipChanger, reads: ReadBarrier, headers: ResponseHeaderCache
     ) -> None:
         self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
         self._tasks = Tasks()
@@ -77,7 +77,7 @@ class ClusterService:
             else:
                 self._reply_with_members(connection, stream)
 
-    def _member_list_callback(self, caller: Caller, tag: int) -> Done:
+    def _member_list_callback(self, caller: Caller, tag: int) -> ReadCallback:
         def done(error: Exception | None) -> None:
             if error is None:
                 self._reply_with_members(caller, tag)
@@ -90,7 +90,7 @@ class ClusterService:
         self._reply(caller, tag, rpc.MemberListResponse(members=self._reconfiguration.members()))
 
     def _reply(self, caller: Caller, tag: int, response: _ClusterResponse) -> None:
-        caller.reply(tag, self._headers.at(_NO_REVISION) + response.SerializeToString())
+        caller.reply(tag, self._headers.encode(_NO_REVISION) + response.SerializeToString())
 
     def _change_handler(
         self,

@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from rusd.api import errors
 from rusd.api.authenticator import Authenticator
-from rusd.node.linearizable_read import Reads
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import RangeRequest
 from rusd.statemachine.membership import Membership
@@ -76,7 +76,7 @@ class AdmissionInterceptor:
     def __init__(
         self,
         replica: Replica,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         membership: Membership,
         authenticator: Authenticator,
         dispatcher: Turn,

@@ -35,10 +35,10 @@ from rusd.mvcc.incremental_txn import has_large_compares
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import ReadSteps, read_range, stream_range
 from rusd.mvcc.txn import PlainPut, TxnPlan, read_only_txn
-from rusd.node.linearizable_read import Reads
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb.rpc_pb2 import (
     CompactionRequest,
     DeleteRangeRequest,
@@ -77,9 +77,9 @@ class KVService:
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         compactor: Compactor,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         slow_log: SlowReadLog,
         max_request_bytes: int,
         max_txn_ops: int,
@@ -160,7 +160,7 @@ class KVService:
             calls = self._authenticator.authorize_reads(_RANGE_PATH, calls, self._authorize_range)
         keyspace = self._keyspace
         get = keyspace.get
-        header = self._headers.at(keyspace.revision)
+        header = self._headers.encode(keyspace.revision)
         for connection, stream, head, message in calls:
             size = len(message)
             # Most reads are point reads. Recognizing them by their bytes (see `_KEY_TAG`) saves a
@@ -227,12 +227,12 @@ class KVService:
 
     def _read_range(self, request: RangeRequest) -> ReadSteps:
         # Built when the read starts, which may be later, so that it has the revision being read.
-        header = self._headers.at(self._keyspace.revision)
+        header = self._headers.encode(self._keyspace.revision)
         return (yield from read_range(self._keyspace, request, header=header))
 
     def _with_header(self, read: ReadSteps) -> ReadSteps:
         """Runs a read, and prepends a header with the revision at which the read started."""
-        header = self._headers.at(self._keyspace.revision)
+        header = self._headers.encode(self._keyspace.revision)
         return header + (yield from read)
 
     def _open_range_stream(self, stream: ServerStream) -> "_RangeStream":
@@ -370,9 +370,9 @@ class _RangeStream:
         self,
         stream: ServerStream,
         keyspace: Keyspace,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         replica: Replica,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         check: Callable[[ServerStream, RangeRequest], None],
     ) -> None:
         """`check` raises `AuthError` if the stream's user may not read the range."""
@@ -408,7 +408,7 @@ class _RangeStream:
             self._stream.finish(errors.status_of(error))
             return
         if not self._closed:
-            self._header = self._headers.at(self._keyspace.revision)
+            self._header = self._headers.encode(self._keyspace.revision)
             self._chunks = stream_range(self._keyspace, request)
             self._send_next_chunk()
 

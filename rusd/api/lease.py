@@ -14,12 +14,12 @@ from rusd.api.read_scheduler import run_incremental_read
 from rusd.auth.errors import AuthError, PermissionDeniedError
 from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.lease_expiry import LeaseExpiry
-from rusd.node.lease_renewal import Renewals, time_to_live
-from rusd.node.linearizable_read import Reads
+from rusd.node.lease_expiry import LeaseExpirer
+from rusd.node.lease_renewal import LeaseRenewer, time_to_live
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb.rpc_pb2 import (
     LeaseGrantRequest,
     LeaseKeepAliveRequest,
@@ -53,11 +53,11 @@ class LeaseService:
         proposer: Proposer,
         replica: Replica,
         keyspace: Keyspace,
-        reads: Reads,
-        renewer: Renewals,
+        reads: ReadIndexBatcher,
+        renewer: LeaseRenewer,
         lessor: Lessor,
-        expirer: LeaseExpiry,
-        headers: Headers,
+        expirer: LeaseExpirer,
+        headers: ResponseHeaderCache,
         min_ttl: int,
         authenticator: Authenticator,
     ) -> None:
@@ -92,7 +92,7 @@ class LeaseService:
 
     def header(self) -> bytes:
         """Returns the encoded response header at the current revision."""
-        return self._headers.at(self._keyspace.revision)
+        return self._headers.encode(self._keyspace.revision)
 
     def grant(self, calls: list[Call]) -> None:
         """Proposes LeaseGrant calls, with a random lease ID if the client chose none."""
@@ -314,7 +314,7 @@ class KeepAliveStream:
             self._send_response(lease, found.ttl)
         else:
             self._pending_renewals += 1
-            self._expirer.restore(found, self)
+            self._expirer.restore_full_ttl(found, self)
 
     def _may_renew(self, lease: int) -> bool:
         """Returns whether the stream's user may renew a lease, and ends the stream if not."""

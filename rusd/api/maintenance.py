@@ -16,12 +16,12 @@ from rusd.maintenance.quota import DEFAULT_QUOTA_BYTES
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.hashing import HashResult, hash_history, hash_keys
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.divergence import reason
-from rusd.node.errors import TransferError
-from rusd.node.leader_transfer import Transfer
+from rusd.node.divergence import divergence_reason
+from rusd.node.errors import LeaderTransferError
+from rusd.node.leader_transfer import LeaderTransfer
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.tasks import Tasks
@@ -49,8 +49,8 @@ class MaintenanceService:
         engine: Engine,
         compactor: Compactor,
         defragmentation: Defragmenter,
-        transfer: Transfer,
-        headers: Headers,
+        transfer: LeaderTransfer,
+        headers: ResponseHeaderCache,
         quota: int,
     ) -> None:
         """`quota` is --quota-backend-bytes."""
@@ -79,7 +79,7 @@ class MaintenanceService:
         ]
 
     def _header(self) -> bytes:
-        return self._headers.at(self._keyspace.revision)
+        return self._headers.encode(self._keyspace.revision)
 
     @property
     def revision(self) -> int:
@@ -90,9 +90,9 @@ class MaintenanceService:
         replica = self._replica
         raw = replica.raw
         problems = [] if raw.leader else [errors.NO_LEADER.message]
-        if replica.no_room is not None:
+        if replica.disk_full_error is not None:
             problems.append(errors.DISK_FULL.message)
-        problems += map(reason, raw.diverged.values())
+        problems += map(divergence_reason, raw.diverged.values())
         return rpc.StatusResponse(
             version=rusd.ETCD_VERSION,
             dbSize=self._engine.size(),
@@ -100,7 +100,7 @@ class MaintenanceService:
             raftIndex=raw.commit,
             raftTerm=raw.term,
             raftAppliedIndex=self._keyspace.consistent_index.position,
-            errors=[*problems, *self._alarms.texts(replica.alarms)],
+            errors=[*problems, *self._alarms.texts(replica.local_alarms)],
             dbSizeInUse=self._engine.size_in_use(),
             isLearner=self._membership.is_learner,
             storageVersion=rusd.CLUSTER_VERSION,
@@ -118,7 +118,7 @@ class MaintenanceService:
         """Encodes an AlarmResponse body with the active alarms of one type, or of all types for
         NONE.
         """
-        return self._alarms.listing(kind, self._replica.alarms)
+        return self._alarms.listing(kind, self._replica.local_alarms)
 
     def alarm(self, calls: list[Call]) -> None:
         """Handles Alarm calls: lists alarms from local state, and proposes activation or
@@ -200,8 +200,8 @@ class MaintenanceService:
 
     async def _move_leader(self, caller: Caller, tag: int, target: int) -> None:
         try:
-            await self._transfer.to(target)
-        except TransferError as error:
+            await self._transfer.transfer_to(target)
+        except LeaderTransferError as error:
             caller.fail(tag, errors.status_of(error))
         else:
             # etcd sends no header here.

@@ -14,7 +14,7 @@ from rusd.mvcc.encoding import signed_varint
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.watch import Watcher, WatchHub
 from rusd.mvcc.watch_events import EventChunk, WatchFilter, split_into_fragments
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb.rpc_pb2 import WatchCreateRequest, WatchRequest, WatchResponse
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Status
@@ -37,7 +37,7 @@ class WatchService:
         self,
         keyspace: Keyspace,
         hub: WatchHub,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         max_response_bytes: int,
         progress_interval: float,
         authenticator: Authenticator,
@@ -273,7 +273,7 @@ class WatchStream:
     def _header_at(self, revision: int) -> bytes:
         if revision != self._header_revision:
             self._header_revision = revision
-            self._header = self._headers.at(revision)
+            self._header = self._headers.encode(revision)
         return self._header
 
     def multicast(self, watchers: list[Watcher], chunk: EventChunk, /) -> None:
@@ -362,7 +362,7 @@ class WatchStream:
             }
 
     def _respond(self, response: WatchResponse, revision: int | None = None) -> None:
-        header = self._headers.at(self._keyspace.revision if revision is None else revision)
+        header = self._headers.encode(self._keyspace.revision if revision is None else revision)
         self._stream.send(header, response.SerializeToString())
 
 

@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 import google_crc32c
 from google.protobuf.message import DecodeError
 
-from rusd.node.identity import Identity
+from rusd.node.identity import MemberIdentity
 from rusd.pb.etcd_log_pb2 import ConfChange, Entry, Metadata, Record, Snapshot
 from rusd.pb.rpc_pb2 import Member
 
@@ -40,7 +40,7 @@ class NonEmptyWalError(Exception):
 class InitialWalState(NamedTuple):
     """The member identity and the last index in a WAL that etcdutl has created."""
 
-    identity: Identity
+    identity: MemberIdentity
     last_index: int
 
 
@@ -68,7 +68,7 @@ def _parse_initial_records(records: list[Record]) -> InitialWalState:
     metadata = Metadata.FromString(records[1].data)
     members = {member.ID: member for member in map(_added_member, entries)}
     local = members.pop(metadata.member_id)
-    return InitialWalState(Identity(metadata.cluster_id, local, tuple(members.values())), end)
+    return InitialWalState(MemberIdentity(metadata.cluster_id, local, tuple(members.values())), end)
 
 
 def _added_member(entry: Entry) -> Member:

@@ -19,8 +19,8 @@ from rusd.backup.sst_builder import SstBuilder
 from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, new_batch, scan
 from rusd.mvcc.encoding import U64
 from rusd.mvcc.metadata import ConsistentIndex, StoreMetadata
-from rusd.node.identity import Identity, founded_by
-from rusd.node.recovery import FIRST
+from rusd.node.identity import MemberIdentity, initial_membership
+from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.raft.message import HardState
 from rusd.runtime.feature_levels import LEVEL
@@ -56,7 +56,7 @@ class RevisionBump(NamedTuple):
 @private_files()
 def restore(
     backup: BackupReader,
-    identity: Identity,
+    identity: MemberIdentity,
     data: Path,
     wal: str,
     bump: RevisionBump,
@@ -115,8 +115,8 @@ def _create_initial_wal(path: Path) -> None:
     """Creates the WAL of a member whose state starts from an initial snapshot."""
     wal = Wal(path)
     try:
-        wal.append((), HardState(term=FIRST.term, commit=FIRST.index))
-        wal.note_snapshot(FIRST.index, FIRST.term)
+        wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
+        wal.note_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
     finally:
         wal.close()
 
@@ -125,7 +125,7 @@ def populate_member_dir(
     member: Path,
     wal_dir: Path,
     backup: BackupReader,
-    identity: Identity,
+    identity: MemberIdentity,
     bump: RevisionBump,
     advance: ProgressCallback,
 ) -> StoreMetadata:
@@ -155,7 +155,7 @@ def populate_member_dir(
         )
         state = sorted((name, row) for name, row in content if row is not None)
         for name, row in (
-            *founded_by(identity).rows(),
+            *initial_membership(identity).rows(),
             level_row(LEVEL),
             *state,
             epoch_row(initial_epoch(chain(state, scan(engine.tables.events, b"", None)))),
@@ -185,13 +185,18 @@ def _restored_metadata(
     revision = max(max(last_revision, compacted, 1) + bump.revisions, bump.min_revision)
     if bump.mark_compacted:
         compacted = revision
-    return StoreMetadata(revision, compacted, finished, ConsistentIndex(FIRST.term, FIRST.index))
+    return StoreMetadata(
+        revision,
+        compacted,
+        finished,
+        ConsistentIndex(BOOTSTRAP_SNAPSHOT.term, BOOTSTRAP_SNAPSHOT.index),
+    )
 
 
 def _restored_lessor(backup: BackupReader) -> Lessor:
     lessor = Lessor(lambda: 0.0)
     for lease in backup.leases():
-        lessor.grant(lease.ID, lease.TTL, FIRST.index)
+        lessor.grant(lease.ID, lease.TTL, BOOTSTRAP_SNAPSHOT.index)
         lessor.checkpoint(lease.ID, lease.RemainingTTL)
     return lessor
 

@@ -11,7 +11,7 @@ from rusd.auth.errors import AuthError
 from rusd.auth.store import AuthIdentity
 from rusd.backup.archive.query_client import QUERY_HISTORY, QUERY_KEYS_AT, QueryClient, QueryError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import KeyRange, key_range
 from rusd.runtime.tasks import Tasks
@@ -31,7 +31,7 @@ class ArchiveQueryService:
         self,
         queries: QueryClient,
         keyspace: Keyspace,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         identities: Authenticator,
     ) -> None:
         self._queries, self._keyspace = queries, keyspace
@@ -117,4 +117,4 @@ class ArchiveQueryService:
             for revision in response.revisions:
                 revision.ClearField("user")
             payload = response.SerializeToString()
-        caller.reply(tag, self._headers.at(self._keyspace.revision) + payload)
+        caller.reply(tag, self._headers.encode(self._keyspace.revision) + payload)

@@ -14,8 +14,8 @@ from rusd.backup.archive.archiver import Archiver
 from rusd.console.upgrade_status import newest_version, upgrade_steps
 from rusd.maintenance.diagnostics import CLUSTER_CHECKS, DoctorCheck, FindingSource, display_name
 from rusd.membership.upgrade_finalizer import FinalizationError, UpgradeFinalizer
-from rusd.node.remediation_log import Acts
-from rusd.node.response_header import Headers
+from rusd.node.remediation_log import RemediationLog
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -39,10 +39,10 @@ class ClusterStatusService:
         maintenance: MaintenanceService,
         membership: Membership,
         peers: Peers,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         finalizer: UpgradeFinalizer,
         level: Level,
-        remediations: Acts,
+        remediations: RemediationLog,
         diagnostics: Sequence[FindingSource],
         backup: SnapshotService,
         archiver: Archiver,
@@ -86,7 +86,7 @@ class ClusterStatusService:
         except FinalizationError as error:
             client.fail(tag, Status(Code.FAILED_PRECONDITION, f"rusd: {error}"))
         else:
-            header = self._headers.at(self._maintenance.revision)
+            header = self._headers.encode(self._maintenance.revision)
             client.reply(tag, header + pb.FinalizeResponse(level=level).SerializeToString())
 
     async def _respond_with_members(self, callers: list[tuple[Client, int]]) -> None:
@@ -97,7 +97,7 @@ class ClusterStatusService:
         release = newest_version([rusd.__version__, *[state.rusd_version for state in states]])
         step = next(upgrade_steps(states, level, release), "")
         response = pb.MembersResponse(members=states, alarms=alarms, level=level, next_step=step)
-        header = self._headers.at(self._maintenance.revision)
+        header = self._headers.encode(self._maintenance.revision)
         payload = header + response.SerializeToString()
         for client, tag in callers:
             client.reply(tag, payload)

@@ -25,9 +25,9 @@ from rusd.console.request_sampler import LoadSample, RequestSampler, SampleKind
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.linearizable_read import Reads
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.kv_pb2 import Event
 from rusd.pb.ranges import KeyRange, key_range, prefix_range
@@ -72,10 +72,10 @@ class InsightService:
         sampler: RequestSampler,
         replica: Replica,
         keyspace: Keyspace,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         times: RevisionTimeIndex,
         watch: WatchService,
-        headers: Headers,
+        headers: ResponseHeaderCache,
         identities: Authenticator,
     ) -> None:
         self._keyspace, self._replica, self._reads = keyspace, replica, reads
@@ -115,7 +115,7 @@ class InsightService:
         """
 
         def reply(response: Message) -> None:
-            header = self._headers.at(self._keyspace.revision)
+            header = self._headers.encode(self._keyspace.revision)
             caller.reply(tag, header + response.SerializeToString())
 
         run_incremental_read(steps, caller, tag, reply, self._keyspace.on_corruption)
@@ -377,7 +377,7 @@ class InsightService:
             except UnknownTimeError as error:
                 caller.fail(tag, errors.status_of(error))
             else:
-                header = self._headers.at(self._keyspace.revision)
+                header = self._headers.encode(self._keyspace.revision)
                 caller.reply(tag, header + response.SerializeToString())
 
     def _resolve_revision(self, point: pb.Moment) -> int:

@@ -8,7 +8,7 @@ from functools import partial
 from typing import Final, Protocol
 
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.proposal import Proposal
+from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CompactionRequest
@@ -150,7 +150,7 @@ class AutoCompactor:
         self._is_in_flight = True
         self._log.info("starting auto compaction", revision=target)
         request = CompactionRequest(revision=target)
-        proposal = Proposal()
+        proposal = ProposalWaiter()
         proposal.failure.add_done_callback(partial(self._on_proposal_done, now, target))
         self._proposer.propose(Kind.COMPACT, request.SerializeToString(), request, proposal, 0)
 

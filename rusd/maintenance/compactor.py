@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.compaction import EVENTS_PER_STEP, compact_physically
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.environment import REAL, Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.runtime.histogram import Histogram, exponential
 from rusd.runtime.log import Logger
 
@@ -28,7 +28,7 @@ class Compactor:
         log: Logger,
         on_failure: Callable[[Exception], None],
         batch_limit: int = EVENTS_PER_STEP,
-        environment: Environment = REAL,
+        environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
         """`pause_s` is the pause per `batch_limit` events; a smaller batch pauses proportionally
         less.

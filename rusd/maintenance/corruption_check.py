@@ -18,7 +18,7 @@ from rusd.mvcc.errors import KeyspaceError
 from rusd.mvcc.hashing import HashResult, hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.errors import DivergedError
-from rusd.node.linearizable_read import UNCONFIRMED, Reads
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT
@@ -56,7 +56,7 @@ class CorruptionChecker:
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         peers: Peers,
         compactor: Compactor,
         full_interval_s: float,
@@ -136,7 +136,7 @@ class CorruptionChecker:
         """Compares the hashes up to `revision` (0: the current one), and raises the CORRUPT alarm
         on a mismatch. Returns whether any peer could be compared.
         """
-        if not self._replica.in_charge or self._membership.is_alone:
+        if not self._replica.is_ready_leader or self._membership.is_alone:
             return False
         own = await self._local_hash(revision)
         hashes = await self._peer_hashes(own)
@@ -194,7 +194,7 @@ class CorruptionChecker:
         except CorruptBackendError as error:
             self._keyspace.on_corruption(error)
             raise PeerCallError(str(error)) from None
-        except (struct.error, KeyspaceError, DivergedError, *UNCONFIRMED) as error:
+        except (struct.error, KeyspaceError, DivergedError, *UNCONFIRMED_READ_ERRORS) as error:
             raise PeerCallError(str(error) or type(error).__name__) from None
 
     async def _local_hash(self, revision: int) -> HashResult:

@@ -5,7 +5,7 @@ serving.
 import asyncio
 from concurrent.futures import Executor
 
-from rusd.node.error_reporter import Damage
+from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.histogram import LONG_SECONDS, Histogram
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
@@ -17,7 +17,11 @@ class Defragmenter:
     """
 
     def __init__(
-        self, engine: Engine, corruption_reporter: Damage, executor: Executor, log: Logger
+        self,
+        engine: Engine,
+        corruption_reporter: CorruptionReporter,
+        executor: Executor,
+        log: Logger,
     ) -> None:
         self._engine, self._executor, self._log = engine, executor, log
         self._corruption_reporter = corruption_reporter
@@ -46,7 +50,7 @@ class Defragmenter:
         if self._running is None and self._corruption_reporter.found:
             rejected: asyncio.Future[None] = asyncio.get_running_loop().create_future()
             rejected.set_exception(
-                OSError(f"cannot defragment corrupt data: {self._corruption_reporter.error}")
+                OSError(f"cannot defragment corrupt data: {self._corruption_reporter.last_error}")
             )
             return rejected
         if self._running is None:

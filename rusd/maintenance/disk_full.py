@@ -8,7 +8,7 @@ there is space, the member reports a NOSPACE alarm to its own clients.
 import asyncio
 from typing import Final
 
-from rusd.node.leader_transfer import Transfer
+from rusd.node.leader_transfer import LeaderTransfer
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
@@ -24,7 +24,7 @@ class DiskFullHandler:
     """
 
     def __init__(
-        self, proposer: Proposer, replica: Replica, leader_transfer: Transfer, log: Logger
+        self, proposer: Proposer, replica: Replica, leader_transfer: LeaderTransfer, log: Logger
     ) -> None:
         self._proposer, self._replica, self._leader_transfer, self._log = (
             proposer,
@@ -33,7 +33,7 @@ class DiskFullHandler:
             log,
         )
         self._transfer_task: asyncio.Task[None] | None = None
-        replica.on_room.append(self._on_disk_space_change)
+        replica.on_disk_full_change.append(self._on_disk_space_change)
 
     def stop(self) -> None:
         """Cancels any attempt to transfer leadership."""
@@ -42,17 +42,17 @@ class DiskFullHandler:
 
     def _on_disk_space_change(self) -> None:
         self.stop()
-        disk_full_error = self._replica.no_room
+        disk_full_error = self._replica.disk_full_error
         if disk_full_error is None:
             self._log.warn("the WAL's disk has free space again; accepting writes")
-            self._proposer.accept()
+            self._proposer.resume_requests()
             return
         self._log.error(
             "the WAL's disk is full; pending writes wait and new writes are rejected",
             error=disk_full_error,
             advice="free disk space; the member recovers automatically",
         )
-        self._proposer.refuse(DiskFullError)
+        self._proposer.reject_requests(DiskFullError)
         self._transfer_task = asyncio.get_running_loop().create_task(
             self._keep_transferring_leadership()
         )
@@ -65,5 +65,5 @@ class DiskFullHandler:
         """
         while True:
             if self._replica.is_leader and not self._replica.is_only_voter:
-                await self._leader_transfer.away()
+                await self._leader_transfer.transfer_to_best_voter()
             await asyncio.sleep(_TRANSFER_RETRY_S)

@@ -8,8 +8,8 @@ the cluster.
 import asyncio
 from typing import Final
 
-from rusd.node.leader_transfer import Transfer
-from rusd.node.remediation_log import Acts
+from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
@@ -24,9 +24,9 @@ class DiskStallMonitor:
     def __init__(
         self,
         replica: Replica,
-        leader_transfer: Transfer,
+        leader_transfer: LeaderTransfer,
         stall_timeout_s: float,
-        remediation_log: Acts,
+        remediation_log: RemediationLog,
         log: Logger,
     ) -> None:
         """A WAL write counts as stalled after `stall_timeout_s` seconds."""
@@ -53,11 +53,13 @@ class DiskStallMonitor:
 
     def _poll(self) -> None:
         replica = self._replica
-        is_stalled = replica.writes_since(self._stall_timeout_s) and replica.no_room is None
+        is_stalled = (
+            replica.is_write_slower_than(self._stall_timeout_s) and replica.disk_full_error is None
+        )
         if is_stalled != self._is_stalled:
             self._is_stalled = is_stalled
             if is_stalled:
-                self._remediation_log.note(
+                self._remediation_log.record(
                     "stalled",
                     "WAL writes are stalled; the other members continue without this disk",
                 )
@@ -69,4 +71,6 @@ class DiskStallMonitor:
             and not replica.is_only_voter
             and (self._transfer_task is None or self._transfer_task.done())
         ):
-            self._transfer_task = self._loop.create_task(self._leader_transfer.away())
+            self._transfer_task = self._loop.create_task(
+                self._leader_transfer.transfer_to_best_voter()
+            )

@@ -17,9 +17,9 @@ from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
 from rusd.maintenance.revision_times import RevisionTimeIndex
 from rusd.mvcc.errors import UnknownTimeError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.divergence import reason
-from rusd.node.divergence import remedy as divergence_remedy
-from rusd.node.error_reporter import ADVICE, Damage
+from rusd.node.divergence import divergence_advice as divergence_remedy
+from rusd.node.divergence import divergence_reason
+from rusd.node.error_reporter import CORRUPTION_ADVICE, CorruptionReporter
 from rusd.peers.transport import Peers
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
@@ -40,20 +40,20 @@ def check_history(raw: RawNode, membership: Membership) -> Iterator[Finding]:
         yield Finding(
             DoctorCheck.HISTORY,
             Severity.CRITICAL,
-            f"stopped serving because of a history conflict: {reason(divergence)}",
+            f"stopped serving because of a history conflict: {divergence_reason(divergence)}",
             divergence_remedy(divergence),
             f"{member_id:x}" if member is None else display_name(member),
         )
 
 
-def check_checksums(corruption_reporter: Damage) -> Iterator[Finding]:
+def check_checksums(corruption_reporter: CorruptionReporter) -> Iterator[Finding]:
     """Reports corruption that a read has detected since the member started."""
     if corruption_reporter.found:
         yield Finding(
             DoctorCheck.CHECKSUMS,
             Severity.CRITICAL,
             "data on disk failed checksum verification; the member's log names the file",
-            f"Check the disk, then {ADVICE}",
+            f"Check the disk, then {CORRUPTION_ADVICE}",
         )
 
 

@@ -17,8 +17,8 @@ from rusd.maintenance.auto_compaction import AutoCompactor
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.quota import NEAR_QUOTA_FRACTION, QuotaMonitor
 from rusd.node.proposer import Proposer
-from rusd.node.raft_transport import Connections
-from rusd.node.remediation_log import Acts
+from rusd.node.raft_transport import RaftTransport
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import NOSPACE
 from rusd.runtime.log import Logger
@@ -41,10 +41,10 @@ class QuotaRecovery:
         proposer: Proposer,
         replica: Replica,
         alarms: Alarms,
-        raft_transport: Connections,
+        raft_transport: RaftTransport,
         defragmenter: Defragmenter,
         auto_compactor: AutoCompactor | None,
-        remediation_log: Acts,
+        remediation_log: RemediationLog,
         log: Logger,
     ) -> None:
         """`auto_compactor` decides which history may be removed; None if auto-compaction is off."""
@@ -111,7 +111,7 @@ class QuotaRecovery:
         size, quota_bytes = self._quota.db_size(), self._quota.quota_bytes
         if size_before > NEAR_QUOTA_FRACTION * quota_bytes and size < 0.99 * size_before:
             freed = _format_mib(size_before - size)
-            self._remediation_log.note(
+            self._remediation_log.record(
                 "reclaimed", f"reclaimed {freed} by defragmenting near the quota", size=size
             )
         excess = self._quota.excess_bytes()
@@ -141,8 +141,8 @@ class QuotaRecovery:
             self._clear_alarm(self._replica.id, "the database is below its quota again")
             return
         for member, alarm in self._alarms.raised():
-            is_down = self._raft_transport.has_lost(member, _MEMBER_DOWN_TIMEOUT_S)
-            if alarm == NOSPACE and is_down and self._replica.in_charge:
+            is_down = self._raft_transport.is_unreachable_for(member, _MEMBER_DOWN_TIMEOUT_S)
+            if alarm == NOSPACE and is_down and self._replica.is_ready_leader:
                 self._clear_alarm(member, "that member is down, and the leader is below its quota")
                 return
 
@@ -150,9 +150,9 @@ class QuotaRecovery:
         def log_cleared(proposal: "asyncio.Future[object]") -> None:
             if not proposal.cancelled() and proposal.result() is None:
                 text = f"cleared the NOSPACE alarm: {reason}"
-                self._remediation_log.note("disarmed", text, **{"member-id": f"{member:x}"})
+                self._remediation_log.record("disarmed", text, **{"member-id": f"{member:x}"})
 
-        self._clear_proposal = self._proposer.end_alarm(NOSPACE, member)
+        self._clear_proposal = self._proposer.clear_alarm(NOSPACE, member)
         self._clear_proposal.add_done_callback(log_cleared)
 
     def _has_own_alarm(self) -> bool:

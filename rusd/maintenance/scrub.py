@@ -8,7 +8,7 @@ from typing import Final
 
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.node.environment import Environment
-from rusd.node.error_reporter import Damage
+from rusd.node.error_reporter import CorruptionReporter
 from rusd.runtime.log import Logger
 from rusd.storage.datadir import checkpoint_folder
 from rusd.storage.engine import Engine
@@ -51,7 +51,7 @@ class Scrubber:
         self,
         engine: Engine,
         applied_index: Callable[[], int],
-        corruption_reporter: Damage,
+        corruption_reporter: CorruptionReporter,
         max_interval_s: float,
         log: Logger,
         environment: Environment,
@@ -64,7 +64,7 @@ class Scrubber:
         )
         self._max_interval_s, self._log, self._environment = max_interval_s, log, environment
         self._loop = asyncio.get_running_loop()
-        self._thread = environment.executor(1, "scrub")
+        self._thread = environment.create_executor(1, "scrub")
         self._timer: asyncio.TimerHandle | None = None
         self._running_pass: asyncio.Future[Exception | None] | None = None
         self._is_urgent = self._is_stopped = False

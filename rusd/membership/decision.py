@@ -33,7 +33,7 @@ from rusd.membership.probe import (
     ProbeResult,
     sorted_peer_urls,
 )
-from rusd.node.identity import Identity, founder
+from rusd.node.identity import MemberIdentity, bootstrap_identity
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse
 from rusd.statemachine.ids import origin_of
@@ -57,7 +57,7 @@ class Resume:
 class Bootstrap:
     """Startup action: start as an initial member of a new cluster."""
 
-    identity: Identity
+    identity: MemberIdentity
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,7 +66,7 @@ class Join:
     snapshot.
     """
 
-    identity: Identity
+    identity: MemberIdentity
 
 
 @dataclass(frozen=True, slots=True)
@@ -324,7 +324,7 @@ def _decide_empty(
         )
     empty = [reply for reply in replies if reply.phase == pb.EMPTY]
     wait = _wait_for_initial_members(config, initial, replies, empty, elapsed_s, "to start")
-    return wait or Bootstrap(founder(config))
+    return wait or Bootstrap(bootstrap_identity(config))
 
 
 def _is_own_cluster(config: Config, reply: ProbeResult) -> bool:
@@ -333,7 +333,7 @@ def _is_own_cluster(config: Config, reply: ProbeResult) -> bool:
     """
     initial, is_listed = initial_peers(config), reply.slot is not None or reply.had_slot
     is_new = config.initial_cluster_state == "new"
-    has_same_id = reply.state.cluster_id == founder(config).cluster_id
+    has_same_id = reply.state.cluster_id == bootstrap_identity(config).cluster_id
     if reply.urls not in initial:
         # It has contacted this process. Flags that describe another new cluster take precedence.
         return is_listed and (has_same_id or not is_new or not initial)
@@ -439,7 +439,7 @@ def _decide_late_initial_member(
 
     Returns None if only a quorum can tell whether this member was started before.
     """
-    identity = founder(config)
+    identity = bootstrap_identity(config)
     if not all(
         reply.comparison is HistoryComparison.COVERS
         and reply.slot is not None
@@ -524,7 +524,7 @@ def find_slot(members: Iterable[Member], urls: PeerUrls) -> Member | None:
     return next((each for each in members if same_urls(urls, each.peerURLs)), None)
 
 
-def slot_identity(listing: MemberListResponse, urls: PeerUrls) -> Identity | None:
+def slot_identity(listing: MemberListResponse, urls: PeerUrls) -> MemberIdentity | None:
     """Returns the identity of the member that a running cluster lists at `urls`, if any."""
     slot = find_slot(listing.members, urls)
     return (
@@ -534,9 +534,9 @@ def slot_identity(listing: MemberListResponse, urls: PeerUrls) -> Identity | Non
     )
 
 
-def _joining_identity(cluster_id: int, slot: Member, members: Iterable[Member]) -> Identity:
+def _joining_identity(cluster_id: int, slot: Member, members: Iterable[Member]) -> MemberIdentity:
     others = tuple(member for member in members if member.ID != slot.ID)
-    return Identity(cluster_id, slot, others, joins=True)
+    return MemberIdentity(cluster_id, slot, others, is_joining=True)
 
 
 def _flag_mismatch(config: Config, reply: ProbeResult) -> str | None:

@@ -99,7 +99,7 @@ class JoinClient:
 
     @cached_property
     def _thread(self) -> "Executor":
-        return self._environment.executor(1, "join")
+        return self._environment.create_executor(1, "join")
 
     async def _run_blocking(self, work: Callable[[], T]) -> T:
         return await asyncio.get_running_loop().run_in_executor(self._thread, work)

@@ -13,9 +13,9 @@ from typing import Final
 from rusd.config import Config
 from rusd.membership.probe import PeerUrls, sorted_peer_urls
 from rusd.mvcc.metadata import read_store_metadata
-from rusd.node.error_reporter import is_damage
+from rusd.node.error_reporter import is_corruption
 from rusd.node.errors import BootstrapError
-from rusd.node.recovery import FIRST
+from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.pb import membership_pb2 as pb
 from rusd.raft.history import History, Position, Relation, decode_epoch
 from rusd.raft.message import EntryKind
@@ -113,7 +113,9 @@ def restart_request_for(error: Exception, summary: DataSummary | None) -> Restar
     """Returns how a member continues after `error` has stopped it; None if the process exits."""
     if isinstance(error, RestartError):
         return RestartRequest()
-    return RestartRequest(DataDirState.CORRUPT, summary, str(error)) if is_damage(error) else None
+    return (
+        RestartRequest(DataDirState.CORRUPT, summary, str(error)) if is_corruption(error) else None
+    )
 
 
 def summarize_data(membership: Membership, position: Position, revision: int) -> DataSummary:
@@ -172,7 +174,7 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
     try:
         tables = _read_database_summary(data_dir)
     except OSError as error:
-        if is_damage(error):
+        if is_corruption(error):
             return DataDirState.CORRUPT, None, str(error)
         if _has_voted_or_logged(log):
             return DataDirState.ACTIVE, None, ""  # opening the database reports the error
@@ -190,7 +192,10 @@ def _classify_data_dir(config: Config) -> tuple[DataDirState, DataSummary | None
             "",
         )
     position = tables.position
-    is_initial = position.index == FIRST.index and position.epoch not in (b"", EMPTY_EPOCH.id)
+    is_initial = position.index == BOOTSTRAP_SNAPSHOT.index and position.epoch not in (
+        b"",
+        EMPTY_EPOCH.id,
+    )
     is_restored = is_initial and not _has_voted_or_logged(log)
     return DataDirState.RESTORED if is_restored else DataDirState.ACTIVE, tables, ""
 
@@ -217,7 +222,9 @@ def _read_database_summary(data_dir: Path) -> DataSummary | None:
 
 def _has_voted_or_logged(log: Path) -> bool:
     """Returns whether the WAL contains more than a bootstrap or a restore writes."""
-    return any(entries or state.term > FIRST.term for entries, state in read_intact(log))
+    return any(
+        entries or state.term > BOOTSTRAP_SNAPSHOT.term for entries, state in read_intact(log)
+    )
 
 
 def _summary_of_corrupt(config: Config) -> DataSummary:

@@ -34,7 +34,7 @@ from rusd.membership.probe import (
 )
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
-from rusd.node.error_reporter import Damage
+from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError
@@ -84,7 +84,7 @@ _PROBLEM_MESSAGES: Final = {
 class DataHealth:
     """The components from which a probe reports the integrity and age of a member's data."""
 
-    corruption_reporter: Damage
+    corruption_reporter: CorruptionReporter
     scrubber: Scrubber
     revision_times: RevisionTimeIndex
 
@@ -222,7 +222,9 @@ class HistoryMonitor:
                 position=encode_position(summary.position),
                 peer_urls=own_urls if urls in expected else (),
             )
-            return probe(self._environment.ask, urls, request, summary.cluster_id, raw.compare)
+            return probe(
+                self._environment.call_peer, urls, request, summary.cluster_id, raw.compare
+            )
 
         targets = dict.fromkeys((*expected, *self._last_contact_at))
         replies = await asyncio.gather(*(probe_at(urls) for urls in targets if urls != own_urls))
@@ -354,7 +356,7 @@ class HistoryMonitor:
             return False
         if corruption_reporter.found:
             self._request_restart(
-                RestartRequest(DataDirState.CORRUPT, summary, corruption_reporter.error)
+                RestartRequest(DataDirState.CORRUPT, summary, corruption_reporter.last_error)
             )
             return True
         for reply in view.replies:

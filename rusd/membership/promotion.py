@@ -7,7 +7,7 @@ from typing import Final
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.proposer import Proposer
-from rusd.node.remediation_log import Acts
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.transport import Peers
@@ -49,7 +49,7 @@ class LearnerPromoter:
         alarms: Alarms,
         replica: Replica,
         peers: Peers,
-        remediation_log: Acts,
+        remediation_log: RemediationLog,
     ) -> None:
         self._membership_changer, self._proposer = membership_changer, proposer
         self._membership, self._alarms = membership, alarms
@@ -70,11 +70,11 @@ class LearnerPromoter:
 
     def _poll(self) -> None:
         # A leader that runs 0.1.0 promotes a learner only on a follower's request.
-        if not (self._replica.in_charge or self._peers.level_of(self._replica.leader) == 1):
+        if not (self._replica.is_ready_leader or self._peers.level_of(self._replica.leader) == 1):
             return
         for member, alarm in self._alarms.raised():
             if member in self._membership.removed:
-                self._proposer.end_alarm(alarm, member)
+                self._proposer.clear_alarm(alarm, member)
         if self._promotion_task is None or self._promotion_task.done():
             learners = next_promotions(self._membership, self._is_ready)
             if learners:
@@ -89,7 +89,7 @@ class LearnerPromoter:
                 await self._membership_changer.promote(learner.ID)
             except RETRYABLE_CHANGE_ERRORS:
                 return  # it lags, or the leader has changed: the next poll tries again
-            self._remediation_log.note(
+            self._remediation_log.record(
                 "promoted",
                 f"{learner.name} has caught up and was promoted to a voter",
                 **{"member-id": f"{learner.ID:x}"},

@@ -5,7 +5,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rusd.node.errors import DivergedError
-from rusd.node.proposal import Proposal
+from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
@@ -26,7 +26,7 @@ async def publish_member_attributes(
     """
     changed = asyncio.Event()
     replica.on_conf_change.append(changed.set)
-    proposal: Proposal | None = None
+    proposal: ProposalWaiter | None = None
     try:
         while True:
             changed.clear()
@@ -38,7 +38,7 @@ async def publish_member_attributes(
                 if (known.name, list(known.clientURLs)) == (name, list(urls)):
                     return
                 if proposal is None or proposal.failure.done():
-                    proposal = Proposal()
+                    proposal = ProposalWaiter()
                     proposal.failure.add_done_callback(lambda _: changed.set())
                     wanted = Member(ID=membership.local_id, name=name, clientURLs=urls)
                     message = wanted.SerializeToString()

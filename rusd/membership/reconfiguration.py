@@ -12,8 +12,8 @@ from typing import Final
 
 from rusd.config.url import parse_url
 from rusd.node import errors
-from rusd.node.environment import REAL
-from rusd.node.leader_forward import by_leader
+from rusd.node.environment import REAL_ENVIRONMENT
+from rusd.node.leader_forward import run_on_leader
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
@@ -88,8 +88,8 @@ class MembershipChanger:
         timeout: float,
         strict: bool,
         max_learners: int,
-        time: Callable[[], float] = REAL.time,
-        random: Random = REAL.random,
+        time: Callable[[], float] = REAL_ENVIRONMENT.time,
+        random: Random = REAL_ENVIRONMENT.random,
     ) -> None:
         """Registers the MEMBERS and PROMOTE peer RPCs.
 
@@ -217,7 +217,7 @@ class MembershipChanger:
         """Promotes a learner to a voter. The request is forwarded to the leader, and retried if the
         leader changes.
         """
-        return await by_leader(
+        return await run_on_leader(
             self._replica,
             self._timeout_s,
             lambda: self._promote_as_leader(id_),
@@ -250,7 +250,7 @@ class MembershipChanger:
         change = MemberChange(action, member, max_learners or self._max_learners)
         try:
             async with asyncio.timeout(self._timeout_s), self._change_lock:
-                await self._proposer.change(change)
+                await self._proposer.propose_member_change(change)
                 return self.members()
         except TimeoutError:
             raise errors.TimedOutError from None

@@ -13,8 +13,8 @@ from google.protobuf.message import DecodeError
 from rusd.membership.probe import BootstrapRpc, PeerUrls, sorted_peer_urls
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.errors import DivergedError, ReconfigurationError, StoppedError, TimedOutError
-from rusd.node.linearizable_read import UNCONFIRMED, Reads
-from rusd.node.remediation_log import Acts
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
@@ -48,10 +48,10 @@ class RejoinServer:
         membership_changer: MembershipChanger,
         membership: Membership,
         replica: Replica,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         peers: Peers,
         ask: BootstrapRpc,
-        remediation_log: Acts,
+        remediation_log: RemediationLog,
         is_enabled: bool,
         is_invited: Callable[[PeerUrls], bool],
     ) -> None:
@@ -104,7 +104,7 @@ class RejoinServer:
         except RETRYABLE_CHANGE_ERRORS as error:
             detail = f"the membership cannot be changed now ({type(error).__name__})"
             return pb.RejoinResponse(code=pb.TRY_AGAIN, detail=detail)
-        self._remediation_log.note(
+        self._remediation_log.record(
             "replaced",
             "a member has lost its data; added a learner with its peer URLs",
             **{"member-id": f"{lost.ID:x}" if lost else "", "peer-urls": list(urls)},
@@ -124,7 +124,7 @@ class RejoinServer:
         try:
             async with asyncio.timeout(_CONFIRM_TIMEOUT_S):
                 await self._reads.confirm()
-        except (TimeoutError, DivergedError, *UNCONFIRMED):
+        except (TimeoutError, DivergedError, *UNCONFIRMED_READ_ERRORS):
             return False
         return True
 

@@ -19,9 +19,9 @@ from rusd.membership.monitor import MAX_VERIFICATION_AGE_S, DataHealth, HistoryM
 from rusd.membership.reconfiguration import HEALTH_INTERVAL_S, MembershipChanger
 from rusd.membership.rejoin import RETRYABLE_CHANGE_ERRORS
 from rusd.node.environment import Environment
-from rusd.node.errors import TransferError
-from rusd.node.leader_transfer import Transfer
-from rusd.node.remediation_log import Acts
+from rusd.node.errors import LeaderTransferError
+from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -49,10 +49,10 @@ class CorruptionRepair:
         membership: Membership,
         peers: Peers,
         membership_changer: MembershipChanger,
-        leader_transfer: Transfer,
+        leader_transfer: LeaderTransfer,
         monitor: HistoryMonitor,
         health: DataHealth,
-        remediation_log: Acts,
+        remediation_log: RemediationLog,
         environment: Environment,
         log: Logger,
     ) -> None:
@@ -114,9 +114,9 @@ class CorruptionRepair:
             target = reply.state.member_id
             is_candidate = reply.is_running and not reply.state.is_corrupt and target in voters
             if is_candidate and self._membership_changer.is_healthy(target):
-                with suppress(TransferError):
-                    await self._leader_transfer.to(target)
-                    self._remediation_log.note(
+                with suppress(LeaderTransferError):
+                    await self._leader_transfer.transfer_to(target)
+                    self._remediation_log.record(
                         "corruption", "found corrupt data; transferred the leadership"
                     )
                     return ""
@@ -136,7 +136,7 @@ class CorruptionRepair:
         since, last = self._safe_since.pop(member, (now, now))
         if not self._config.auto_rejoin:
             return "the leader runs with --auto-rejoin=false"
-        if not self._replica.in_charge or member not in membership.members:
+        if not self._replica.is_ready_leader or member not in membership.members:
             return "the leader or the membership has changed"
         if not scrubber.has_verified(0, MAX_VERIFICATION_AGE_S):
             scrubber.request_urgent_pass()
@@ -160,7 +160,7 @@ class CorruptionRepair:
             await self._membership_changer.replace(corrupt)
         except RETRYABLE_CHANGE_ERRORS as error:
             return f"the membership cannot be changed now ({type(error).__name__})"
-        self._remediation_log.note(
+        self._remediation_log.record(
             "replaced",
             f"{corrupt.name} has corrupt data; added a learner with its peer URLs",
             **{"member-id": f"{member:x}"},

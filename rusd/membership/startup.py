@@ -40,7 +40,7 @@ from rusd.membership.probe import (
 )
 from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
-from rusd.node.identity import Identity
+from rusd.node.identity import MemberIdentity
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
 from rusd.peers.protocol import Method, decode_position, encode_position
@@ -102,7 +102,7 @@ class StartupProcedure:
         self._listed_by: set[PeerUrls] = set()
         self._last_logged_wait: tuple[object, float] = None, 0.0
 
-    async def run(self) -> Identity | None:
+    async def run(self) -> MemberIdentity | None:
         """Returns the identity of a new member, or None if the existing data is to be opened.
 
         Raises BootstrapError, ConfigError, OSError and RestartError.
@@ -130,7 +130,7 @@ class StartupProcedure:
             self._quarantine()
         return identity_or_none
 
-    async def _decide_until_done(self) -> Identity | None:
+    async def _decide_until_done(self) -> MemberIdentity | None:
         started, mounts = self._loop.time(), self._mount_identities()
         while True:
             elapsed = self._loop.time() - started
@@ -230,7 +230,7 @@ class StartupProcedure:
             else (),
             verify=disk in (DataDirState.STALE, DataDirState.CORRUPT),
         )
-        ask = self._environment.ask
+        ask = self._environment.call_peer
         return self._with_slot(await probe(ask, urls, request, summary.cluster_id, summary.compare))
 
     async def _probe_join(self, url: str) -> ProbeResult:
@@ -277,7 +277,7 @@ class StartupProcedure:
             else b"",
         )
         try:
-            body = await self._environment.ask(
+            body = await self._environment.call_peer(
                 target.urls, Method.REJOIN, request.SerializeToString(), _REJOIN_TIMEOUT_S
             )
             response = pb.RejoinResponse.FromString(body)
@@ -324,7 +324,7 @@ class StartupProcedure:
 
     @asynccontextmanager
     async def _listening(self) -> AsyncIterator[None]:
-        peers = self._environment.peers(
+        peers = self._environment.create_peer_transport(
             0,
             self._environment.random.getrandbits(63) or 1,
             lambda _: None,

@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Final
 
-from rusd.node.proposal import Proposal
+from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -73,7 +73,7 @@ class UpgradeFinalizer:
             _POLL_INTERVAL_S, self._poll_until_finalized, run_at_start=True
         )
         peers.serve(Method.PREPARE, self._prepare_data_dir)
-        replica.on_lead.append(self._update_countdown)
+        replica.on_ready_leader.append(self._update_countdown)
 
     def start(self) -> None:
         """Starts polling the members' levels, until the cluster is at this member's
@@ -106,7 +106,7 @@ class UpgradeFinalizer:
             self._periodic.stop()
 
     def _update_countdown(self) -> None:
-        if not self._replica.in_charge or self._common_level() <= self._level.number:
+        if not self._replica.is_ready_leader or self._common_level() <= self._level.number:
             self._ready_since = None
         elif self._ready_since is None:
             self._ready_since = self._loop.time()
@@ -160,7 +160,7 @@ class UpgradeFinalizer:
             raise FinalizationError(f"not all members are prepared: {reason}") from None
         if self._other_member_ids() != others:
             raise FinalizationError("the membership changed during finalization; try again")
-        proposal = Proposal()
+        proposal = ProposalWaiter()
         self._proposer.propose(Kind.LEVEL, body, level, proposal, 0)
         status = await proposal.failure
         if status is not None:

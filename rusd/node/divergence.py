@@ -8,7 +8,7 @@ from pathlib import Path
 from typing import Final
 
 from rusd.node.errors import DivergedError
-from rusd.node.linearizable_read import Reads
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
@@ -27,7 +27,12 @@ _ADVICE_ON_CONFLICT: Final = (
 
 
 def report_divergence(
-    pipeline: Proposer, reads: Reads, local_id: int, data: Path, log: Logger, divergence: Divergence
+    proposer: Proposer,
+    reads: ReadIndexBatcher,
+    local_id: int,
+    data: Path,
+    log: Logger,
+    divergence: Divergence,
 ) -> None:
     """Logs that this member, or one of its followers, has diverged.
 
@@ -36,8 +41,8 @@ def report_divergence(
     """
     if divergence.member == local_id:
         text = "this member has diverged from the cluster; it stopped voting and serving clients"
-        pipeline.give_up(DivergedError)
-        reads.give_up(DivergedError)
+        proposer.fail_all(DivergedError)
+        reads.fail_all(DivergedError)
         try:
             keep_divergence(data, divergence)
         except OSError as error:
@@ -50,13 +55,13 @@ def report_divergence(
             "member-id": f"{divergence.member:x}",
             "peer-id": f"{divergence.leader:x}",
             "index": divergence.index,
-            "reason": reason(divergence),
-            "advice": remedy(divergence),
+            "reason": divergence_reason(divergence),
+            "advice": divergence_advice(divergence),
         },
     )
 
 
-def reason(divergence: Divergence) -> str:
+def divergence_reason(divergence: Divergence) -> str:
     """Returns an explanation of a divergence for the operator."""
     if divergence.is_loss:
         return (
@@ -69,6 +74,6 @@ def reason(divergence: Divergence) -> str:
     )
 
 
-def remedy(divergence: Divergence) -> str:
+def divergence_advice(divergence: Divergence) -> str:
     """Returns what an operator should do about a diverged member."""
     return _ADVICE_ON_LOSS if divergence.is_loss else _ADVICE_ON_CONFLICT

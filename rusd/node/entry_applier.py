@@ -13,7 +13,7 @@ from rusd.mvcc.metadata import DurableLogPosition
 from rusd.node.after_entry import AfterEntryHooks
 from rusd.node.pending import PendingProposals
 from rusd.node.proposer import ProposalLimits
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.raft.confchange import ConfChange
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import Entry, EntryKind
@@ -41,7 +41,7 @@ class EntryApplier:
         raw: RawNode,
         pending: PendingProposals,
         on_conf_change: Callable[[], None],
-        headers: Headers,
+        headers: ResponseHeaderCache,
         status_of: Callable[[Exception], Status],
         log: Logger,
         limits: ProposalLimits,
@@ -115,15 +115,15 @@ class EntryApplier:
         limits, apply_s = self._limits, applied_at - started_at
         self.apply_durations.observe(apply_s)
         self.write_latency.observe(applied_at - batch.arrived_at)
-        self.slow_applies += apply_s > limits.slow_apply
-        if apply_s > limits.slow_apply or applied_at - batch.arrived_at > limits.slow_request:
+        self.slow_applies += apply_s > limits.slow_apply_s
+        if apply_s > limits.slow_apply_s or applied_at - batch.arrived_at > limits.slow_request_s:
             self._log_slow_batch(batch.requests, started_at - batch.arrived_at, apply_s)
 
     def _respond(self, context: Work) -> None:
         headers = self._headers
         for caller, tag, revision, body in context.results:
             try:
-                caller.reply(tag, headers.at(revision, body))
+                caller.reply(tag, headers.encode(revision, body))
             except Exception as error:
                 self._report_response_error(caller, tag, error)
         for caller, tag, rejection in context.failures:
@@ -166,9 +166,9 @@ class EntryApplier:
     def _log_slow_batch(self, batch: list[EntryRequest], wait_s: float, apply_s: float) -> None:
         """Logs the largest requests of a batch whose apply time or total latency was too long."""
         limits = self._limits
-        expected_s, message = limits.slow_request, "request stats"
-        if apply_s > limits.slow_apply:
-            expected_s, message = limits.slow_apply, "apply request took too long"
+        expected_s, message = limits.slow_request_s, "request stats"
+        if apply_s > limits.slow_apply_s:
+            expected_s, message = limits.slow_apply_s, "apply request took too long"
         largest = sorted(batch, key=lambda request: len(request.message), reverse=True)
         for request in largest[:_MAX_LOGGED_SLOW_REQUESTS]:
             self._log.warn(

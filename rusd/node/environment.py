@@ -23,15 +23,15 @@ from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import Store
 
 _RANDOM: Final = SystemRandom()
-_TO_WAKE: Final = 0.0002
+_THREAD_WAKEUP_S: Final = 0.0002
 """The time within which a thread normally wakes up, unless all CPU cores are busy."""
 
 
-def _hand_over(queue: SimpleQueue[Any], item: Any) -> None:
+def _put_and_yield(queue: SimpleQueue[Any], item: Any) -> None:
     queue.put(item)
     # Compiled modules hold the GIL for as long as they run, which would delay the thread by about
     # 0.5 ms. So release the GIL until the thread has taken the item.
-    until = clocks.monotonic() + _TO_WAKE
+    until = clocks.monotonic() + _THREAD_WAKEUP_S
     while not queue.empty() and clocks.monotonic() < until:
         clocks.sleep(0)
 
@@ -49,7 +49,7 @@ def _connect_client(options: Options) -> Any:
     return SingleConnection(options)
 
 
-class Thread(Protocol):
+class JoinableThread(Protocol):
     """The part of `threading.Thread` that a member uses, so that the simulator can replace it."""
 
     def join(self) -> None:
@@ -72,7 +72,7 @@ class Environment:
     """CPU time that the calling thread has used."""
     sleep: Callable[[float], None] = clocks.sleep
     """Blocks the calling thread. Never call it on the event loop."""
-    ticks: bool = True
+    has_tick_timer: bool = True
     """Whether a timer ticks the Raft core; otherwise the caller does."""
     random: Random = _RANDOM
     write: Callable[[int, bytes, int], None] = syscalls.write
@@ -81,32 +81,32 @@ class Environment:
     """Writes to a file like `write`, and returns once the data is durable."""
     disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space
     """Returns the free and the total bytes of the file system that holds a directory."""
-    peers: Callable[..., Peers] = Peers
+    create_peer_transport: Callable[..., Peers] = Peers
     """Creates the transport to the other members."""
-    ask: Callable[..., Any] = ask
+    call_peer: Callable[..., Any] = call_peer
     """Makes a one-off call to a peer, for use before this member belongs to the cluster."""
     connect_client: Callable[[Options], Any] = _connect_client
     """Opens a blocking gRPC connection to a member's client port, for `--join`."""
-    queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
-    hand_over: Callable[[SimpleQueue[Any], Any], None] = _hand_over
+    create_queue: Callable[[], SimpleQueue[Any]] = SimpleQueue
+    put_and_yield: Callable[[SimpleQueue[Any], Any], None] = _put_and_yield
     """Puts an item into a queue and yields the CPU, so that the waiting thread takes it
     immediately.
     """
-    store: Callable[[str, float, bool], Store] = open_store
+    open_object_store: Callable[[str, float, bool], Store] = open_store
     """Opens the object store at a URL, for the archive."""
-    level: int = LEVEL
+    max_feature_level: int = LEVEL
     """The highest feature level that this member's version supports."""
 
-    def executor(self, threads: int, name: str) -> Executor:
+    def create_executor(self, threads: int, name: str) -> Executor:
         """Returns a thread pool for blocking background work that is not on the write path."""
         return ThreadPoolExecutor(threads, name)
 
-    def thread(self, run: Callable[[], None], name: str) -> Thread:
+    def start_thread(self, run: Callable[[], None], name: str) -> JoinableThread:
         """Starts `run` on a daemon thread."""
         thread = threading.Thread(target=run, name=name, daemon=True)
         thread.start()
         return thread
 
 
-REAL: Final = Environment()
+REAL_ENVIRONMENT: Final = Environment()
 """The production environment, with real clocks, threads, disks and sockets."""

@@ -12,8 +12,8 @@ from typing import Any, Final
 from google.protobuf.message import Message
 
 from rusd.mvcc.backend import CorruptBackendError
-from rusd.node.environment import REAL
-from rusd.node.errors import BootstrapError, DamagedDataError
+from rusd.node.environment import REAL_ENVIRONMENT
+from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.pb.fields import is_repeated
 from rusd.pb.rpc_pb2 import TxnRequest
 from rusd.runtime.log import Logger
@@ -21,120 +21,128 @@ from rusd.statemachine.apply import PARSE
 from rusd.statemachine.entry import Kind
 from rusd.storage.errors import DamagedLogError
 
-ADVICE: Final = "replace this member unless it is repaired automatically: see docs/corruption.md"
+CORRUPTION_ADVICE: Final = (
+    "replace this member unless it is repaired automatically: see docs/corruption.md"
+)
 
-MAKE_ROOM: Final = "free up disk space and restart the member; no acknowledged write is lost"
+DISK_FULL_ADVICE: Final = "free up disk space and restart the member; no acknowledged write is lost"
 
-_AGAIN: Final = 60.0
+_REPEAT_INTERVAL_S: Final = 60.0
 """The minimum interval between log lines about the same error."""
-_LINES: Final = 100
+_MAX_DISTINCT_ERRORS: Final = 100
 """The maximum number of distinct errors that are logged within that interval."""
 
-_SHOWN: Final = ("key", "range_end")
+_LOGGED_FIELDS: Final = ("key", "range_end")
 """The only request fields whose contents are logged. Keys help identify the client application."""
-_KEY_BYTES: Final = 80
-_OUTLINE: Final = 2000
+_MAX_LOGGED_KEY_BYTES: Final = 80
+_MAX_SUMMARY_CHARS: Final = 2000
 """The maximum length of a request's summary in a log line."""
 
 
-def is_damage(error: Exception) -> bool:
+def is_corruption(error: Exception) -> bool:
     """Returns whether an error indicates corrupt data, which a restart does not fix."""
-    kinds = CorruptBackendError, DamagedLogError, DamagedDataError
+    kinds = CorruptBackendError, DamagedLogError, CorruptDataDirError
     # rocksdict has no exception classes. A BootstrapError only quotes an earlier error.
-    is_rocksdbs = "Corruption" in str(error) and not isinstance(error, BootstrapError)
-    return isinstance(error, kinds) or is_rocksdbs
+    is_rocksdb_corruption = "Corruption" in str(error) and not isinstance(error, BootstrapError)
+    return isinstance(error, kinds) or is_rocksdb_corruption
 
 
-def advice(error: Exception) -> dict[str, str]:
-    """Returns an `advice` log field for an error that stopped the member, or an empty dict."""
-    if is_damage(error):
-        return {"advice": ADVICE}
+def advice_fields(error: Exception) -> dict[str, str]:
+    """Returns an `advice_fields` log field for an error that stopped the member, or an empty dict."""
+    if is_corruption(error):
+        return {"advice": CORRUPTION_ADVICE}
     if os.strerror(errno.ENOSPC) in str(error):
-        return {"advice": MAKE_ROOM}
+        return {"advice": DISK_FULL_ADVICE}
     return {}
 
 
-class _Logged:
+class _LogRateLimiter:
     """Suppresses repeated log lines about the same error for `_REPEAT_INTERVAL_S` seconds."""
 
     def __init__(self, now: Callable[[], float]) -> None:
         self._now = now
-        self._times: dict[str, float] = {}
+        self._logged_at: dict[str, float] = {}
         """When each error was last logged, oldest first."""
 
-    def take(self, fault: str) -> bool:
+    def should_log(self, error_key: str) -> bool:
         """Returns whether to log this error now, and records it if so."""
-        times, now = self._times, self._now()
-        while times and next(iter(times.values())) + _AGAIN <= now:
+        times, now = self._logged_at, self._now()
+        while times and next(iter(times.values())) + _REPEAT_INTERVAL_S <= now:
             del times[next(iter(times))]
-        if fault in times or len(times) >= _LINES:
+        if error_key in times or len(times) >= _MAX_DISTINCT_ERRORS:
             return False
-        times[fault] = now
+        times[error_key] = now
         return True
 
 
-class Damage:
+class CorruptionReporter:
     """Logs and counts the corruption that reads and scrubs have found on this member since
     startup.
     """
 
-    def __init__(self, log: Logger, now: Callable[[], float] = REAL.now) -> None:
-        self._log, self._logged = log, _Logged(now)
+    def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
+        self._log, self._rate_limiter = log, _LogRateLimiter(now)
         self.found = False
-        self.error = ""
+        self.last_error = ""
         """The text of the latest error."""
         self.count = 0
         """The number of reported errors."""
 
     def report(self, error: CorruptBackendError) -> None:
         """Records a corruption error, and logs it with advice for the operator."""
-        self.found, self.error = True, str(error)
+        self.found, self.last_error = True, str(error)
         self.count += 1
-        if self._logged.take(str(error)):
-            self._log.error("failed to read corrupt data", error=error, advice=ADVICE)
+        if self._rate_limiter.should_log(str(error)):
+            self._log.error("failed to read corrupt data", error=error, advice=CORRUPTION_ADVICE)
 
 
-class Defects:
+class InternalErrorReporter:
     """Logs the internal errors (bugs in rusd) that occur while requests are applied."""
 
-    def __init__(self, log: Logger, now: Callable[[], float] = REAL.now) -> None:
-        self._log, self._logged = log, _Logged(now)
+    def __init__(self, log: Logger, now: Callable[[], float] = REAL_ENVIRONMENT.now) -> None:
+        self._log, self._rate_limiter = log, _LogRateLimiter(now)
 
     def report(self, error: Exception, kind: int, message: bytes) -> None:
         """Logs an internal error with its stack trace and a summary of the request, without its
         values.
         """
         frames = traceback.extract_tb(error.__traceback__)
-        place = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
-        if self._logged.take(f"{type(error).__name__} {place}"):
+        location = f"{frames[-1].filename}:{frames[-1].lineno}" if frames else ""
+        if self._rate_limiter.should_log(f"{type(error).__name__} {location}"):
             self._log.error(
                 "internal error: a request failed and changed nothing; please report this bug",
                 error=f"{type(error).__name__}: {error}",
-                request=f"{Kind(kind).name} {_outline(kind, message)}"[:_OUTLINE],
+                request=f"{Kind(kind).name} {_summarize_request(kind, message)}"[
+                    :_MAX_SUMMARY_CHARS
+                ],
                 size=len(message),
                 stacktrace="".join(traceback.format_exception(error)),
             )
 
 
-def _outline(kind: int, message: bytes) -> str:
+def _summarize_request(kind: int, message: bytes) -> str:
     """Returns a summary of a request that shows keys, but only the sizes of other strings."""
     if kind == Kind.TXN:
-        return _fields(TxnRequest.FromString(message))
+        return _format_message(TxnRequest.FromString(message))
     parsed = PARSE[kind](message) if kind in PARSE else None
-    return _fields(parsed) if isinstance(parsed, Message) else ""
+    return _format_message(parsed) if isinstance(parsed, Message) else ""
 
 
-def _fields(message: Message) -> str:
+def _format_message(message: Message) -> str:
     parts: list[str] = []
     for field, value in message.ListFields():
         values = value if is_repeated(field) else [value]
-        parts += [f"{field.name}:{_value(field.name, each)}" for each in values]
+        parts += [f"{field.name}:{_format_value(field.name, each)}" for each in values]
     return "{" + " ".join(parts) + "}"
 
 
-def _value(name: str, value: Any) -> str:
+def _format_value(name: str, value: Any) -> str:
     if isinstance(value, Message):
-        return _fields(value)
+        return _format_message(value)
     if isinstance(value, str | bytes):
-        return repr(value[:_KEY_BYTES]) if name in _SHOWN else f"<{len(value)} bytes>"
+        return (
+            repr(value[:_MAX_LOGGED_KEY_BYTES])
+            if name in _LOGGED_FIELDS
+            else f"<{len(value)} bytes>"
+        )
     return str(value)

@@ -17,7 +17,7 @@ class ConnectionLostError(TimedOutError):
     """The request timed out after the connection to the leader, or to a quorum, was lost."""
 
 
-class LaterLevelError(Exception):
+class FeatureNotEnabledError(Exception):
     """The request needs a higher feature level, which is enabled when the upgrade is finalized."""
 
 
@@ -33,7 +33,7 @@ class NoLeaderError(TimedOutError):
     """The request timed out, and there is no leader."""
 
 
-class TimedOutReadError(Exception):
+class ReadTimeoutError(Exception):
     """A linearizable read was not confirmed by a quorum, or its index not applied, in time."""
 
 
@@ -41,7 +41,7 @@ class LeaderChangedError(Exception):
     """This member is no longer the leader, so the request must go to the new one."""
 
 
-class FailedReadError(Exception):
+class InternalReadError(Exception):
     """A read failed because of a bug in rusd."""
 
 
@@ -65,19 +65,19 @@ class LearnerNotReadyError(ReconfigurationError):
     """The learner cannot be promoted because it has not caught up with the leader."""
 
 
-class TransferError(Exception):
+class LeaderTransferError(Exception):
     """A leader transfer failed."""
 
 
-class NotLeaderError(TransferError):
+class NotLeaderError(LeaderTransferError):
     """A leader transfer was requested from a member that is not the leader."""
 
 
-class BadTransfereeError(TransferError):
+class BadTransfereeError(LeaderTransferError):
     """The target of a leader transfer is not a voter."""
 
 
-class TransferTimedOutError(TransferError):
+class TransferTimedOutError(LeaderTransferError):
     """The target of a leader transfer did not become the leader in time."""
 
 
@@ -87,5 +87,5 @@ class BootstrapError(Exception):
     """
 
 
-class DamagedDataError(Exception):
+class CorruptDataDirError(Exception):
     """The files in the data directory are inconsistent with each other."""

@@ -9,19 +9,19 @@ from rusd.statemachine.ids import cluster_id, member_id
 from rusd.statemachine.membership import Membership
 
 
-class Identity(NamedTuple):
+class MemberIdentity(NamedTuple):
     """The identity of a new member. Later starts read it from the data directory."""
 
     cluster_id: int
     member: Member
-    others: tuple[Member, ...] = ()
-    joins: bool = False
+    other_members: tuple[Member, ...] = ()
+    is_joining: bool = False
     """Whether the member joins a running cluster. It then has no data until it receives a
     snapshot.
     """
 
 
-def founder(config: Config) -> Identity:
+def bootstrap_identity(config: Config) -> MemberIdentity:
     """Returns the identity of an initial member of the new cluster that `config` describes."""
     members = {}
     for member in config.initial_cluster:
@@ -30,13 +30,13 @@ def founder(config: Config) -> Identity:
         members[member.name] = Member(ID=id_, name=member.name, peerURLs=urls)
     ids = [member.ID for member in members.values()]
     local = members.pop(config.name)
-    return Identity(cluster_id(ids), local, tuple(members.values()))
+    return MemberIdentity(cluster_id(ids), local, tuple(members.values()))
 
 
-def founded_by(identity: Identity) -> Membership:
+def initial_membership(identity: MemberIdentity) -> Membership:
     """Returns the membership that a new member knows at its first start."""
-    members = {member.ID: member for member in (identity.member, *identity.others)}
+    members = {member.ID: member for member in (identity.member, *identity.other_members)}
     membership = Membership(identity.cluster_id, identity.member.ID, members)
-    if not identity.joins:
+    if not identity.is_joining:
         membership.conf_state = ConfState(voters=tuple(sorted(members)))
     return membership

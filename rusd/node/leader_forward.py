@@ -9,16 +9,16 @@ from rusd.node.replica import Replica
 
 T = TypeVar("T")
 
-_AGAIN: Final = 0.05
+_RETRY_INTERVAL_S: Final = 0.05
 """The delay between attempts to reach a leader."""
 
 
-async def by_leader(
+async def run_on_leader(
     replica: Replica,
     timeout: float,
-    here: Callable[[], Awaitable[T]],
-    there: Callable[[int, float], Awaitable[T]],
-    lost: tuple[type[Exception], ...],
+    run_locally: Callable[[], Awaitable[T]],
+    forward: Callable[[int, float], Awaitable[T]],
+    retry_on: tuple[type[Exception], ...],
 ) -> T:
     """Runs an operation on the leader, retrying across leader changes for up to `timeout` seconds.
 
@@ -28,13 +28,13 @@ async def by_leader(
     """
     loop = asyncio.get_running_loop()
     deadline = loop.time() + timeout
-    while (left := deadline - loop.time()) > 0:
+    while (seconds_left := deadline - loop.time()) > 0:
         try:
             if replica.is_leader:
-                return await here()
+                return await run_locally()
             if replica.leader:
-                return await there(replica.leader, left)
-        except lost:
+                return await forward(replica.leader, seconds_left)
+        except retry_on:
             pass
-        await asyncio.sleep(_AGAIN)
+        await asyncio.sleep(_RETRY_INTERVAL_S)
     raise TimedOutError if replica.leader else NoLeaderError

@@ -9,11 +9,11 @@ from rusd.node import errors
 from rusd.node.replica import Replica
 from rusd.statemachine.membership import Membership
 
-_FAREWELL: Final = 1.0
+_BEST_EFFORT_TIMEOUT_S: Final = 1.0
 """How long `LeaderTransfer.transfer_to_best_voter` waits for the new leader."""
 
 
-class Transfer:
+class LeaderTransfer:
     """Performs leader transfers on behalf of this member (Raft thesis, 3.10)."""
 
     def __init__(
@@ -27,7 +27,7 @@ class Transfer:
         self._replica, self._membership, self._timeout = replica, membership, timeout
         self._is_reachable = is_reachable
 
-    async def to(self, target: int) -> None:
+    async def transfer_to(self, target: int) -> None:
         """Transfers leadership to `target` and waits until it is the leader.
 
         Raises NotLeaderError, BadTransfereeError or TransferTimedOutError.
@@ -40,24 +40,24 @@ class Transfer:
             raise errors.BadTransfereeError
         if target == replica.id:
             return
-        arrived = asyncio.Event()
+        transferred = asyncio.Event()
 
         def check_leader() -> None:
             if replica.leader == target:
-                arrived.set()
+                transferred.set()
 
         replica.on_leader_change.append(check_leader)
         try:
             replica.raw.transfer_leader(target)
             replica.run()
             async with asyncio.timeout(self._timeout):
-                await arrived.wait()
+                await transferred.wait()
         except TimeoutError:
             raise errors.TransferTimedOutError from None
         finally:
             replica.on_leader_change.remove(check_leader)
 
-    async def away(self) -> None:
+    async def transfer_to_best_voter(self) -> None:
         """Transfers leadership to the most up-to-date reachable voter, if any, ignoring failures.
 
         This spares the cluster an election timeout when this member is about to become unavailable.
@@ -74,6 +74,6 @@ class Transfer:
             default=None,
         )
         if best is not None:
-            with suppress(errors.TransferError, TimeoutError):
-                async with asyncio.timeout(_FAREWELL):
-                    await self.to(best[1])
+            with suppress(errors.LeaderTransferError, TimeoutError):
+                async with asyncio.timeout(_BEST_EFFORT_TIMEOUT_S):
+                    await self.transfer_to(best[1])

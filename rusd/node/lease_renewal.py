@@ -11,10 +11,10 @@ from functools import partial
 from typing import Final
 
 from rusd.node.errors import DivergedError, LeaderChangedError, NoLeaderError, TimedOutError
-from rusd.node.leader_forward import by_leader
-from rusd.node.lease_expiry import LeaseExpiry
-from rusd.node.linearizable_read import UNCONFIRMED, Reads
-from rusd.node.proposal import Proposal
+from rusd.node.leader_forward import run_on_leader
+from rusd.node.lease_expiry import LeaseExpirer
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS, ReadIndexBatcher
+from rusd.node.proposal import ProposalWaiter
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -23,21 +23,21 @@ from rusd.peers.transport import Peers
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 
-_LEASE: Final = struct.Struct(">q")
-_MOST_AT_ONCE: Final = 10_000
+_INT64_STRUCT: Final = struct.Struct(">q")
+_MAX_RENEWALS_PER_CALL: Final = 10_000
 """The maximum number of leases renewed in one call to the leader."""
 
-_UNKNOWN: Final = -1
+_UNKNOWN_LEASE_TTL: Final = -1
 """The TTL that LeaseTimeToLive returns for a lease that does not exist. LeaseKeepAlive
 returns 0.
 """
 
 
-_UNCONFIRMED: Final = (*UNCONFIRMED, LeaderChangedError, DivergedError)
+_LEADERSHIP_ERRORS: Final = (*UNCONFIRMED_READ_ERRORS, LeaderChangedError, DivergedError)
 """The errors that mean that this member could not confirm its leadership."""
 
 
-class Renewals:
+class LeaseRenewer:
     """Sends this member's lease renewals and TTL queries to the leader, and serves them as the
     leader.
     """
@@ -45,19 +45,19 @@ class Renewals:
     def __init__(
         self,
         replica: Replica,
-        reads: Reads,
+        reads: ReadIndexBatcher,
         peers: Peers,
         lessor: Lessor,
-        leases: LeaseExpiry,
+        expirer: LeaseExpirer,
         timeout: float,
     ) -> None:
         """`timeout` is how long to keep trying to reach a leader, in seconds."""
         self._replica, self._reads, self._peers = replica, reads, peers
-        self._lessor, self._leases, self._timeout = lessor, leases, timeout
+        self._lessor, self._expirer, self._timeout = lessor, expirer, timeout
         self._waiting: list[tuple[int, Callable[[int | Exception], None]]] = []
         self._tasks = Tasks()
-        peers.serve(Method.KEEP_ALIVE, partial(_for_another, self._serve_renew))
-        peers.serve(Method.TIME_TO_LIVE, partial(_for_another, self._serve_time_to_live))
+        peers.serve(Method.KEEP_ALIVE, partial(_serve_forwarded, self._serve_renew))
+        peers.serve(Method.TIME_TO_LIVE, partial(_serve_forwarded, self._serve_time_to_live))
 
     def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
         """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or a
@@ -79,21 +79,21 @@ class Renewals:
 
     async def _renew_waiting(self) -> None:
         waiting, self._waiting = self._waiting, []
-        for first in range(0, len(waiting), _MOST_AT_ONCE):
-            part = waiting[first : first + _MOST_AT_ONCE]
-            leases = list(dict.fromkeys(lease for lease, _ in part))
+        for first in range(0, len(waiting), _MAX_RENEWALS_PER_CALL):
+            chunk = waiting[first : first + _MAX_RENEWALS_PER_CALL]
+            leases = list(dict.fromkeys(lease for lease, _ in chunk))
             try:
                 renewed = dict(zip(leases, await self._renew(leases), strict=True))
             except TimedOutError as error:
-                for _, done in part:
+                for _, done in chunk:
                     done(error)
             else:
-                for lease, done in part:
+                for lease, done in chunk:
                     done(renewed[lease])
 
     async def _renew(self, leases: list[int]) -> list[int]:
-        body = b"".join(map(_LEASE.pack, leases))
-        return _numbers(await self._led(Method.KEEP_ALIVE, body, self._serve_renew))
+        body = b"".join(map(_INT64_STRUCT.pack, leases))
+        return _unpack_int64s(await self._call_leader(Method.KEEP_ALIVE, body, self._serve_renew))
 
     async def _time_to_live(
         self,
@@ -102,19 +102,19 @@ class Renewals:
     ) -> None:
         # Do not request the keys from the leader. This member has them too, and they may be too
         # many for a peer call.
-        asked = LeaseTimeToLiveRequest(ID=request.ID)
+        without_keys = LeaseTimeToLiveRequest(ID=request.ID)
         try:
             response = LeaseTimeToLiveResponse.FromString(
-                await self._led(
-                    Method.TIME_TO_LIVE, asked.SerializeToString(), self._serve_time_to_live
+                await self._call_leader(
+                    Method.TIME_TO_LIVE, without_keys.SerializeToString(), self._serve_time_to_live
                 )
             )
-            if request.keys and response.TTL != _UNKNOWN:
+            if request.keys and response.TTL != _UNKNOWN_LEASE_TTL:
                 async with asyncio.timeout(self._timeout):
                     await self._reads.barrier()
                 response.keys.extend(self._lessor.get(request.ID).keys)
         except NoSuchLeaseError:
-            done(_unknown(request.ID))
+            done(_unknown_lease_response(request.ID))
         except TimeoutError:
             done(TimedOutError())
         except TimedOutError as error:
@@ -122,8 +122,8 @@ class Renewals:
         else:
             done(response)
 
-    async def _led(
-        self, method: Method, body: bytes, here: Callable[[int, bytes], Awaitable[bytes]]
+    async def _call_leader(
+        self, method: Method, body: bytes, serve_locally: Callable[[int, bytes], Awaitable[bytes]]
     ) -> bytes:
         """Returns the leader's response to a call, using `serve_locally` if this member is the
         leader.
@@ -132,26 +132,26 @@ class Renewals:
         """
         replica, peers = self._replica, self._peers
         try:
-            return await by_leader(
+            return await run_on_leader(
                 replica,
                 self._timeout,
-                lambda: here(replica.id, body),
+                lambda: serve_locally(replica.id, body),
                 lambda leader, left: peers.call(leader, method, body, left),
                 (PeerUnreachableError, PeerCallError, LeaderChangedError),
             )
-        except (*_UNCONFIRMED, TimeoutError, TimedOutError):
+        except (*_LEADERSHIP_ERRORS, TimeoutError, TimedOutError):
             raise (TimedOutError if replica.leader else NoLeaderError) from None
 
     # The leader's side.
 
     async def _serve_renew(self, _member: int, body: bytes) -> bytes:
-        leases = _numbers(body)
+        leases = _unpack_int64s(body)
         renewed: dict[int, int] = {}
-        while left := [lease for lease in leases if lease not in renewed]:
-            await self._confirm()
-            self._leases.notice_stall()
-            restored = []
-            for lease in left:
+        while remaining := [lease for lease in leases if lease not in renewed]:
+            await self._confirm_leadership()
+            self._expirer.run_overdue_tick()
+            waiters = []
+            for lease in remaining:
                 try:
                     found = self._lessor.renew(lease)
                 except NoSuchLeaseError:
@@ -160,20 +160,20 @@ class Renewals:
                 if found.logged_in_full:
                     renewed[lease] = found.ttl
                 else:
-                    restored.append(Proposal())
-                    self._leases.restore(found, restored[-1])
+                    waiters.append(ProposalWaiter())
+                    self._expirer.restore_full_ttl(found, waiters[-1])
             # A lease counts as renewed only once the log guarantees its full TTL.
-            for each in restored:
+            for each in waiters:
                 if await each.failure is not None:
                     raise LeaderChangedError
-        return b"".join([_LEASE.pack(renewed[lease]) for lease in leases])
+        return b"".join([_INT64_STRUCT.pack(renewed[lease]) for lease in leases])
 
     async def _serve_time_to_live(self, _member: int, body: bytes) -> bytes:
         request = LeaseTimeToLiveRequest.FromString(body)
-        await self._confirm()
+        await self._confirm_leadership()
         return time_to_live(self._lessor, request).SerializeToString()
 
-    async def _confirm(self) -> None:
+    async def _confirm_leadership(self) -> None:
         """Confirms with a quorum that this member is the leader. Raises one of
         `_LEADERSHIP_ERRORS`.
         """
@@ -183,7 +183,7 @@ class Renewals:
             raise LeaderChangedError
 
 
-async def _for_another(
+async def _serve_forwarded(
     serve: Callable[[int, bytes], Awaitable[bytes]], member: int, body: bytes
 ) -> bytes:
     """Serves a forwarded call. If leadership is unconfirmed, raises PeerCallError so that the peer
@@ -191,7 +191,7 @@ async def _for_another(
     """
     try:
         return await serve(member, body)
-    except _UNCONFIRMED as error:
+    except _LEADERSHIP_ERRORS as error:
         raise PeerCallError(type(error).__name__) from None
 
 
@@ -202,7 +202,7 @@ def time_to_live(lessor: Lessor, request: LeaseTimeToLiveRequest) -> LeaseTimeTo
     try:
         lease = lessor.get(request.ID)
     except NoSuchLeaseError:
-        return _unknown(request.ID)
+        return _unknown_lease_response(request.ID)
     return LeaseTimeToLiveResponse(
         ID=lease.id,
         TTL=max(0, int(lessor.left(lease))),
@@ -211,9 +211,9 @@ def time_to_live(lessor: Lessor, request: LeaseTimeToLiveRequest) -> LeaseTimeTo
     )
 
 
-def _unknown(lease: int) -> LeaseTimeToLiveResponse:
-    return LeaseTimeToLiveResponse(ID=lease, TTL=_UNKNOWN)
+def _unknown_lease_response(lease: int) -> LeaseTimeToLiveResponse:
+    return LeaseTimeToLiveResponse(ID=lease, TTL=_UNKNOWN_LEASE_TTL)
 
 
-def _numbers(packed: bytes) -> list[int]:
-    return [number for (number,) in _LEASE.iter_unpack(packed)]
+def _unpack_int64s(packed: bytes) -> list[int]:
+    return [number for (number,) in _INT64_STRUCT.iter_unpack(packed)]

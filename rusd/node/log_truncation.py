@@ -11,22 +11,22 @@ from concurrent.futures import Executor
 from typing import Final
 
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.recovery import KEPT_BYTES
+from rusd.node.recovery import CATCH_UP_ENTRY_BYTES
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.statemachine.membership import Membership
 
-_MARK_BYTES, _MARK_ENTRIES = 1 << 20, 1000
+_MARK_INTERVAL_BYTES, _MARK_INTERVAL_ENTRIES = 1 << 20, 1000
 """The granularity of in-memory truncation: a mark is set after this many bytes or entries."""
 
-_KEPT_MARKS: Final = 100
-_KEPT_BYTES_AT_MOST, _KEPT_MARKS_AT_MOST = 512 << 20, 1000
+_RETAINED_MARKS: Final = 100
+_RETAINED_BYTES_DURING_SNAPSHOT, _RETAINED_MARKS_DURING_SNAPSHOT = 512 << 20, 1000
 """The higher retention limits while a snapshot is being sent. Without the entries that follow it,
 the receiver would need another snapshot.
 """
 
 
-class Truncation:
+class LogTruncator:
     """Truncates the in-memory log in steps, and the WAL after each flush of the backend.
 
     It flushes after every `entries` applied entries or `size` applied bytes.
@@ -51,11 +51,11 @@ class Truncation:
         """
         self._replica = replica
         self._keyspace, self._membership = keyspace, membership
-        self._flush, self._executor, self._log, self._needed = flush, executor, log, needed
-        self._entries, self._size = entries, size
+        self._flush, self._executor, self._log, self._needed_index = flush, executor, log, needed
+        self._flush_interval_entries, self._flush_interval_bytes = entries, size
         self._flushed_index = self._keyspace.consistent_index.position
         self._flushed_bytes = 0
-        self._running = False
+        self._is_flushing = False
         self._marks: deque[tuple[int, int]] = deque([(self._flushed_index, 0)])
         """The possible truncation points: pairs of an applied index and the total bytes applied by
         then.
@@ -66,39 +66,46 @@ class Truncation:
         entry.
         """
         applied, size = self._keyspace.consistent_index.position, self._replica.applied_bytes
-        self._shorten(applied, size)
+        self._compact_memory(applied, size)
         due = (
-            applied - self._flushed_index >= self._entries
-            or size - self._flushed_bytes >= self._size
+            applied - self._flushed_index >= self._flush_interval_entries
+            or size - self._flushed_bytes >= self._flush_interval_bytes
         )
-        if due and not self._running:
-            self._running = True
+        if due and not self._is_flushing:
+            self._is_flushing = True
             self._flushed_index, self._flushed_bytes = applied, size
             flushed = asyncio.get_running_loop().run_in_executor(self._executor, self._flush)
-            flushed.add_done_callback(lambda future: self._drop(self._flushed_index, future))
+            flushed.add_done_callback(
+                lambda future: self._truncate_wal(self._flushed_index, future)
+            )
 
-    def _shorten(self, applied: int, appended: int) -> None:
+    def _compact_memory(self, applied: int, appended: int) -> None:
         """Discards from memory the applied entries that no follower is expected to need."""
         marks = self._marks
         index, size = marks[-1]
-        if appended - size < _MARK_BYTES and applied - index < _MARK_ENTRIES:
+        if appended - size < _MARK_INTERVAL_BYTES and applied - index < _MARK_INTERVAL_ENTRIES:
             return
         marks.append((applied, appended))
-        kept_bytes, kept_marks = (0, 1) if self._membership.is_alone else (KEPT_BYTES, _KEPT_MARKS)
-        forgotten = 0
-        needed = self._needed()
+        kept_bytes, kept_marks = (
+            (0, 1) if self._membership.is_alone else (CATCH_UP_ENTRY_BYTES, _RETAINED_MARKS)
+        )
+        compact_index = 0
+        needed = self._needed_index()
         if needed is not None:
-            kept_bytes, kept_marks = _KEPT_BYTES_AT_MOST, _KEPT_MARKS_AT_MOST
+            kept_bytes, kept_marks = (
+                _RETAINED_BYTES_DURING_SNAPSHOT,
+                _RETAINED_MARKS_DURING_SNAPSHOT,
+            )
         while len(marks) > kept_marks or (len(marks) > 1 and appended - marks[1][1] >= kept_bytes):
-            forgotten, _ = marks.popleft()
+            compact_index, _ = marks.popleft()
         raw = self._replica.raw
-        raw.compact(min(forgotten, raw.applied))
+        raw.compact(min(compact_index, raw.applied))
 
-    def _drop(self, flushed: int, future: "asyncio.Future[None]") -> None:
+    def _truncate_wal(self, flushed: int, future: "asyncio.Future[None]") -> None:
         """Deletes the WAL segments that are no longer needed after a successful flush up to
         `flushed`.
         """
-        self._running = False
+        self._is_flushing = False
         if (error := future.exception()) is not None:
             self._log.error("failed to flush the keyspace", error=error)
             return
@@ -107,7 +114,7 @@ class Truncation:
             # Keep what is in memory, so that followers can catch up even after this member
             # restarts.
             kept = min(kept, self._replica.raw.first_index)
-        self._replica.submit(
+        self._replica.submit_wal_job(
             lambda wal: wal.drop_before(kept),
             lambda: self._log.debug("truncated the log", index=flushed),
         )

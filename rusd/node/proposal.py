@@ -22,7 +22,7 @@ MEMBER_CALLER: Final = _IgnoringCaller()
 """The caller of requests that a member proposes on its own behalf without waiting for them."""
 
 
-class Proposal:
+class ProposalWaiter:
     """The caller of one of the member's own requests, whose outcome can be awaited."""
 
     identity: Final = MEMBER

@@ -18,15 +18,15 @@ from typing import Any, Final, NamedTuple
 from rusd.auth.store import AuthIdentity, AuthStore
 from rusd.node.errors import (
     ConnectionLostError,
-    LaterLevelError,
+    FeatureNotEnabledError,
     LeaderLostError,
     OverloadedError,
     StoppedError,
     TimedOutError,
 )
 from rusd.node.pending import UNCERTAIN_TERM, PendingConfChange, PendingProposals, ProposedBatch
-from rusd.node.proposal import MEMBER_CALLER, Proposal
-from rusd.node.raft_transport import Connections
+from rusd.node.proposal import MEMBER_CALLER, ProposalWaiter
+from rusd.node.raft_transport import RaftTransport
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChangeError
@@ -43,27 +43,27 @@ from rusd.wire.grpc import Status
 class ProposalLimits(NamedTuple):
     """The limits on queued and in-flight write requests, and the thresholds for slow ones."""
 
-    waiting_requests: int = 200_000
+    max_queued_requests: int = 200_000
     """The maximum number of requests that wait for a batch. Further ones are rejected."""
-    waiting_bytes: int = 256 << 20
+    max_queued_bytes: int = 256 << 20
     """The size of the queued requests above which further ones are rejected."""
-    entry_requests: int = 1500
+    max_batch_requests: int = 1500
     """The maximum number of requests in a batch. Applying that many blocks the loop for
     about 8 ms.
     """
-    entry_bytes: int = 16 << 20
+    max_batch_bytes: int = 16 << 20
     """A batch that has reached this size takes no further request."""
-    request_timeout: float = 7.0
+    request_timeout_s: float = 7.0
     """The time after which a request fails with a timeout."""
-    slow_apply: float = 0.1
+    slow_apply_s: float = 0.1
     """The time to apply an entry above which a warning is logged."""
-    slow_request: float = 0.3
+    slow_request_s: float = 0.3
     """The time from arrival to response above which a request is logged."""
-    next_batch: float = 0.003
+    batch_interval_s: float = 0.003
     """The minimum interval between batches while one is in flight: about one commit on a fast
     cluster. A shorter one makes smaller batches, which cost more per request.
     """
-    batches: int = 64
+    max_inflight_batches: int = 64
     """The maximum number of batches in flight."""
 
 
@@ -78,7 +78,7 @@ class Proposer:
         self,
         replica: Replica,
         pending: PendingProposals,
-        connections: Connections,
+        connections: RaftTransport,
         auth: AuthStore,
         level: Level,
         membership: Membership,
@@ -95,41 +95,41 @@ class Proposer:
         self._auth, self._level, self._membership = auth, level, membership
         self._status_of, self._log, self.limits = status_of, log, limits
         self._loop = asyncio.get_running_loop()
-        self.batches = Histogram(SIZES)
+        self.batch_sizes = Histogram(SIZES)
         """The number of requests in each batch that this member proposed."""
-        self.failures = 0
+        self.failed_requests = 0
         """The number of requests that timed out or were rejected before being applied."""
-        self._waiting: list[EntryRequest] = []
-        self._waiting_bytes = 0
-        self._oldest = 0.0
-        self._looks: list[tuple[float, int]] = []
+        self._queue: list[EntryRequest] = []
+        self._queued_bytes = 0
+        self._oldest_arrived_at = 0.0
+        self._arrival_marks: list[tuple[float, int]] = []
         """Pairs of a time and a count N: the first N queued requests had arrived by that time. They
         detect timeouts without a timestamp per request.
         """
         self._flush_scheduled = False
         # Start at random, because batches from before a restart may still be in the log.
         self._sequence = random.getrandbits(62)
-        self._sent = 0.0
+        self._last_proposed_at = 0.0
         self._applied_term = applied_term
-        self._refusal: type[Exception] = OverloadedError
+        self._rejection_error: type[Exception] = OverloadedError
         """The error for a request that does not fit into the queue."""
-        self._most_waiting = limits.waiting_requests
-        self._ended: type[Exception] | None = None
+        self._max_queued = limits.max_queued_requests
+        self._closed_error: type[Exception] | None = None
         """The error for every new request once the proposer is closed; None while it is open."""
         self._idle = asyncio.Event()
         self._idle.set()
         replica.on_applied_index.append(self._check_idle)
-        replica.on_leader_change.append(self._leader_changed)
+        replica.on_leader_change.append(self._on_leader_change)
         replica.on_failure.append(lambda _: self._idle.set())
-        self._loop.call_later(_LOOK, self._look)
+        self._loop.call_later(_TIMEOUT_CHECK_INTERVAL_S, self._check_timeouts)
 
     @property
-    def waiting(self) -> tuple[int, int]:
+    def queued(self) -> tuple[int, int]:
         """The number of requests that wait for a batch, and their size in bytes."""
-        return len(self._waiting), self._waiting_bytes
+        return len(self._queue), self._queued_bytes
 
     @property
-    def under_way(self) -> tuple[int, int]:
+    def in_flight(self) -> tuple[int, int]:
         """The number of batches in flight, and the number of requests in them."""
         batches = self._pending.batches.values()
         return len(batches), sum(len(batch.requests) for batch in batches)
@@ -143,18 +143,18 @@ class Proposer:
         `ProposalWaiter`. Returns False if the request was rejected, in which case `caller` has
         already received the error.
         """
-        waiting = self._waiting
+        waiting = self._queue
         if not waiting:
-            if self._ended is not None:
-                return self._refuse(caller, tag, self._ended())
-            self._oldest = self._loop.time()
+            if self._closed_error is not None:
+                return self._reject(caller, tag, self._closed_error())
+            self._oldest_arrived_at = self._loop.time()
             if not self._flush_scheduled:
                 self._flush_scheduled = True
                 self._idle.clear()
-                self._loop.call_soon(self._flush)
-        if len(waiting) >= self._most_waiting or self._waiting_bytes > self.limits.waiting_bytes:
-            return self._refuse(caller, tag, self._refusal())
-        self._waiting_bytes += len(message)
+                self._loop.call_soon(self._scheduled_flush)
+        if len(waiting) >= self._max_queued or self._queued_bytes > self.limits.max_queued_bytes:
+            return self._reject(caller, tag, self._rejection_error())
+        self._queued_bytes += len(message)
         waiting.append(EntryRequest(kind, message, request, caller, tag))
         return True
 
@@ -163,49 +163,49 @@ class Proposer:
         request = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=member, alarm=alarm)
         self.propose(Kind.ALARM, request.SerializeToString(), request, MEMBER_CALLER, 0)
 
-    def end_alarm(self, alarm: AlarmType, member: int) -> "asyncio.Future[object]":
+    def clear_alarm(self, alarm: AlarmType, member: int) -> "asyncio.Future[object]":
         """Proposes deactivating an alarm. The future resolves to None, or to the status of the
         failure.
         """
         request = AlarmRequest(action=AlarmRequest.DEACTIVATE, memberID=member, alarm=alarm)
-        proposal = Proposal()
+        proposal = ProposalWaiter()
         self.propose(Kind.ALARM, request.SerializeToString(), request, proposal, 0)
         return proposal.failure
 
-    def _refuse(self, caller: Any, tag: int, error: Exception) -> bool:
-        self.failures += 1
+    def _reject(self, caller: Any, tag: int, error: Exception) -> bool:
+        self.failed_requests += 1
         caller.fail(tag, self._status_of(error))
         return False
 
-    def refuse(self, refusal: type[Exception]) -> None:
+    def reject_requests(self, error_type: type[Exception]) -> None:
         """Rejects queued and new requests with the given error, until `resume_requests` is called.
 
         In-flight batches and queued lease checkpoints are not affected.
         """
-        self._refusal, self._most_waiting = refusal, 0
-        for request in self._keep([_is_checkpoint(each) for each in self._waiting]):
-            self._refuse(request.caller, request.tag, refusal())
+        self._rejection_error, self._max_queued = error_type, 0
+        for request in self._filter_queue([_is_periodic_checkpoint(each) for each in self._queue]):
+            self._reject(request.caller, request.tag, error_type())
         self._check_idle()
 
-    def accept(self) -> None:
+    def resume_requests(self) -> None:
         """Accepts requests again after `reject_requests`."""
-        self._refusal, self._most_waiting = OverloadedError, self.limits.waiting_requests
+        self._rejection_error, self._max_queued = OverloadedError, self.limits.max_queued_requests
 
-    async def change(self, change: MemberChange) -> None:
+    async def propose_member_change(self, change: MemberChange) -> None:
         """Proposes a membership change, and returns once this member has applied it.
 
         Raises MembershipError, ConfChangeError, TimedOutError or StoppedError.
         """
-        if self._ended is not None:
-            raise self._ended
+        if self._closed_error is not None:
+            raise self._closed_error
         self._sequence += 1
         done: asyncio.Future[None] = self._loop.create_future()
-        waiting = PendingConfChange(change.conf_change(self._replica.id, self._sequence), done)
-        self._pending.conf_changes[self._sequence] = waiting
+        waiter = PendingConfChange(change.conf_change(self._replica.id, self._sequence), done)
+        self._pending.conf_changes[self._sequence] = waiter
         self._idle.clear()
-        self._propose_conf_change(waiting)
+        self._propose_conf_change(waiter)
         try:
-            async with asyncio.timeout(self.limits.request_timeout):
+            async with asyncio.timeout(self.limits.request_timeout_s):
                 await done
         except ConfChangeError:
             self._membership.check(change)
@@ -216,12 +216,12 @@ class Proposer:
             self._pending.conf_changes = {
                 number: each
                 for number, each in self._pending.conf_changes.items()
-                if each is not waiting
+                if each is not waiter
             }
             self._check_idle()
             # The error's traceback references this frame. Break the cycle, which only the garbage
             # collector could free.
-            del done, waiting
+            del done, waiter
 
     def _propose_conf_change(self, waiter: PendingConfChange) -> None:
         """Proposes a membership change, unless that is done already or no leader accepts it yet."""
@@ -238,7 +238,7 @@ class Proposer:
         waiter.is_proposed = True
         replica.run()
 
-    async def idle(self) -> None:
+    async def wait_idle(self) -> None:
         """Waits until no request is queued, in flight or being applied. Raises the replica's
         failure, if any.
         """
@@ -250,23 +250,23 @@ class Proposer:
         """Rejects new requests, waits up to `timeout` seconds for the others, and stops the
         replica.
         """
-        self._ended = self._ended or StoppedError
+        self._closed_error = self._closed_error or StoppedError
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout):
-                await self.idle()
+                await self.wait_idle()
         self._replica.stop()
         await self._loop.run_in_executor(None, self._replica.close)
 
-    def give_up(self, reason: type[Exception] = StoppedError) -> None:
+    def fail_all(self, reason: type[Exception] = StoppedError) -> None:
         """Fails all pending and future requests with `reason`. In-flight batches may still be
         applied.
         """
-        self._ended = self._ended or reason
-        waiting, self._waiting, self._waiting_bytes, self._looks = self._waiting, [], 0, []
+        self._closed_error = self._closed_error or reason
+        waiting, self._queue, self._queued_bytes, self._arrival_marks = self._queue, [], 0, []
         pending, self._pending.batches = self._pending.batches, {}
         for requests in (waiting, *(batch.requests for batch in pending.values())):
             for request in requests:
-                self._refuse(request.caller, request.tag, reason())
+                self._reject(request.caller, request.tag, reason())
         for change in self._pending.conf_changes.values():
             if not change.done.done():
                 change.done.set_exception(reason())
@@ -274,7 +274,7 @@ class Proposer:
 
     # Proposing batches.
 
-    def _flush(self) -> None:
+    def _scheduled_flush(self) -> None:
         self._flush_scheduled = False
         self.flush()
 
@@ -289,49 +289,56 @@ class Proposer:
     def _propose_next_batch(self) -> bool:
         """Passes a batch to the Raft core if one is due, and returns whether it did."""
         if self._level.later_kinds:
-            self._refuse_later()
-        if not self._waiting:
+            self._reject_disabled_kinds()
+        if not self._queue:
             return False
         replica, in_flight = self._replica, len(self._pending.batches)
         if in_flight:
-            if replica.busy or (in_flight >= self.limits.batches and self._is_crowded()):
+            if replica.is_writing or (
+                in_flight >= self.limits.max_inflight_batches and self._is_at_inflight_limit()
+            ):
                 return False
-            wait = self._sent + self.limits.next_batch - self._loop.time()
+            wait = self._last_proposed_at + self.limits.batch_interval_s - self._loop.time()
             if wait > 0:
                 if not self._flush_scheduled:
                     self._flush_scheduled = True
-                    self._loop.call_later(wait, self._flush)
+                    self._loop.call_later(wait, self._scheduled_flush)
                 return False
         # A batch for an unreachable leader would be lost, so the requests wait for the next leader.
         if replica.is_leader or (replica.leader and self._connections.is_reachable(replica.leader)):
-            return self._send(replica)
+            return self._propose_batch(replica)
         return False
 
-    def _is_crowded(self) -> bool:
+    def _is_at_inflight_limit(self) -> bool:
         """Returns whether the in-flight batches have reached their limit in number or in bytes.
 
         Old batches may have been lost with their leader, so they count only towards the bytes.
         """
-        limits, since = self.limits, self._loop.time() - _LOST
+        limits, since = self.limits, self._loop.time() - _PRESUMED_LOST_AFTER_S
         batches = self._pending.batches.values()
         return (
-            sum(batch.proposed_at > since for batch in batches) >= limits.batches
-            or sum(batch.size_bytes for batch in batches) > limits.waiting_bytes
+            sum(batch.proposed_at > since for batch in batches) >= limits.max_inflight_batches
+            or sum(batch.size_bytes for batch in batches) > limits.max_queued_bytes
         )
 
-    def _send(self, replica: Replica) -> bool:
+    def _propose_batch(self, replica: Replica) -> bool:
         """Builds a batch from the queue and passes it to the Raft core. Returns whether it was
         accepted.
         """
         limits = self.limits
-        waiting, size, looks, oldest = self._waiting, self._waiting_bytes, self._looks, self._oldest
+        waiting, size, marks, oldest = (
+            self._queue,
+            self._queued_bytes,
+            self._arrival_marks,
+            self._oldest_arrived_at,
+        )
         batch = waiting
-        if size > limits.entry_bytes or len(batch) > limits.entry_requests:
-            batch = self._split()
+        if size > limits.max_batch_bytes or len(batch) > limits.max_batch_requests:
+            batch = self._take_batch()
         else:
-            self._waiting, self._waiting_bytes, self._looks = [], 0, []
+            self._queue, self._queued_bytes, self._arrival_marks = [], 0, []
         if self._auth.enabled:
-            batch = _identified(batch)
+            batch = _with_identities(batch)
         self._sequence += 1
         data = encode(batch, replica.id, self._sequence)
         now = self._loop.time()
@@ -343,31 +350,33 @@ class Proposer:
         except ProposalDroppedError:
             # The leader is transferring leadership or has too much uncommitted data. Retry later.
             del self._pending.batches[self._sequence]
-            self._waiting, self._waiting_bytes, self._looks = waiting, size, looks
-            self._oldest = oldest
+            self._queue, self._queued_bytes, self._arrival_marks = waiting, size, marks
+            self._oldest_arrived_at = oldest
             return False
-        self._sent = now
-        self.batches.observe(len(batch))
+        self._last_proposed_at = now
+        self.batch_sizes.observe(len(batch))
         return True
 
-    def _refuse_later(self) -> None:
+    def _reject_disabled_kinds(self) -> None:
         """Rejects the queued requests that the cluster's feature level does not allow yet."""
-        later = self._level.later_kinds
-        for request in self._keep([each.kind not in later for each in self._waiting]):
-            self._refuse(request.caller, request.tag, LaterLevelError())
+        disabled = self._level.later_kinds
+        for request in self._filter_queue([each.kind not in disabled for each in self._queue]):
+            self._reject(request.caller, request.tag, FeatureNotEnabledError())
 
-    def _split(self) -> list[EntryRequest]:
+    def _take_batch(self) -> list[EntryRequest]:
         """Removes and returns as many queued requests as fit into one entry."""
         size = taken = 0
-        most = min(len(self._waiting), self.limits.entry_requests)
-        while taken < most and size < self.limits.entry_bytes:
-            size += len(self._waiting[taken].message)
+        max_requests = min(len(self._queue), self.limits.max_batch_requests)
+        while taken < max_requests and size < self.limits.max_batch_bytes:
+            size += len(self._queue[taken].message)
             taken += 1
-        batch, self._waiting = self._waiting[:taken], self._waiting[taken:]
-        self._waiting_bytes -= size
+        batch, self._queue = self._queue[:taken], self._queue[taken:]
+        self._queued_bytes -= size
         # The arrival time of the oldest remaining request is unknown, so count from now.
-        self._oldest = self._loop.time()
-        self._looks = [(seen, count - taken) for seen, count in self._looks if count > taken]
+        self._oldest_arrived_at = self._loop.time()
+        self._arrival_marks = [
+            (seen, count - taken) for seen, count in self._arrival_marks if count > taken
+        ]
         return batch
 
     # Called by the replica.
@@ -383,7 +392,7 @@ class Proposer:
         """
         if entry.term > self._applied_term:
             self._applied_term = entry.term
-            self._take_back()
+            self._requeue_lost_batches()
         if entry.kind == EntryKind.CONF_CHANGE:
             return False
         # The data of an EPOCH entry is random, and must not be mistaken for a batch header.
@@ -391,25 +400,27 @@ class Proposer:
         self._pending.begin_entry(sequence if origin == self._replica.id else None)
         return self._propose_next_batch()
 
-    def _take_back(self) -> None:
+    def _requeue_lost_batches(self) -> None:
         """Requeues the batches that were proposed in earlier terms.
 
         This is safe because they can no longer commit once an entry of a newer term is committed.
         """
-        again: list[EntryRequest] = []
-        looks: list[tuple[float, int]] = []
+        requeued: list[EntryRequest] = []
+        marks: list[tuple[float, int]] = []
         for number, batch in list(self._pending.batches.items()):
             if batch.term < self._applied_term:
                 del self._pending.batches[number]
-                again += [each for each in batch.requests if _may_be_repeated(each)]
-                looks.append((batch.arrived_at, len(again)))
-        if again:
+                requeued += [each for each in batch.requests if _may_be_requeued(each)]
+                marks.append((batch.arrived_at, len(requeued)))
+        if requeued:
             self._log.info(
-                "requeued requests that were lost in a leader change", requests=len(again)
+                "requeued requests that were lost in a leader change", requests=len(requeued)
             )
-            self._looks = looks + [(at, count + len(again)) for at, count in self._looks]
-            self._waiting = again + self._waiting
-            self._waiting_bytes += sum(len(request.message) for request in again)
+            self._arrival_marks = marks + [
+                (at, count + len(requeued)) for at, count in self._arrival_marks
+            ]
+            self._queue = requeued + self._queue
+            self._queued_bytes += sum(len(request.message) for request in requeued)
             self._loop.call_soon(self.flush)
 
     def on_snapshot_installed(self) -> None:
@@ -425,48 +436,50 @@ class Proposer:
             self._time_out(interrupted.requests, self._loop.time())
 
     def _check_idle(self) -> None:
-        if self._replica.failure is not None or (not self._waiting and self._pending.is_empty):
+        if self._replica.failure is not None or (not self._queue and self._pending.is_empty):
             self._idle.set()
 
     # Timeouts and leader changes.
 
-    def _leader_changed(self) -> None:
+    def _on_leader_change(self) -> None:
         # Lease expiries and checkpoints depend on one leader's clock in one term. They must not be
         # proposed in a later term.
-        kept = [not _leaders_alone(request) for request in self._waiting]
+        kept = [not _is_leader_only(request) for request in self._queue]
         if not all(kept):
-            self._keep(kept)
+            self._filter_queue(kept)
         self._loop.call_soon(self.flush)
 
-    def _keep(self, kept: list[bool]) -> list[EntryRequest]:
+    def _filter_queue(self, kept: list[bool]) -> list[EntryRequest]:
         """Keeps the queued requests whose flag in `kept` is true, and returns the others."""
-        waiting, counts = self._waiting, list(accumulate(kept, initial=0))
-        self._looks = [(at, counts[count]) for at, count in self._looks if counts[count]]
-        self._waiting = list(compress(waiting, kept))
-        self._waiting_bytes = sum(len(request.message) for request in self._waiting)
+        waiting, counts = self._queue, list(accumulate(kept, initial=0))
+        self._arrival_marks = [
+            (at, counts[count]) for at, count in self._arrival_marks if counts[count]
+        ]
+        self._queue = list(compress(waiting, kept))
+        self._queued_bytes = sum(len(request.message) for request in self._queue)
         return [request for request, keep in zip(waiting, kept, strict=True) if not keep]
 
-    def _look(self) -> None:
+    def _check_timeouts(self) -> None:
         """Fails the requests that have timed out, and retries proposals. A timed-out batch may
         still commit.
         """
-        self._loop.call_later(_LOOK, self._look)
+        self._loop.call_later(_TIMEOUT_CHECK_INTERVAL_S, self._check_timeouts)
         now = self._loop.time()
-        overdue = now - self.limits.request_timeout
-        late = [
-            number for number, batch in self._pending.batches.items() if batch.arrived_at < overdue
+        cutoff = now - self.limits.request_timeout_s
+        timed_out = [
+            number for number, batch in self._pending.batches.items() if batch.arrived_at < cutoff
         ]
-        for number in late:
+        for number in timed_out:
             batch = self._pending.batches.pop(number)
             self._time_out(batch.requests, batch.arrived_at)
-        seen = max((count for at, count in self._looks if at < overdue), default=0)
+        seen = max((count for at, count in self._arrival_marks if at < cutoff), default=0)
         if seen:
             # Queued lease checkpoints never time out, because the lessor counts them as pending
             # until they are applied or the leader changes.
-            kept = [_is_checkpoint(request) for request in self._waiting[:seen]]
-            self._time_out(self._keep(kept + [True] * (len(self._waiting) - seen)), overdue)
-        if self._waiting:
-            self._looks.append((now, len(self._waiting)))
+            kept = [_is_periodic_checkpoint(request) for request in self._queue[:seen]]
+            self._time_out(self._filter_queue(kept + [True] * (len(self._queue) - seen)), cutoff)
+        if self._queue:
+            self._arrival_marks.append((now, len(self._queue)))
         for change in self._pending.conf_changes.values():
             self._propose_conf_change(change)
         self.flush()
@@ -479,54 +492,54 @@ class Proposer:
         error: TimedOutError = TimedOutError()
         if started < self._replica.leader_since:
             error = LeaderLostError()
-        elif not self._connections.since(started):
+        elif not self._connections.is_connected_since(started):
             error = ConnectionLostError()
-        self.failures += len(requests)
+        self.failed_requests += len(requests)
         for request in requests:
             request.caller.fail(request.tag, self._status_of(error))
 
 
-_LOOK: Final = 0.25
+_TIMEOUT_CHECK_INTERVAL_S: Final = 0.25
 """The interval between checks for timed-out requests and for proposals to retry."""
 
-_LOST: Final = 0.5
+_PRESUMED_LOST_AFTER_S: Final = 0.5
 """The age at which an unapplied batch is presumed lost, and stops counting towards the limit."""
 
 
-def _identified(batch: list[EntryRequest]) -> list[EntryRequest]:
+def _with_identities(batch: list[EntryRequest]) -> list[EntryRequest]:
     """Returns the batch with an IDENTITY record before each request whose identity differs from the
     last.
     """
     identified: list[EntryRequest] = []
     last: AuthIdentity | None = MEMBER
-    noted = b""
+    last_message = b""
     for request in batch:
         # A request accepted before auth was enabled carries no identity: treat it as anonymous.
         identity = getattr(request.caller, "identity", None)
-        if identity is not last or not noted:
+        if identity is not last or not last_message:
             last, message = identity, encode_identity(identity)
-            if message != noted:
-                noted = message
+            if message != last_message:
+                last_message = message
                 identified.append(EntryRequest(Kind.IDENTITY, message, identity, MEMBER_CALLER))
         identified.append(request)
     return identified
 
 
-def _leaders_alone(request: EntryRequest) -> bool:
+def _is_leader_only(request: EntryRequest) -> bool:
     """Returns whether a request depends on the leader's clock, so that only that leader may propose
     it.
     """
-    return request.kind == Kind.LEASE_EXPIRE or _is_checkpoint(request)
+    return request.kind == Kind.LEASE_EXPIRE or _is_periodic_checkpoint(request)
 
 
-def _may_be_repeated(request: EntryRequest) -> bool:
+def _may_be_requeued(request: EntryRequest) -> bool:
     """Returns whether a request may be proposed to a new leader. IDENTITY records are rebuilt per
     batch.
     """
-    return request.kind != Kind.IDENTITY and not _leaders_alone(request)
+    return request.kind != Kind.IDENTITY and not _is_leader_only(request)
 
 
-def _is_checkpoint(request: EntryRequest) -> bool:
+def _is_periodic_checkpoint(request: EntryRequest) -> bool:
     """Returns whether a request is a periodic lease checkpoint, rather than one that a renewal
     awaits.
     """

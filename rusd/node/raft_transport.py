@@ -6,22 +6,22 @@ from rusd.node.replica import Replica
 from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.transport import Peers
 
-_BACKOFF: Final = 1.0, 1.6, 1.2
+_GRPC_RECONNECT_BACKOFF: Final = 1.0, 1.6, 1.2
 """gRPC's default reconnect backoff: an initial delay of 1 s, a multiplier of 1.6, and a jitter
 factor of up to 1.2.
 """
 
 
-class Connections:
+class RaftTransport:
     """The network of a `Replica`, with the connection history of each peer."""
 
     def __init__(self, replica: Replica, peers: Peers, snapshots: SnapshotSender) -> None:
         self._replica, self._peers = replica, peers
         self.send = peers.send
         self.send_snapshot = snapshots.send
-        self._lost: dict[int, float] = {}
+        self._lost_at: dict[int, float] = {}
         """When each currently disconnected member was lost."""
-        self._found: dict[int, float] = {}
+        self._clients_reconnected_at: dict[int, float] = {}
         """For each member that came back, the time by which its clients should have reconnected to
         it.
         """
@@ -34,29 +34,34 @@ class Connections:
         """Returns whether the member is connected in both directions."""
         return self._peers.active_since(member) is not None
 
-    def lose(self, member: int) -> None:
+    def record_lost(self, member: int) -> None:
         """Records that a member has become unreachable. Call it when a connection or a message is
         lost.
         """
         if not self.is_reachable(member):
-            self._lost.setdefault(member, self._replica.loop.time())
+            self._lost_at.setdefault(member, self._replica.loop.time())
 
-    def find(self, member: int) -> None:
+    def record_connected(self, member: int) -> None:
         """Records that a member has connected, and estimates when its clients will have
         reconnected.
         """
-        if member in self._lost:
-            now, (first, growth, chance) = self._replica.loop.time(), _BACKOFF
-            gone = now - self._lost.pop(member)
-            self._found[member] = now + chance * (first + (growth - 1) * gone)
+        if member in self._lost_at:
+            now, (initial_delay_s, multiplier, jitter) = (
+                self._replica.loop.time(),
+                _GRPC_RECONNECT_BACKOFF,
+            )
+            downtime_s = now - self._lost_at.pop(member)
+            self._clients_reconnected_at[member] = now + jitter * (
+                initial_delay_s + (multiplier - 1) * downtime_s
+            )
 
-    def has_lost(self, member: int, seconds: float) -> bool:
+    def is_unreachable_for(self, member: int, seconds: float) -> bool:
         """Returns whether a member has been unreachable for more than `seconds`."""
         now = self._replica.loop.time()
-        return not self.is_reachable(member) and now - self._lost.get(member, now) > seconds
+        return not self.is_reachable(member) and now - self._lost_at.get(member, now) > seconds
 
     @property
-    def alone_with_clients(self) -> float:
+    def client_reconnect_wait_s(self) -> float:
         """The seconds for which clients may still be connected to this member only.
 
         It is positive if all other reachable voters came back recently, because clients retry a
@@ -64,10 +69,12 @@ class Connections:
         """
         voters = self._replica.raw.conf_state.voters
         others = [each for each in voters if each != self._replica.id and self.is_reachable(each)]
-        found = min((self._found.get(each, 0.0) for each in others), default=0.0)
-        return max(0.0, found - self._replica.loop.time())
+        reconnected_at = min(
+            (self._clients_reconnected_at.get(each, 0.0) for each in others), default=0.0
+        )
+        return max(0.0, reconnected_at - self._replica.loop.time())
 
-    def since(self, moment: float) -> bool:
+    def is_connected_since(self, start_time: float) -> bool:
         """Returns whether this member has been connected without interruption since a time on the
         loop's clock.
 
@@ -78,11 +85,14 @@ class Connections:
         if not replica.leader:
             return True
         if not replica.is_leader:
-            return self._connected(replica.leader, moment)
+            return self._is_member_connected_since(replica.leader, start_time)
         voters = replica.raw.conf_state.voters
-        connected = sum(voter == replica.id or self._connected(voter, moment) for voter in voters)
+        connected = sum(
+            voter == replica.id or self._is_member_connected_since(voter, start_time)
+            for voter in voters
+        )
         return 2 * connected > len(voters)
 
-    def _connected(self, member: int, moment: float) -> bool:
+    def _is_member_connected_since(self, member: int, start_time: float) -> bool:
         since = self._peers.active_since(member)
-        return since is not None and since <= moment
+        return since is not None and since <= start_time

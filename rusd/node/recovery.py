@@ -8,10 +8,10 @@ from typing import Final, NamedTuple
 from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import ConsistentIndex
-from rusd.node.environment import REAL
-from rusd.node.error_reporter import Defects
-from rusd.node.errors import BootstrapError, DamagedDataError
-from rusd.node.identity import Identity, founded_by
+from rusd.node.environment import REAL_ENVIRONMENT
+from rusd.node.error_reporter import InternalErrorReporter
+from rusd.node.errors import BootstrapError, CorruptDataDirError
+from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, changed, is_joint
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
@@ -26,21 +26,21 @@ from rusd.statemachine.membership import Action, MemberChange, Membership, Membe
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
-FIRST: Final = Snapshot(1, 1)
+BOOTSTRAP_SNAPSHOT: Final = Snapshot(1, 1)
 """The log position at which a new cluster starts. No log contains entry 1, so every member that
 joins later must receive a real snapshot.
 """
 
 
-KEPT_BYTES: Final = 32 << 20
+CATCH_UP_ENTRY_BYTES: Final = 32 << 20
 """The size of the applied entries kept in memory for lagging followers: seconds of heavy load."""
 
 
-class Recovered(NamedTuple):
+class RecoveredState(NamedTuple):
     """The state machine and Raft state with which a member starts."""
 
     applier: Applier
-    persisted: Persisted
+    raft_state: Persisted
     """The initial Raft state. Its committed entries after the snapshot index are not
     applied yet.
     """
@@ -50,14 +50,14 @@ def recover(
     engine: Engine,
     wal: Wal,
     lessor: Lessor,
-    identity: Identity | None,
+    identity: MemberIdentity | None,
     log: Logger,
-    now: Callable[[], float] = REAL.now,
+    now: Callable[[], float] = REAL_ENVIRONMENT.now,
     *,
     force_new_cluster: bool = False,
     level: int = LEVEL,
-    random: Random = REAL.random,
-) -> Recovered:
+    random: Random = REAL_ENVIRONMENT.random,
+) -> RecoveredState:
     """Loads a member's state from its backend and WAL, initializing both on the first start.
 
     `identity` and `level` are used only on the first start. Raises CorruptDataDirError if the
@@ -75,40 +75,42 @@ def recover(
     keyspace = Keyspace(engine.tables, lessor, now=now)
     membership = Membership.load(state)
     if membership is None:
-        membership = _found(engine, wal, keyspace, identity, level)
+        membership = _initialize_member(engine, wal, keyspace, identity, level)
     wal.reconcile(keyspace.consistent_index.position)
-    if _catch_up(wal, keyspace):
+    if _reset_lagging_wal(wal, keyspace):
         engine.flush()
     try:
-        _check(wal, keyspace.consistent_index.position)
-    except DamagedDataError as damage:
+        _check_wal_covers(wal, keyspace.consistent_index.position)
+    except CorruptDataDirError as error:
         if not force_new_cluster:
             if not wal.last_index:  # created just now; the operator may restore the lost WAL
                 for path in wal.directory.glob("*.log"):
                     path.unlink()
             raise
-        log.warn("continuing without the WAL; the latest writes may be lost", error=damage)
-        _do_without(wal, keyspace, engine)
-    applier = Applier(keyspace, lessor, membership, Defects(log, now).report)
+        log.warn("continuing without the WAL; the latest writes may be lost", error=error)
+        _discard_wal(wal, keyspace, engine)
+    applier = Applier(keyspace, lessor, membership, InternalErrorReporter(log, now).report)
     if force_new_cluster:
-        _stay_alone(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
-    persisted = _persisted(wal, applier)
+        _force_new_cluster(wal, applier, random.randbytes(EPOCH_ID_BYTES), log)
+    raft_state = _load_raft_state(wal, applier)
     lessor.extend(0)
-    _log_recovery(applier, persisted, log)
-    return Recovered(applier, persisted)
+    _log_recovery(applier, raft_state, log)
+    return RecoveredState(applier, raft_state)
 
 
-def _found(
-    engine: Engine, wal: Wal, keyspace: Keyspace, identity: Identity | None, level: int
+def _initialize_member(
+    engine: Engine, wal: Wal, keyspace: Keyspace, identity: MemberIdentity | None, level: int
 ) -> Membership:
     """Writes a new member's identity to its backend and WAL. It is safe to repeat after a crash."""
     if identity is None:
-        raise DamagedDataError("the data directory does not contain a member identity")
-    membership = founded_by(identity)
-    if not identity.joins:
-        keyspace.content.consistent_index = ConsistentIndex(FIRST.term, FIRST.index)
-        wal.append((), HardState(term=FIRST.term, commit=FIRST.index))
-        wal.note_snapshot(FIRST.index, FIRST.term)
+        raise CorruptDataDirError("the data directory does not contain a member identity")
+    membership = initial_membership(identity)
+    if not identity.is_joining:
+        keyspace.content.consistent_index = ConsistentIndex(
+            BOOTSTRAP_SNAPSHOT.term, BOOTSTRAP_SNAPSHOT.index
+        )
+        wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
+        wal.note_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
         keyspace.set_state(*level_row(level))
         if level >= SINCE["row epoch/"]:
             keyspace.set_state(*epoch_row(EMPTY_EPOCH))
@@ -119,7 +121,7 @@ def _found(
     return membership
 
 
-def _catch_up(wal: Wal, keyspace: Keyspace) -> bool:
+def _reset_lagging_wal(wal: Wal, keyspace: Keyspace) -> bool:
     """Resets the WAL to the backend's position if entries were applied before their local fsync.
 
     Those entries are durable on a quorum, so the backend is as good as a snapshot. Returns whether
@@ -139,21 +141,21 @@ def _catch_up(wal: Wal, keyspace: Keyspace) -> bool:
     return True
 
 
-def _check(wal: Wal, applied: int) -> None:
+def _check_wal_covers(wal: Wal, applied: int) -> None:
     """Raises CorruptDataDirError unless the WAL connects to the backend's applied index."""
     if wal.last_index and wal.first_index > applied + 1:
-        raise DamagedDataError(
+        raise CorruptDataDirError(
             f"the keyspace has entries up to {applied}, the log begins at {wal.first_index}: "
             "entries between them are missing"
         )
     if applied > wal.last_index:
-        raise DamagedDataError(
+        raise CorruptDataDirError(
             f"the keyspace has entries up to {applied}, the log ends at {wal.last_index}: "
             "the end of the log is missing"
         )
 
 
-def _do_without(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
+def _discard_wal(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
     """Starts an empty WAL at the backend's position, for --force-new-cluster with a broken WAL."""
     term, position, requests = keyspace.consistent_index
     if requests:  # the rest of the partly applied entry is lost
@@ -165,15 +167,15 @@ def _do_without(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
     wal.reset(position, term)
 
 
-def _persisted(wal: Wal, applier: Applier) -> Persisted:
+def _load_raft_state(wal: Wal, applier: Applier) -> Persisted:
     """Builds the Raft core's initial state from the WAL and the backend."""
     term, position, requests = applier.keyspace.consistent_index
     state = wal.hard_state
     # An entry that is even partly applied was committed, although the stored commit index may be
     # older. After a crash during a snapshot installation, that index may also be past the end of
     # the log.
-    began = requests and position < wal.last_index
-    commit = max(min(state.commit, wal.last_index), position + (1 if began else 0))
+    is_partly_applied = requests and position < wal.last_index
+    commit = max(min(state.commit, wal.last_index), position + (1 if is_partly_applied else 0))
     return Persisted(
         Snapshot(
             position,
@@ -182,11 +184,11 @@ def _persisted(wal: Wal, applier: Applier) -> Persisted:
             load_epochs(applier.keyspace.backend.state),
         ),
         HardState(state.term, state.vote, commit),
-        tuple(_entries(wal, position, applier.membership.is_alone)),
+        tuple(_load_entries(wal, position, applier.membership.is_alone)),
     )
 
 
-def _entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
+def _load_entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
     """Returns the entries after `applied` and, unless `alone`, earlier ones that followers may
     need.
     """
@@ -196,12 +198,12 @@ def _entries(wal: Wal, applied: int, alone: bool) -> Iterable[Entry]:
         entries.append(entry)
         if entry.index <= applied:
             earlier_bytes += len(entry.data)
-            while earlier_bytes > KEPT_BYTES:
+            while earlier_bytes > CATCH_UP_ENTRY_BYTES:
                 earlier_bytes -= len(entries.popleft().data)
     return entries
 
 
-def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> None:
+def _force_new_cluster(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> None:
     """Appends committed entries that start a new incarnation and remove all other members.
 
     This implements --force-new-cluster. The whole log counts as committed, because its last entries
@@ -214,7 +216,7 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
         )
     membership = applier.membership
     local = membership.local_id
-    then = Membership(
+    final_membership = Membership(
         membership.cluster_id,
         local,
         dict(membership.members),
@@ -226,14 +228,18 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
     for entry in wal.entries(applied):
         has_epochs |= entry.kind == EntryKind.EPOCH
         if entry.kind == EntryKind.CONF_CHANGE:
-            _follow(then, ConfChange.decode(entry.data))
-    if local not in then.members:
+            _simulate_conf_change(final_membership, ConfChange.decode(entry.data))
+    if local not in final_membership.members:
         raise BootstrapError("the member has been permanently removed from the cluster")
-    changes = [LEAVE_JOINT] if is_joint(then.conf_state) else []
-    if then.members[local].isLearner:
-        changes.append(_alone(Action.PROMOTE, local))
-    changes += [_alone(Action.REMOVE, other) for other in sorted(then.members) if other != local]
-    term, index = max(wal.hard_state.term, FIRST.term), wal.last_index
+    changes = [LEAVE_JOINT] if is_joint(final_membership.conf_state) else []
+    if final_membership.members[local].isLearner:
+        changes.append(_forced_change(Action.PROMOTE, local))
+    changes += [
+        _forced_change(Action.REMOVE, other)
+        for other in sorted(final_membership.members)
+        if other != local
+    ]
+    term, index = max(wal.hard_state.term, BOOTSTRAP_SNAPSHOT.term), wal.last_index
     added = [(change.encode(), EntryKind.CONF_CHANGE) for change in changes]
     if has_epochs:
         added.insert(0, (Epoch(index + 1, incarnation, is_root=True).encode(), EntryKind.EPOCH))
@@ -241,26 +247,30 @@ def _stay_alone(wal: Wal, applier: Applier, incarnation: bytes, log: Logger) -> 
     wal.append(entries, HardState(term, wal.hard_state.vote, index + len(entries)))
     log.warn(
         "forced a new cluster with this member as its only member",
-        **{"removed-members": [f"{id_:x}" for id_ in sorted(then.members) if id_ != local]},
+        **{
+            "removed-members": [
+                f"{id_:x}" for id_ in sorted(final_membership.members) if id_ != local
+            ]
+        },
     )
 
 
-def _follow(membership: Membership, change: ConfChange) -> None:
+def _simulate_conf_change(membership: Membership, change: ConfChange) -> None:
     """Applies a configuration change to `membership` in memory only, skipping an invalid one."""
-    of_members = MemberChange.of(change)
-    if of_members is not None:
+    decoded = MemberChange.of(change)
+    if decoded is not None:
         try:
-            membership.apply(of_members[2])
+            membership.apply(decoded[2])
         except MembershipError:
             return
     membership.conf_state = changed(membership.conf_state, change)
 
 
-def _alone(action: Action, member: int) -> ConfChange:
+def _forced_change(action: Action, member: int) -> ConfChange:
     return MemberChange(action, Member(ID=member)).conf_change(0, 0)
 
 
-def _log_recovery(applier: Applier, persisted: Persisted, log: Logger) -> None:
+def _log_recovery(applier: Applier, raft_state: Persisted, log: Logger) -> None:
     keyspace, membership = applier.keyspace, applier.membership
     log.info(
         "recovered the keyspace",
@@ -272,8 +282,8 @@ def _log_recovery(applier: Applier, persisted: Persisted, log: Logger) -> None:
             "compact-revision": keyspace.compacted_revision,
             "keys": len(keyspace.content),
             "leases": len(applier.lessor),
-            "applied-index": persisted.snapshot.index,
-            "committed-index": persisted.hard_state.commit,
-            "entries-in-log": len(persisted.entries),
+            "applied-index": raft_state.snapshot.index,
+            "committed-index": raft_state.hard_state.commit,
+            "entries-in-log": len(raft_state.entries),
         },
     )

@@ -6,10 +6,10 @@ from typing import Final, NamedTuple
 
 from rusd.runtime.log import Logger
 
-_KEPT: Final = 20
+_MAX_RECENT_EVENTS: Final = 20
 
 
-class Act(NamedTuple):
+class RemediationEvent(NamedTuple):
     """One automatic repair action."""
 
     time: int
@@ -17,19 +17,19 @@ class Act(NamedTuple):
     text: str
 
 
-class Acts:
+class RemediationLog:
     """The last 20 automatic repair actions since startup, and a counter for each kind."""
 
     def __init__(self, log: Logger, time: Callable[[], float]) -> None:
         self._log, self._time = log, time
-        self.recent: deque[Act] = deque(maxlen=_KEPT)
+        self.recent: deque[RemediationEvent] = deque(maxlen=_MAX_RECENT_EVENTS)
         self.counts: Counter[str] = Counter()
         """The number of actions of each kind."""
 
-    def note(self, kind: str, text: str, **fields: object) -> None:
+    def record(self, kind: str, text: str, **fields: object) -> None:
         """Records an action and logs it as a warning. `kind` is its metric label; `text` is for
         people.
         """
         self.counts[kind] += 1
-        self.recent.append(Act(int(self._time()), text))
+        self.recent.append(RemediationEvent(int(self._time()), text))
         self._log.warn(text, **fields)

@@ -35,9 +35,9 @@ from functools import partial
 from typing import Final, Protocol
 
 from rusd.mvcc.bulk_delete import Steps
-from rusd.node.environment import REAL, Environment
-from rusd.node.snapshot.staging import Staged
-from rusd.node.wal_writer import Job, LogWriter
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
+from rusd.node.snapshot.staging import StagedSnapshot
+from rusd.node.wal_writer import WalJob, WalWriter
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.message import (
     NOBODY,
@@ -58,17 +58,17 @@ from rusd.statemachine.entry import batch_of
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
 
-_INLINE_SYNC_BYTES: Final = 8 << 10  # about 30 requests
+_MAX_INLINE_SYNC_BYTES: Final = 8 << 10  # about 30 requests
 
-LAG_SECONDS: Final = exponential(0.0005, 2, 13)
+LOOP_LAG_BUCKETS_S: Final = exponential(0.0005, 2, 13)
 """The histogram buckets for event loop lag."""
 
-_COMMIT_DELAY: Final = 0.001
+_MAX_COMMIT_DELAY_S: Final = 0.001
 """The maximum delay in sending a new commit index to a follower that has no client waiting
 for it.
 """
 
-_SLICE: Final = 0.005
+_APPLY_SLICE_S: Final = 0.005
 """How long to apply entries before yielding to the event loop."""
 
 
@@ -89,7 +89,7 @@ class StateMachine(Protocol):
         """Applies a committed entry. Returns the remaining steps of a large entry, or None."""
 
 
-class Network(Protocol):
+class RaftNetwork(Protocol):
     """The replica's view of `RaftTransport`."""
 
     def send(self, messages: Sequence[Message], /) -> None:
@@ -115,8 +115,8 @@ class Replica:
         log: Logger,
         tick: float,
         on_failure: Callable[[Exception], None],
-        connect: "Callable[[Replica], tuple[ProposalSource, StateMachine, Network]]",
-        environment: Environment = REAL,
+        connect: "Callable[[Replica], tuple[ProposalSource, StateMachine, RaftNetwork]]",
+        environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
         """`tick` is the tick interval in seconds; with 0, the caller ticks the core.
 
@@ -132,7 +132,7 @@ class Replica:
         """Called when a quorum has confirmed the index of a ReadIndex request."""
         self.on_leader_change: list[Callable[[], None]] = []
         """Called when this member's leader, term or role has changed."""
-        self.on_lead: list[Callable[[], None]] = []
+        self.on_ready_leader: list[Callable[[], None]] = []
         """Called when this member becomes a ready leader; see `is_ready_leader`."""
         self.on_conf_change: list[Callable[[], None]] = []
         """Called when a configuration change is applied or a snapshot is installed."""
@@ -140,29 +140,29 @@ class Replica:
         """Called when this member's log, or that of one of its followers, is found to have
         diverged.
         """
-        self._diverged: dict[int, Divergence] = {}
+        self._reported_divergences: dict[int, Divergence] = {}
         """The divergences already reported, by member ID."""
         self.leader_changes = 0
         """The number of leader changes that this member has seen, including the first election."""
         self.late_heartbeats = 0
         """How often this member, as leader, sent heartbeats more than one tick late."""
-        self.lag = Histogram(LAG_SECONDS)
+        self.loop_lag = Histogram(LOOP_LAG_BUCKETS_S)
         """Seconds by which the event loop ran each tick late."""
         self.leader_since = -float("inf")
         """When the current leader became known, on the event loop's clock."""
-        self._led_term = 0
+        self._ready_leader_term = 0
         self.is_only_voter = False
         """Whether this member is a ready leader and the only voter. It has then applied every
         acknowledged write, so a linearizable read needs no ReadIndex round.
         """
-        self.inline_sync_bytes = _INLINE_SYNC_BYTES
+        self.max_inline_sync_bytes = _MAX_INLINE_SYNC_BYTES
         """The size of the largest entry that the only voter may fsync on the event loop; negative
         disables that. With several voters a commit need not wait for this disk, so the loop never
         does.
         """
-        self.no_room: NoRoomError | None = None
+        self.disk_full_error: NoRoomError | None = None
         """The error while the WAL waits for disk space; otherwise None."""
-        self.on_room: list[Callable[[], None]] = []
+        self.on_disk_full_change: list[Callable[[], None]] = []
         """Called when the WAL starts or stops waiting for disk space."""
         self.failure: Exception | None = None
         """The error that stopped the replica permanently, or None."""
@@ -173,28 +173,28 @@ class Replica:
         """
         self.applied_bytes = 0
         """The total data size of the entries applied since startup, including the current one."""
-        self._writer = LogWriter(
-            wal, self.loop, self.fail, self.run, self._room_changed, environment
+        self._wal_writer = WalWriter(
+            wal, self.loop, self.fail, self.run, self._set_disk_full_error, environment
         )
-        self._writing = 0
+        self._inflight_writes = 0
         self._committed: deque[Entry] = deque()
-        self._long: asyncio.Task[None] | None = None
+        self._large_entry_task: asyncio.Task[None] | None = None
         """The task that applies a large entry in steps. Later entries wait for it."""
-        self._delayed: dict[int, Message] = {}
+        self._delayed_commits: dict[int, Message] = {}
         """The delayed commit notification for each member; see `_delay_commits`."""
         self._delayed_since = 0.0
-        self._delay_timer = False
-        self._staged: Staged | None = None
+        self._is_delay_timer_set = False
+        self._staged_snapshot: StagedSnapshot | None = None
         self._running = self._run_requested = self._installing = False
         self._next_slice_scheduled = False
-        self._seen: tuple[int, int, int] = (0, NOBODY, Role.FOLLOWER)
+        self._last_leader_state: tuple[int, int, int] = (0, NOBODY, Role.FOLLOWER)
         """The term, leader and role at the last call of `on_leader_change`."""
         self._stopped = False
         self._tick_seconds = tick
-        self._next_tick = self.loop.time() + tick
+        self._next_tick_at = self.loop.time() + tick
         if tick:
-            self._timer = self.loop.call_at(self._next_tick, self._tick)
-        self._proposer, self._machine, self._network = connect(self)
+            self._tick_timer = self.loop.call_at(self._next_tick_at, self._tick)
+        self._proposer, self._state_machine, self._network = connect(self)
 
     # State.
 
@@ -216,12 +216,12 @@ class Replica:
         return self.raw.role == Role.LEADER
 
     @property
-    def in_charge(self) -> bool:
+    def is_ready_leader(self) -> bool:
         """Whether this member is the leader and has applied an entry of its own term.
 
         Its state machine then contains every write that was acknowledged in earlier terms.
         """
-        return self._led_term == self.raw.term and self.is_leader
+        return self._ready_leader_term == self.raw.term and self.is_leader
 
     @property
     def divergence(self) -> Divergence | None:
@@ -229,26 +229,26 @@ class Replica:
         return self.raw.divergence
 
     @property
-    def alarms(self) -> list[Raised]:
+    def local_alarms(self) -> list[Raised]:
         """The local alarms, which only this member's clients see.
 
         They are not replicated, because that would stop writes on the healthy members too.
         """
-        raised = ((self.no_room, NOSPACE), (self.divergence, CORRUPT))
+        raised = ((self.disk_full_error, NOSPACE), (self.divergence, CORRUPT))
         return [(self.id, alarm) for reason, alarm in raised if reason is not None]
 
     @property
-    def busy(self) -> bool:
+    def is_writing(self) -> bool:
         """Whether a WAL write is in flight."""
-        return self._writing > 0
+        return self._inflight_writes > 0
 
-    def writes_since(self, seconds: float) -> bool:
+    def is_write_slower_than(self, seconds: float) -> bool:
         """Returns whether the current WAL write has been running for more than `seconds`."""
-        since = self._writer.since
+        since = self._wal_writer.write_started_at
         return since > 0 and self._now() - since > seconds
 
     @property
-    def installing(self) -> bool:
+    def is_installing_snapshot(self) -> bool:
         """Whether a snapshot is being installed."""
         return self._installing
 
@@ -271,7 +271,7 @@ class Replica:
         self.raw.campaign()
         self.run()
 
-    async def lead(self) -> None:
+    async def lead_if_only_voter(self) -> None:
         """Elects this member if it is the only voter, and waits until it is a ready leader.
 
         Returns early if the applied entries add another voter.
@@ -279,24 +279,24 @@ class Replica:
         while not self.is_only_voter and self.raw.conf_state.voters == (self.id,):
             if self.raw.role == Role.FOLLOWER:
                 self.campaign()
-            await asyncio.sleep(_SLICE)
+            await asyncio.sleep(_APPLY_SLICE_S)
 
-    def hasten(self, ticks: int) -> None:
+    def advance_ticks(self, ticks: int) -> None:
         """Advances the core's clock by `ticks` at startup, to shorten the wait for the first
         election.
         """
         for _ in range(ticks):
             self.raw.tick()
 
-    def unreachable(self, member: int) -> None:
+    def report_unreachable(self, member: int) -> None:
         """Reports to the core that messages to `member` were lost."""
         self.raw.report_unreachable(member)
 
-    def member_connected(self, _member: int) -> None:
+    def report_member_connected(self, _member: int) -> None:
         """Campaigns soon if there is no leader, because the newly connected member can now vote."""
         self.raw.hasten_election()
 
-    def member_ended(self, member: int) -> None:
+    def report_member_exited(self, member: int) -> None:
         """Reports that a member's process has exited. If it was the leader, an election starts
         soon.
         """
@@ -304,17 +304,17 @@ class Replica:
             self.raw.forget_leader()
             self.run()
 
-    def receive_snapshot(self, message: Message, staged: Staged) -> None:
+    def receive_snapshot(self, message: Message, staged: StagedSnapshot) -> None:
         """Passes a fully received snapshot to the core. The replica installs or discards it."""
-        if self._staged is not None or self._stopped:
+        if self._staged_snapshot is not None or self._stopped:
             # The previous snapshot is still deferred in the core, or is being installed.
             staged.discard()
             return
-        self._staged = staged
+        self._staged_snapshot = staged
         self.raw.step(message)
         self.run()
 
-    def snapshot_ended(self, member: int, ok: bool) -> None:
+    def report_snapshot(self, member: int, ok: bool) -> None:
         """Reports to the core whether sending a snapshot to `member` succeeded."""
         self.raw.report_snapshot(member, ok)
         self.run()
@@ -336,21 +336,23 @@ class Replica:
             return False
         return True
 
-    def submit(self, job: Job, done: Callable[[], None]) -> None:
+    def submit_wal_job(self, job: WalJob, done: Callable[[], None]) -> None:
         """Runs `job` on the WAL writer thread, in order with appends, and then `done` on
         the loop.
         """
-        self._writer.submit(job, done)
+        self._wal_writer.submit(job, done)
 
     def _tick(self) -> None:
         now = self.loop.time()
-        lag = now - self._next_tick
-        self.lag.observe(max(0.0, lag))
+        lag = now - self._next_tick_at
+        self.loop_lag.observe(max(0.0, lag))
         self.late_heartbeats += lag > self._tick_seconds and self.is_leader
         # Skip the ticks missed during a process pause or a busy loop. Messages from peers may be
         # waiting to be read, so catching up could start a needless election.
-        self._next_tick = max(self._next_tick + self._tick_seconds, now + self._tick_seconds / 2)
-        self._timer = self.loop.call_at(self._next_tick, self._tick)
+        self._next_tick_at = max(
+            self._next_tick_at + self._tick_seconds, now + self._tick_seconds / 2
+        )
+        self._tick_timer = self.loop.call_at(self._next_tick_at, self._tick)
         try:
             self.raw.tick()
         except Exception as error:
@@ -360,13 +362,13 @@ class Replica:
     def stop(self) -> None:
         """Stops ticking, processing and applying. The WAL writer thread runs until `close`."""
         self._stopped = True
-        self._interrupt()
+        self._cancel_large_entry()
         if self._tick_seconds:
-            self._timer.cancel()
+            self._tick_timer.cancel()
 
     def close(self) -> None:
         """Blocks until the WAL writer thread has finished its jobs and exited."""
-        self._writer.close()
+        self._wal_writer.close()
 
     def fail(self, error: Exception) -> None:
         """Stops replication permanently and calls `on_failure`.
@@ -377,13 +379,13 @@ class Replica:
         if self.failure is None:
             self.failure = error
             self.stop()
-            for follow_up in self.on_failure:
-                follow_up(error)
+            for callback in self.on_failure:
+                callback(error)
 
-    def _room_changed(self, missing: NoRoomError | None) -> None:
-        self.no_room = missing
-        for follow_up in self.on_room:
-            follow_up()
+    def _set_disk_full_error(self, error: NoRoomError | None) -> None:
+        self.disk_full_error = error
+        for callback in self.on_disk_full_change:
+            callback()
 
     # Processing the core's output.
 
@@ -416,23 +418,23 @@ class Replica:
         raw = self.raw
         try:
             while raw.has_ready() and not self._installing:
-                self._do(raw.ready())
+                self._handle_ready(raw.ready())
         except Exception as error:
             self.fail(error)
             return
         for member in raw.take_conflicts():
             self._network.disconnect(member)
         if raw.diverged:
-            self._note_divergence()
-        if (raw.term, raw.leader, raw.role) != self._seen:
-            self._note_leader()
-            self._note_only_voter()
-        if self._staged is not None and not (self._installing or raw.holds_snapshot):
+            self._notify_divergences()
+        if (raw.term, raw.leader, raw.role) != self._last_leader_state:
+            self._notify_leader_change()
+            self._update_is_only_voter()
+        if self._staged_snapshot is not None and not (self._installing or raw.holds_snapshot):
             # The core ignored the snapshot.
-            self._staged.discard()
-            self._staged = None
+            self._staged_snapshot.discard()
+            self._staged_snapshot = None
 
-    def _do(self, ready: Ready) -> None:
+    def _handle_ready(self, ready: Ready) -> None:
         """Sends the messages of one `Ready`, starts its writes, and queues its committed
         entries.
         """
@@ -440,39 +442,39 @@ class Replica:
         if messages:
             self._send(messages)
         if ready.snapshot is not None:
-            self._install(ready)
+            self._install_snapshot(ready)
             return
         entries, hard_state = ready.entries, ready.hard_state
         if entries or hard_state is not None:
             is_inline = (
                 self.is_only_voter
                 and len(entries) == 1
-                and len(entries[0].data) <= self.inline_sync_bytes
+                and len(entries[0].data) <= self.max_inline_sync_bytes
             )
-            self._write(lambda wal: wal.write(entries, hard_state), ready, is_inline)
-        elif ready.promises and self._writing:
+            self._start_write(lambda wal: wal.write(entries, hard_state), ready, is_inline)
+        elif ready.promises and self._inflight_writes:
             # These messages may report state that an earlier write has yet to make durable.
-            self._write(lambda _: None, ready)
+            self._start_write(lambda _: None, ready)
         elif ready.promises:
             self._network.send(ready.promises)
         if ready.committed:
             self._committed.extend(ready.committed)
         for state in ready.reads:
-            for follow_up in self.on_read_index:
-                follow_up(state)
+            for callback in self.on_read_index:
+                callback(state)
 
-    def _write(self, job: Job, ready: Ready, is_inline: bool = False) -> None:
-        self._writing += 1
-        self._writer.submit(job, partial(self._written, ready), is_inline)
+    def _start_write(self, job: WalJob, ready: Ready, is_inline: bool = False) -> None:
+        self._inflight_writes += 1
+        self._wal_writer.submit(job, partial(self._on_write_done, ready), is_inline)
 
-    def _written(self, ready: Ready) -> None:
-        self._writing -= 1
+    def _on_write_done(self, ready: Ready) -> None:
+        self._inflight_writes -= 1
         try:
-            self._persisted(ready)
+            self._mark_durable(ready)
         except Exception as error:
             self.fail(error)
 
-    def _persisted(self, ready: Ready) -> None:
+    def _mark_durable(self, ready: Ready) -> None:
         """Reports a `Ready` as durable, and sends the messages that had to wait for that."""
         self.raw.advance(ready)
         if ready.promises:
@@ -485,50 +487,52 @@ class Replica:
         it immediately.
         """
         messages = ready.messages
-        if not messages or not all(map(_has_only_commit, messages)):
+        if not messages or not all(map(_is_commit_only, messages)):
             return messages
-        waiting = {batch_of(entry.data)[0] for entry in ready.committed}
+        proposers = {batch_of(entry.data)[0] for entry in ready.committed}
         if any(entry.kind != EntryKind.NORMAL for entry in ready.committed):
             return messages
-        if not self._delayed:
+        if not self._delayed_commits:
             self._delayed_since = self._now()
-            if not self._delay_timer:
-                self._delay_timer = True
-                self.loop.call_later(_COMMIT_DELAY, self._send_overdue)
-        self._delayed.update((each.to, each) for each in messages if each.to not in waiting)
-        return [each for each in messages if each.to in waiting]
+            if not self._is_delay_timer_set:
+                self._is_delay_timer_set = True
+                self.loop.call_later(_MAX_COMMIT_DELAY_S, self._on_delay_timer)
+        self._delayed_commits.update(
+            (each.to, each) for each in messages if each.to not in proposers
+        )
+        return [each for each in messages if each.to in proposers]
 
-    def _send_overdue(self) -> None:
-        self._delay_timer = False
-        if self._delayed and self._now() - self._delayed_since < _COMMIT_DELAY:
+    def _on_delay_timer(self) -> None:
+        self._is_delay_timer_set = False
+        if self._delayed_commits and self._now() - self._delayed_since < _MAX_COMMIT_DELAY_S:
             # An append carried the commit index that this timer was set for; a newer one waits.
-            self._delay_timer = True
-            self.loop.call_later(_COMMIT_DELAY, self._send_overdue)
+            self._is_delay_timer_set = True
+            self.loop.call_later(_MAX_COMMIT_DELAY_S, self._on_delay_timer)
         else:
-            self._send_delayed()
+            self._send_delayed_commits()
 
-    def _send_delayed(self) -> None:
+    def _send_delayed_commits(self) -> None:
         """Sends the delayed messages whose commit index no append has carried."""
-        delayed, self._delayed = self._delayed, {}
+        delayed, self._delayed_commits = self._delayed_commits, {}
         if delayed and not self._stopped:
             self._network.send(list(delayed.values()))
 
     def _send(self, messages: Sequence[Message]) -> None:
-        if self._delayed:
+        if self._delayed_commits:
             for message in messages:
                 if message.kind == MessageKind.APPEND:
-                    self._delayed.pop(message.to, None)
+                    self._delayed_commits.pop(message.to, None)
                 elif message.kind == MessageKind.READ_INDEX_REPLY:
                     # The receiver has to apply the entries up to the reply's index first.
-                    self._send_delayed()
+                    self._send_delayed_commits()
         for message in messages:
             if message.kind == MessageKind.SNAPSHOT:
                 self._network.send_snapshot(message)
         self._network.send([each for each in messages if each.kind != MessageKind.SNAPSHOT])
 
-    def _install(self, ready: Ready) -> None:
+    def _install_snapshot(self, ready: Ready) -> None:
         """Starts installing a snapshot. All other work waits, because later entries build on it."""
-        staged = self._staged
+        staged = self._staged_snapshot
         assert staged is not None, "the core accepted a snapshot that did not arrive"
         self._installing = True
         self._committed.clear()
@@ -541,33 +545,35 @@ class Replica:
             if entries:
                 wal.write(entries, None)
 
-        self._writing += 1
-        self._writer.submit(install, partial(self._installed, ready, staged))
+        self._inflight_writes += 1
+        self._wal_writer.submit(install, partial(self._on_snapshot_durable, ready, staged))
 
-    def _installed(self, ready: Ready, staged: Staged) -> None:
+    def _on_snapshot_durable(self, ready: Ready, staged: StagedSnapshot) -> None:
         """Switches the state machine to a snapshot that is now durable, and resumes processing."""
         try:
-            self._interrupt()
+            self._cancel_large_entry()
             self._proposer.on_snapshot_installed()
             staged.swap()
-            self._staged, self._installing = None, False
+            self._staged_snapshot, self._installing = None, False
             self.applied_index = staged.snapshot.index
-            self.conf_changed()
-            self._written(ready)
-            self._follow_up()
+            self.notify_conf_change()
+            self._on_write_done(ready)
+            self._notify_applied()
         except Exception as error:
             self.fail(error)
 
     def _can_apply(self) -> bool:
-        is_paused = self._stopped or self._next_slice_scheduled or self._long is not None
+        is_paused = (
+            self._stopped or self._next_slice_scheduled or self._large_entry_task is not None
+        )
         return bool(self._committed) and not is_paused
 
     def _apply_committed(self) -> None:
         """The apply loop: applies committed entries in order, for up to `_APPLY_SLICE_S`
         seconds.
         """
-        committed, proposer, machine = self._committed, self._proposer, self._machine
-        until = self._now() + _SLICE
+        committed, proposer, machine = self._committed, self._proposer, self._state_machine
+        deadline = self._now() + _APPLY_SLICE_S
         applied = None
         try:
             while committed and not self._stopped:
@@ -578,101 +584,103 @@ class Replica:
                     self._process_ready()
                 steps = machine.apply(entry)
                 if steps is not None:
-                    self._long = self.loop.create_task(self._take_steps(entry, steps))
+                    self._large_entry_task = self.loop.create_task(
+                        self._apply_large_entry(entry, steps)
+                    )
                     break
                 applied = entry
-                if committed and self._now() > until:
+                if committed and self._now() > deadline:
                     self._next_slice_scheduled = True
                     self.loop.call_soon(self._apply_next_slice)
                     break
             if applied is not None:
-                self._note_applied(applied)
+                self._record_applied(applied)
         except Exception as error:
             # A request's own error becomes its response and never gets here. After this error the
             # state machine could differ from the log, or watchers could miss events.
             self.fail(error)
 
-    def _note_applied(self, entry: Entry) -> None:
+    def _record_applied(self, entry: Entry) -> None:
         self.applied_index = entry.index
         self.raw.applied_to(entry.index)
-        if self._led_term != self.raw.term:
-            self._note_lead(entry)
-        self._follow_up()
+        if self._ready_leader_term != self.raw.term:
+            self._check_ready_leader(entry)
+        self._notify_applied()
 
-    def _follow_up(self) -> None:
-        for follow_up in self.on_applied_index:
-            follow_up()
+    def _notify_applied(self) -> None:
+        for callback in self.on_applied_index:
+            callback()
 
-    async def _take_steps(self, entry: Entry, steps: Steps[None]) -> None:
+    async def _apply_large_entry(self, entry: Entry, steps: Steps[None]) -> None:
         """Applies the rest of a large entry, one step per event loop iteration."""
         try:
             for _ in steps:
                 await asyncio.sleep(0)
-            self._long = None
-            self._note_applied(entry)
+            self._large_entry_task = None
+            self._record_applied(entry)
         except Exception as error:
             self.fail(error)
         self.run()
 
-    def _interrupt(self) -> None:
-        if self._long is not None:
-            self._long.cancel()
-            self._long = None
+    def _cancel_large_entry(self) -> None:
+        if self._large_entry_task is not None:
+            self._large_entry_task.cancel()
+            self._large_entry_task = None
 
     def _apply_next_slice(self) -> None:
         self._next_slice_scheduled = False
         self.run()
 
-    def conf_changed(self) -> None:
+    def notify_conf_change(self) -> None:
         """Updates `is_only_voter` and calls `on_conf_change`, after the core's configuration has
         changed.
         """
-        self._note_only_voter()
-        for follow_up in self.on_conf_change:
-            follow_up()
+        self._update_is_only_voter()
+        for callback in self.on_conf_change:
+            callback()
 
-    def _note_lead(self, applied: Entry) -> None:
+    def _check_ready_leader(self, applied: Entry) -> None:
         """Calls `on_ready_leader` when the leader has applied the first entry of its own term.
 
         Until then, acknowledged writes may be missing from the state machine.
         """
         if self.is_leader and applied.term == self.raw.term:
-            self._led_term = self.raw.term
-            self._note_only_voter()
-            for follow_up in self.on_lead:
-                follow_up()
+            self._ready_leader_term = self.raw.term
+            self._update_is_only_voter()
+            for callback in self.on_ready_leader:
+                callback()
 
-    def _note_only_voter(self) -> None:
+    def _update_is_only_voter(self) -> None:
         conf_state = self.raw.conf_state
         self.is_only_voter = (
-            self.in_charge and conf_state.voters == (self.raw.id,) and not conf_state.outgoing
+            self.is_ready_leader and conf_state.voters == (self.raw.id,) and not conf_state.outgoing
         )
 
-    def _note_divergence(self) -> None:
+    def _notify_divergences(self) -> None:
         for member, divergence in self.raw.diverged.items():
-            if self._diverged.get(member) != divergence:
-                self._diverged[member] = divergence
-                for follow_up in self.on_divergence:
-                    follow_up(divergence)
+            if self._reported_divergences.get(member) != divergence:
+                self._reported_divergences[member] = divergence
+                for callback in self.on_divergence:
+                    callback(divergence)
 
-    def _note_leader(self) -> None:
+    def _notify_leader_change(self) -> None:
         raw = self.raw
-        term, leader, _ = self._seen
-        self._seen = (raw.term, raw.leader, raw.role)
+        term, leader, _ = self._last_leader_state
+        self._last_leader_state = (raw.term, raw.leader, raw.role)
         if raw.leader not in (NOBODY, leader) or (raw.leader and raw.term != term):
             self.leader_since = self.loop.time()
         self.leader_changes += raw.leader not in (NOBODY, leader)
         if (raw.term, raw.leader) != (term, leader):
             if raw.leader == NOBODY:
-                news = f"lost leader {leader:x}" if leader else "has no leader"
+                event = f"lost leader {leader:x}" if leader else "has no leader"
             elif leader in (NOBODY, raw.leader):
-                news = f"elected leader {raw.leader:x}"
+                event = f"elected leader {raw.leader:x}"
             else:
-                news = f"changed leader from {leader:x} to {raw.leader:x}"
-            self.log.info(f"raft.node: {raw.id:x} {news} at term {raw.term}")
-        for follow_up in self.on_leader_change:
-            follow_up()
+                event = f"changed leader from {leader:x} to {raw.leader:x}"
+            self.log.info(f"raft.node: {raw.id:x} {event} at term {raw.term}")
+        for callback in self.on_leader_change:
+            callback()
 
 
-def _has_only_commit(message: Message) -> bool:
+def _is_commit_only(message: Message) -> bool:
     return message.kind == MessageKind.APPEND and not message.entries

@@ -8,15 +8,15 @@ from asyncio import AbstractEventLoop
 from collections.abc import Callable
 from queue import Empty, SimpleQueue
 
-from rusd.node.environment import REAL, Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
 
-Job = Callable[[Wal], None]
+WalJob = Callable[[Wal], None]
 """Writes to the WAL or otherwise modifies it. `WalWriter` fsyncs afterwards."""
 
 
-class LogWriter:
+class WalWriter:
     """Runs jobs on the WAL in submission order. Jobs that queue up share one fsync (group commit).
 
     Invariant: a job's `done` callback runs only after that job and all earlier ones are fsynced.
@@ -27,9 +27,9 @@ class LogWriter:
         wal: Wal,
         loop: AbstractEventLoop,
         on_failure: Callable[[Exception], None],
-        after: Callable[[], None] = lambda: None,
-        on_room: Callable[[NoRoomError | None], None] = lambda _: None,
-        environment: Environment = REAL,
+        after_sync: Callable[[], None] = lambda: None,
+        on_disk_full: Callable[[NoRoomError | None], None] = lambda _: None,
+        environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
         """All callbacks run on the event loop.
 
@@ -38,96 +38,98 @@ class LogWriter:
         called with the error when the disk is full, and with None once there is space again.
         """
         self._wal, self._loop, self._on_failure = wal, loop, on_failure
-        self._after, self._on_room = after, on_room
-        self._now, self._hand_over = environment.now, environment.hand_over
-        self._under_way = 0
-        self._thread_until = 0.0
+        self._after_sync, self._on_disk_full = after_sync, on_disk_full
+        self._now, self._put_and_yield = environment.now, environment.put_and_yield
+        self._inflight_jobs = 0
+        self._inline_disabled_until = 0.0
         self._failed = False
-        self.since = 0.0
+        self.write_started_at = 0.0
         """When the thread started its current write; 0 while it is idle."""
-        self._jobs: SimpleQueue[tuple[Job, Callable[[], None]] | None] = environment.queue()
-        self._worker = environment.thread(self._run, "log-writer")
+        self._jobs: SimpleQueue[tuple[WalJob, Callable[[], None]] | None] = (
+            environment.create_queue()
+        )
+        self._worker = environment.start_thread(self._run_thread, "log-writer")
 
-    def submit(self, job: Job, done: Callable[[], None], is_inline: bool = False) -> None:
+    def submit(self, job: WalJob, done: Callable[[], None], is_inline: bool = False) -> None:
         """Runs `job`, fsyncs the WAL, and then runs `done` on the event loop.
 
         With `is_inline`, all of this happens within the call if the thread is idle and recent
         fsyncs were fast. Passing a small job to the thread would double its latency.
         """
-        if is_inline and not self._under_way and self._now() >= self._thread_until:
-            self._work_here(job, done)
+        if is_inline and not self._inflight_jobs and self._now() >= self._inline_disabled_until:
+            self._run_inline(job, done)
         else:
-            self._under_way += 1
-            if self._under_way == 1:
-                self._hand_over(self._jobs, (job, done))
+            self._inflight_jobs += 1
+            if self._inflight_jobs == 1:
+                self._put_and_yield(self._jobs, (job, done))
             else:
                 self._jobs.put((job, done))
 
-    def _work_here(self, job: Job, done: Callable[[], None]) -> None:
+    def _run_inline(self, job: WalJob, done: Callable[[], None]) -> None:
         if self._failed:
             return
-        began = self._now()
+        started_at = self._now()
         try:
             job(self._wal)
-            missing = self._sync()
+            disk_full_error = self._sync()
         except Exception as error:
             self._failed = True
             self._loop.call_soon(self._on_failure, error)
             return
-        if missing is not None:
+        if disk_full_error is not None:
             # Let the thread retry the fsync until there is disk space.
-            self._under_way += 1
-            self._jobs.put((_nothing, done))
+            self._inflight_jobs += 1
+            self._jobs.put((_noop_job, done))
             return
-        self._judge(began)
+        self._penalize_slow_sync(started_at)
         done()
 
-    def _judge(self, began: float) -> None:
+    def _penalize_slow_sync(self, started_at: float) -> None:
         """Disables inline writes for a while after a slow fsync, unless slow ones have
         been rare.
         """
         now = self._now()
-        if now - began > _QUICK:
-            since = min(now, max(self._thread_until, now - _CREDIT))
-            self._thread_until = since + _PATIENCE * (now - began)
+        if now - started_at > _SLOW_SYNC_THRESHOLD_S:
+            since = min(now, max(self._inline_disabled_until, now - _MAX_PENALTY_CREDIT_S))
+            self._inline_disabled_until = since + _SLOW_SYNC_PENALTY_FACTOR * (now - started_at)
 
     def close(self) -> None:
         """Blocks until the submitted jobs are done and the thread has exited."""
         self._jobs.put(None)
         self._worker.join()
 
-    def _run(self) -> None:
-        closing = no_room = False
+    def _run_thread(self) -> None:
+        closing = is_disk_full = False
         done: list[Callable[[], None]] = []
         while not closing:
-            work = self._take(no_room)
-            began = self.since = self._now()
+            jobs = self._take_jobs(is_disk_full)
+            started_at = self.write_started_at = self._now()
             try:
-                for item in work:
+                for item in jobs:
                     if item is None:
                         closing = True
                         break
                     item[0](self._wal)
                     done.append(item[1])
-                missing = self._sync()
-                self.since = 0.0
-                if closing and missing is not None:
-                    raise missing
+                disk_full_error = self._sync()
+                self.write_started_at = 0.0
+                if closing and disk_full_error is not None:
+                    raise disk_full_error
             except Exception as error:
                 self._failed = True
                 self._loop.call_soon_threadsafe(self._on_failure, error)
                 return
-            if missing is not None:
-                if not no_room:
-                    no_room = True
-                    self._loop.call_soon_threadsafe(self._on_room, missing)
+            if disk_full_error is not None:
+                if not is_disk_full:
+                    is_disk_full = True
+                    self._loop.call_soon_threadsafe(self._on_disk_full, disk_full_error)
                 continue
-            self._judge(began)
-            if no_room:
-                no_room = False
-                self._loop.call_soon_threadsafe(self._on_room, None)
+            self._penalize_slow_sync(started_at)
+            if is_disk_full:
+                is_disk_full = False
+                self._loop.call_soon_threadsafe(self._on_disk_full, None)
             if done:
-                self._loop.call_soon_threadsafe(self._tell, done)
+                self._loop.call_soon_threadsafe(self._complete_jobs, done)
                 done = []
 
     def _sync(self) -> NoRoomError | None:
@@ -140,44 +142,44 @@ class LogWriter:
             return error
         return None
 
-    def _take(self, no_room: bool) -> list[tuple[Job, Callable[[], None]] | None]:
+    def _take_jobs(self, is_disk_full: bool) -> list[tuple[WalJob, Callable[[], None]] | None]:
         """Waits for jobs and returns them. While the disk is full, gives up after
         `_DISK_FULL_RETRY_S`.
         """
         try:
-            work = [self._jobs.get(timeout=_RETRY if no_room else None)]
+            jobs = [self._jobs.get(timeout=_DISK_FULL_RETRY_S if is_disk_full else None)]
         except Empty:
             return []
         # Only this thread takes from the queue, so these jobs are there without waiting.
-        for _ in range(min(self._jobs.qsize(), _MOST_AT_ONCE)):
-            work.append(self._jobs.get())
-        return work
+        for _ in range(min(self._jobs.qsize(), _MAX_JOBS_PER_SYNC)):
+            jobs.append(self._jobs.get())
+        return jobs
 
-    def _tell(self, done: list[Callable[[], None]]) -> None:
-        self._under_way -= len(done)
+    def _complete_jobs(self, done: list[Callable[[], None]]) -> None:
+        self._inflight_jobs -= len(done)
         for each in done:
             each()
-        self._after()
+        self._after_sync()
 
 
-def _nothing(_: Wal) -> None:
+def _noop_job(_: Wal) -> None:
     pass
 
 
-_MOST_AT_ONCE = 64
+_MAX_JOBS_PER_SYNC = 64
 """The maximum number of further queued jobs that share an fsync with the first one."""
-_RETRY = 0.5
+_DISK_FULL_RETRY_S = 0.5
 """The interval between fsync attempts while the disk is full."""
 
-_QUICK = 0.001
+_SLOW_SYNC_THRESHOLD_S = 0.001
 """An fsync that takes longer than this counts as slow."""
 
-_PATIENCE = 50
+_SLOW_SYNC_PENALTY_FACTOR = 50
 """A slow fsync disables inline writes for this multiple of its duration. So slow fsyncs take at
 most 2% of the event loop's time.
 """
 
-_CREDIT = 1.0
+_MAX_PENALTY_CREDIT_S = 1.0
 """The maximum credit earned by time without a slow fsync. The penalty for a slow one is paid from
 this credit first, so a rare slow fsync does not disable inline writes.
 """

@@ -65,21 +65,21 @@ from rusd.mvcc.watch import WatchHub
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.node.divergence import report_divergence
 from rusd.node.entry_applier import EntryApplier
-from rusd.node.environment import REAL, Environment
-from rusd.node.error_reporter import Damage
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
+from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.errors import DivergedError
-from rusd.node.leader_transfer import Transfer
-from rusd.node.lease_expiry import LeaseExpiry
-from rusd.node.lease_renewal import Renewals
-from rusd.node.linearizable_read import Reads
-from rusd.node.log_truncation import Truncation
+from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.lease_expiry import LeaseExpirer
+from rusd.node.lease_renewal import LeaseRenewer
+from rusd.node.linearizable_read import ReadIndexBatcher
+from rusd.node.log_truncation import LogTruncator
 from rusd.node.pending import PendingProposals
 from rusd.node.proposer import ProposalLimits, Proposer
-from rusd.node.raft_transport import Connections
-from rusd.node.recovery import Recovered, recover
-from rusd.node.remediation_log import Acts
+from rusd.node.raft_transport import RaftTransport
+from rusd.node.recovery import RecoveredState, recover
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
-from rusd.node.response_header import Headers
+from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.limits import PeerLimits
@@ -135,7 +135,7 @@ class Member:
         ends: Ends,
         status_of: Callable[[Exception], Status],
         dial: "Dialing | None" = None,
-        environment: Environment = REAL,
+        environment: Environment = REAL_ENVIRONMENT,
         limits: ProposalLimits | None = None,
         hooks: StartupHooks | None = None,
         restart: RestartRequest | None = None,
@@ -147,7 +147,7 @@ class Member:
         `limits` defaults to the values of the flags. `hooks` are used while it waits for peers, and
         `restart` says why the previous run in this process was closed.
 
-        Raises OSError, DamagedLogError, DamagedDataError, BootstrapError, ConfigError or
+        Raises OSError, DamagedLogError, CorruptDataDirError, BootstrapError, ConfigError or
         RestartError, after closing whatever it has opened.
         """
         data, restart = Path(config.data_dir), restart or RestartRequest()
@@ -155,7 +155,7 @@ class Member:
         with ExitStack() as opened:
             opened.callback(os.close, lock_directory(data))
             keep_private(data, log)
-            older = claim(data, environment.level)
+            older = claim(data, environment.max_feature_level)
             if older is not None:
                 log.info("opened a data directory of an older format", format=older)
             forced = data / _FORCED
@@ -175,12 +175,12 @@ class Member:
             force = force and identity is None
             if force or restart.resume or identity is not None:
                 quarantine.forget_divergence(data)
-            if identity is not None and identity.joins:
+            if identity is not None and identity.is_joining:
                 set_format(data, 1)  # until a snapshot tells the cluster's feature level
             engine = Engine(data / "member", is_small=0 < config.quota_backend_bytes < SMALL)
             opened.callback(engine.close)
             put = environment.write if config.unsafe_no_fsync else environment.write_synced
-            remover = environment.executor(1, "log-remover")
+            remover = environment.create_executor(1, "log-remover")
             folder = find_log(data, config.wal_dir)
             wal = Wal(folder, put, remover, environment.disk_space)
             opened.callback(wal.close)
@@ -200,7 +200,7 @@ class Member:
                 log,
                 environment.now,
                 force_new_cluster=force,
-                level=environment.level,
+                level=environment.max_feature_level,
                 random=environment.random,
             )
             pair_log(data, config.wal_dir)
@@ -232,7 +232,7 @@ class Member:
         limits: ProposalLimits,
         engine: Engine,
         wal: Wal,
-        recovered: Recovered,
+        recovered: RecoveredState,
         restart: RestartRequest,
         keyring: "Keyring | None",
         opened: ExitStack,
@@ -252,9 +252,9 @@ class Member:
         self.membership = membership = applier.membership
         self.alarms, self.level = applier.alarms, applier.level
         self.authority, self.rights = applier.authority, applier.rights
-        self.damage = Damage(log, environment.now)
+        self.damage = CorruptionReporter(log, environment.now)
         keyspace.subscribe_to_corruption(self.damage.report)
-        self.threads = environment.executor(2, "background")
+        self.threads = environment.create_executor(2, "background")
         self.scrubber = Scrubber(
             engine,
             lambda: keyspace.consistent_index.position,
@@ -266,15 +266,17 @@ class Member:
 
         # Raft and the peer connections.
         data = Path(config.data_dir)
-        persisted = replace(recovered.persisted, divergence=quarantine.kept_divergence(data))
+        persisted = replace(recovered.raft_state, divergence=quarantine.kept_divergence(data))
         self.raw = raw = RawNode(self._raft(), persisted)
-        self.headers = headers = Headers(membership.cluster_id, membership.local_id, raw.term)
+        self.headers = headers = ResponseHeaderCache(
+            membership.cluster_id, membership.local_id, raw.term
+        )
         create_parts = partial(self._create_replica_parts, status_of, limits)
-        tick = config.heartbeat_interval if environment.ticks else 0
+        tick = config.heartbeat_interval if environment.has_tick_timer else 0
         self.replica = replica = Replica(
             raw, wal, log, tick, ends.failed, create_parts, environment
         )
-        pipeline, peers, timeout = self.pipeline, self.peers, limits.request_timeout
+        pipeline, peers, timeout = self.pipeline, self.peers, limits.request_timeout_s
         replica.on_leader_change.append(lambda: headers.set_term(raw.term))
         replica.on_leader_change.append(self._look_whether_removed)
         replica.on_conf_change.append(self._follow_members)
@@ -292,8 +294,8 @@ class Member:
             environment=environment,
         )
         peers.accept(Purpose.SNAPSHOT, self.snapshot_receiver.receive)
-        self.reads = reads = Reads(replica, timeout, environment)
-        self.transfer = Transfer(replica, membership, timeout, self.connections.is_reachable)
+        self.reads = reads = ReadIndexBatcher(replica, timeout, environment)
+        self.transfer = LeaderTransfer(replica, membership, timeout, self.connections.is_reachable)
         self.reconfiguration = MembershipChanger(
             pipeline,
             replica,
@@ -309,11 +311,11 @@ class Member:
         replica.on_divergence.append(partial(report_divergence, pipeline, reads, raw.id, data, log))
 
         # Components that work on their own.
-        self.acts = Acts(log, environment.time)
-        self.leases = LeaseExpiry(
+        self.acts = RemediationLog(log, environment.time)
+        self.leases = LeaseExpirer(
             pipeline, replica, membership, lessor, config.election_timeout, environment.now
         )
-        self.renewals = Renewals(replica, reads, peers, lessor, self.leases, timeout)
+        self.renewals = LeaseRenewer(replica, reads, peers, lessor, self.leases, timeout)
         self._jobs: list[BackgroundJob] = [
             *self._create_maintenance_jobs(),
             *self._create_membership_jobs(restart),
@@ -336,10 +338,10 @@ class Member:
 
     def _create_replica_parts(
         self, status_of: Callable[[Exception], Status], limits: ProposalLimits, replica: Replica
-    ) -> tuple[Proposer, EntryApplier, Connections]:
+    ) -> tuple[Proposer, EntryApplier, RaftTransport]:
         """Creates the parts that the replica calls and that need the replica themselves."""
         self.peers, self.snapshot_sender = self._reach_others(replica)
-        self.connections = Connections(replica, self.peers, self.snapshot_sender)
+        self.connections = RaftTransport(replica, self.peers, self.snapshot_sender)
         pending = PendingProposals()
         self.pipeline = Proposer(
             replica,
@@ -358,7 +360,7 @@ class Member:
             self.applier,
             self.raw,
             pending,
-            replica.conf_changed,
+            replica.notify_conf_change,
             self.headers,
             status_of,
             self._log,
@@ -374,7 +376,7 @@ class Member:
         """
         config, environment, log = self._config, self._environment, self._log
         pipeline, replica, keyspace = self.pipeline, self.replica, self.keyspace
-        self.truncation = Truncation(
+        self.truncation = LogTruncator(
             replica,
             keyspace,
             self.membership,
@@ -382,7 +384,7 @@ class Member:
             self.threads,
             log,
             config.snapshot_count,
-            lambda: self.snapshot_sender.needed,
+            lambda: self.snapshot_sender.retained_index,
         )
         self.compactor = Compactor(
             keyspace,
@@ -457,7 +459,7 @@ class Member:
         replica, peers, changes = self.replica, self.peers, self.reconfiguration
         self.finalization = UpgradeFinalizer(
             Path(config.data_dir),
-            environment.level,
+            environment.max_feature_level,
             config.upgrade_finalize,
             self.pipeline,
             replica,
@@ -486,7 +488,7 @@ class Member:
             replica,
             self.reads,
             peers,
-            environment.ask,
+            environment.call_peer,
             self.acts,
             config.auto_rejoin,
             monitor.is_invited,
@@ -508,7 +510,7 @@ class Member:
             log,
         )
         self._identity_file = IdentityFile(
-            config, monitor.summary, environment.executor(1, "identity"), log
+            config, monitor.summary, environment.create_executor(1, "identity"), log
         )
         self.entry_applier.on_epoch.append(self._identity_file.update)
         replica.on_conf_change.append(self._identity_file.update)
@@ -545,7 +547,7 @@ class Member:
             self.reads,
             CommitTimes(self.keyspace, environment.now),
             environment,
-            environment.executor(_ARCHIVE_THREADS, "archive"),
+            environment.create_executor(_ARCHIVE_THREADS, "archive"),
             data / "archive",
             config.archive_spool,
             config.archive_key_file,
@@ -583,9 +585,9 @@ class Member:
         if replica.divergence is not None:
             raise DivergedError
         if replica.raw.conf_state.voters == (replica.id,):
-            await replica.lead()
+            await replica.lead_if_only_voter()
         elif config.initial_election_tick_advance:
-            replica.hasten(self._election_ticks - 2)
+            replica.advance_ticks(self._election_ticks - 2)
         replica.run()
         urls = [url.text for url in config.advertise_client_urls]
         await publish_member_attributes(self.pipeline, replica, self.membership, config.name, urls)
@@ -610,7 +612,7 @@ class Member:
         """
         if self.replica.divergence is None:
             await self._stay_with_clients()
-        await self.transfer.away()
+        await self.transfer.transfer_to_best_voter()
         self.replica.on_leader_change.append(self._give_up)
         self._give_up()
 
@@ -621,15 +623,15 @@ class Member:
         member.
         """
         until = self._loop.time() + _MOST_STAY
-        if self.connections.alone_with_clients:
+        if self.connections.client_reconnect_wait_s:
             self._log.info("delaying shutdown until clients can reconnect to restarted members")
-        while self.connections.alone_with_clients and self._loop.time() < until:
+        while self.connections.client_reconnect_wait_s and self._loop.time() < until:
             await asyncio.sleep(_LOOK)
 
     def _give_up(self) -> None:
         if not self.replica.leader:
-            self.pipeline.give_up()
-            self.reads.give_up()
+            self.pipeline.fail_all()
+            self.reads.fail_all()
 
     def rest(self) -> None:
         """Stops the background jobs, except lease expiry, the archiver and the compactor."""
@@ -683,7 +685,7 @@ class Member:
     def _reach_others(self, replica: Replica) -> tuple[Peers, SnapshotSender]:
         """Creates the peer transport and the snapshot sender for a replica."""
         config, membership = self._config, self.membership
-        peers = self._environment.peers(
+        peers = self._environment.create_peer_transport(
             membership.cluster_id,
             membership.local_id,
             replica.receive,
@@ -691,10 +693,10 @@ class Member:
             self._log,
             on_removed=self._hear_of_removal,
             on_connect=self._find,
-            on_end=replica.member_ended,
+            on_end=replica.report_member_exited,
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
             source=config.peer_source_address,
-            level=self._environment.level,
+            level=self._environment.max_feature_level,
             history=replica.raw,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
@@ -705,7 +707,7 @@ class Member:
             self.engine,
             partial(peers.open, purpose=Purpose.SNAPSHOT),
             lambda message: not self.damage.found and replica.wants_snapshot(message),
-            replica.snapshot_ended,
+            replica.report_snapshot,
             self._log,
             environment=self._environment,
         )
@@ -713,12 +715,12 @@ class Member:
         return peers, sender
 
     def _lose(self, member: int) -> None:
-        self.connections.lose(member)
-        self.replica.unreachable(member)
+        self.connections.record_lost(member)
+        self.replica.report_unreachable(member)
 
     def _find(self, member: int) -> None:
-        self.connections.find(member)
-        self.replica.member_connected(member)
+        self.connections.record_connected(member)
+        self.replica.report_member_connected(member)
 
     def _follow_members(self) -> None:
         """Updates the peer connections to the current member list, and checks whether this member
@@ -786,16 +788,16 @@ def _dialing(environment: Environment, config: Config, dial: "Dialing | None") -
     """Returns the environment with peer connections that use `dial` for TLS."""
     return replace(
         environment,
-        peers=partial(environment.peers, secure=dial),
-        ask=partial(environment.ask, secure=dial, source=config.peer_source_address),
+        create_peer_transport=partial(environment.create_peer_transport, secure=dial),
+        call_peer=partial(environment.call_peer, secure=dial, source=config.peer_source_address),
     )
 
 
 def _limits(config: Config) -> ProposalLimits:
     return ProposalLimits(
-        request_timeout=5.0 + 2 * config.election_timeout,  # as in etcd
-        slow_apply=config.warning_apply_duration,
-        slow_request=config.warning_unary_request_duration,
+        request_timeout_s=5.0 + 2 * config.election_timeout,  # as in etcd
+        slow_apply_s=config.warning_apply_duration,
+        slow_request_s=config.warning_unary_request_duration,
     )
 
 

@@ -21,8 +21,8 @@ from rusd.config import Config, ConfigError
 from rusd.maintenance.corruption_check import HashMismatchWithPeersError
 from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
-from rusd.node.error_reporter import advice
-from rusd.node.errors import BootstrapError, DamagedDataError, DivergedError
+from rusd.node.error_reporter import advice_fields
+from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.sd_notify import READY, STOPPING, tell
@@ -75,14 +75,14 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
             return outcome
     except (
         DamagedLogError,
-        DamagedDataError,
+        CorruptDataDirError,
         BootstrapError,
         HashMismatchWithPeersError,
         TlsError,
         TokenOptionsError,
         OSError,
     ) as error:
-        log.fatal("exiting because of a fatal error", error=error, **advice(error))
+        log.fatal("exiting because of a fatal error", error=error, **advice_fields(error))
         return 1
     finally:
         log.close()
@@ -136,7 +136,7 @@ async def _serve(
             "failed to write to disk or to apply an entry; stopping the member",
             error=error,
             stacktrace="".join(traceback.format_exception(error)),
-            **advice(error),
+            **advice_fields(error),
         )
         stop(error)
 

@@ -59,7 +59,7 @@ class Services:
         which registers the methods with it.
         """
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
-        reads.on_answered.append(dispatcher.flush)
+        reads.on_released.append(dispatcher.flush)
         self.identities = identities = Authenticator(
             member.rights, member.authority, replica, dispatcher.add
         )

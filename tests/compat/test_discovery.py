@@ -13,7 +13,7 @@ from rusd.cli.ctl import ctl
 from rusd.config import Config, ConfigError, load
 from rusd.membership.discovery import discover_initial_cluster
 from rusd.node.errors import BootstrapError
-from rusd.node.identity import founder
+from rusd.node.identity import bootstrap_identity
 from rusd.runtime.log import SILENT
 from rusd.testing import Gateway
 from tests.certificates import Certificates
@@ -85,7 +85,7 @@ def test_the_first_to_register_are_the_cluster(server: Member) -> None:
         first = asyncio.ensure_future(discover_initial_cluster(one, SILENT))
         await asyncio.wait([first], timeout=0.01)
         first.cancel()
-        both = [founder(each) for each in await found(one, two)]
+        both = [bootstrap_identity(each) for each in await found(one, two)]
         assert both[0].cluster_id == both[1].cluster_id
         assert [each.member.name for each in both] == ["m1", "m2"]
         with pytest.raises(BootstrapError, match=r"\(discovery: cluster is full\)"):
@@ -93,7 +93,7 @@ def test_the_first_to_register_are_the_cluster(server: Member) -> None:
         put(
             server, f"{token}/members/0", "m0=http://127.0.0.1:4"
         )  # a late member that skipped the size check
-        assert [founder(each) for each in await found(one, two)] == both
+        assert [bootstrap_identity(each) for each in await found(one, two)] == both
 
     asyncio.run(test())
 

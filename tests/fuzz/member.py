@@ -214,7 +214,7 @@ class Served:
         member.leases.stop()
         for expiry in member.lessor.expired(1000):
             member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
 
     async def rest(self) -> None:
         """Cancels all streams, and waits until the member is idle."""
@@ -237,7 +237,7 @@ async def _at_rest(member: Running) -> None:
         # For example, a cancelled Lock call still has to delete its key.
         while under_way := {task for task in asyncio.all_tasks() if not _is_permanent(task)}:
             await asyncio.wait(under_way)
-    await member.pipeline.idle()
+    await member.pipeline.wait_idle()
     member.compactor.start()
     await until(
         lambda: keyspace.physically_compacted_revision == keyspace.compacted_revision,
@@ -285,7 +285,10 @@ async def served(directory: Path) -> AsyncIterator[Served]:
     log = ErrorLog()
     log_loop_exceptions(asyncio.get_running_loop(), log)
     async with running(
-        directory / "member", *_FLAGS, log=log, environment=Environment(peers=_NoOthers)
+        directory / "member",
+        *_FLAGS,
+        log=log,
+        environment=Environment(create_peer_transport=_NoOthers),
     ) as member:
         member.crash_copy(directory / _FOLLOWER)
         _Interruptions(member, directory / _INTERRUPTED)
@@ -307,7 +310,7 @@ async def compare_others(served: Served, directory: Path) -> None:
         shutil.rmtree(folder / wal, ignore_errors=True)
         shutil.copytree(served.member.directory / wal, folder / wal)
         async with running(
-            folder, *_FLAGS, log=log, environment=Environment(peers=_NoOthers)
+            folder, *_FLAGS, log=log, environment=Environment(create_peer_transport=_NoOthers)
         ) as member:
             await _at_rest(member)
             found = _state(member)

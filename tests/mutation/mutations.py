@@ -161,7 +161,7 @@ MUTATIONS: Final = {
     "removed-starts-as-founder": Mutation(
         "membership/decision.py",
         "    if not slots:\n        return Refuse(",
-        "    if not slots:\n        return Bootstrap(founder(config)) or Refuse(",
+        "    if not slots:\n        return Bootstrap(bootstrap_identity(config)) or Refuse(",
         (f"{_STARTUP_SLOW}::test_removed_member_neither_rejoins_nor_bootstraps",),
     ),
     "bootstraps-beside-restored": Mutation(
@@ -380,7 +380,7 @@ MUTATIONS: Final = {
     # Quarantine.
     "quarantine-on-any-error": Mutation(
         "membership/local.py",
-        " if is_damage(error) else None",
+        " if is_corruption(error) else None",
         "",
         ("tests/unit/membership/test_startup.py",),
     ),
@@ -643,7 +643,7 @@ MUTATIONS: Final = {
     ),
     "finalize-by-follower": Mutation(
         "membership/upgrade_finalizer.py",
-        "if not self._replica.in_charge or ",
+        "if not self._replica.is_ready_leader or ",
         "if ",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
@@ -735,7 +735,7 @@ MUTATIONS: Final = {
     ),
     "disarm-by-follower": Mutation(
         "maintenance/quota_recovery.py",
-        " and is_down and self._replica.in_charge:",
+        " and is_down and self._replica.is_ready_leader:",
         " and is_down:",
         (
             f"{_ALARMS}::test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_long_absence",
@@ -749,7 +749,7 @@ MUTATIONS: Final = {
     ),
     "full-disk-accepts-writes": Mutation(
         "maintenance/disk_full.py",
-        "self._proposer.refuse(DiskFullError)",
+        "self._proposer.reject_requests(DiskFullError)",
         "pass",
         ("tests/unit/api/test_full_disk.py",),
     ),
@@ -819,7 +819,7 @@ MUTATIONS: Final = {
     ),
     "old-expiries": Mutation(
         "node/proposer.py",
-        "kept = [not _leaders_alone(request) for",
+        "kept = [not _is_leader_only(request) for",
         "kept = [True for",
         ("tests/unit/node/test_lease_renewal.py",),
     ),

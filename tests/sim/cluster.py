@@ -68,9 +68,9 @@ _SMALL: Final[tuple[tuple[Any, str, float], ...]] = (
     (apply, "INCREMENTAL_THRESHOLD_KEYS", 3),
     (bulk_delete, "_KEYS_PER_STEP", 2),
     *FAST_ARCHIVE,
-    (log_truncation, "_MARK_ENTRIES", 3),
-    (log_truncation, "_KEPT_MARKS", 1),
-    (log_truncation, "_KEPT_MARKS_AT_MOST", 10),
+    (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
+    (log_truncation, "_RETAINED_MARKS", 1),
+    (log_truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", 10),
 )
 """Patches that shrink production limits. With them, the WAL has several segments, a range delete
 takes several steps, and a member that was down briefly needs a snapshot.
@@ -428,7 +428,7 @@ class Cluster:
             self._led_since[simulated.name] = self.world.now
 
         note_leadership()  # the only voter is the leader already
-        member.replica.on_lead.append(note_leadership)
+        member.replica.on_ready_leader.append(note_leadership)
 
     def _empty_when_stopped(self, simulated: SimulatedMember, id_: int) -> None:
         """Wipes a member's data directory once it has stopped, as its log tells the operator to do.
@@ -449,7 +449,7 @@ class Cluster:
 
     def check_overdue_leases(self, simulated: SimulatedMember, began: float) -> None:
         """Checks for overdue leases after a member has acknowledged a write sent at `sent_at`."""
-        if simulated.member is not None and simulated.member.replica.in_charge:
+        if simulated.member is not None and simulated.member.replica.is_ready_leader:
             inherited_at = self._led_since[simulated.name] + _ELECTION_TIMEOUT_S
             for holder in dict.fromkeys(self.holders.values()):
                 holder.check_overdue(inherited_at, began)

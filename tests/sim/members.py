@@ -19,7 +19,7 @@ from rusd.config import load
 from rusd.membership.decision import Wait
 from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
-from rusd.node.environment import Environment, Thread
+from rusd.node.environment import Environment, JoinableThread
 from rusd.node.errors import DivergedError
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
@@ -52,10 +52,10 @@ class SimulatedEnvironment(Environment):
 
     machine: Machine = field(kw_only=True)
 
-    def executor(self, threads: int, name: str) -> Executor:
+    def create_executor(self, threads: int, name: str) -> Executor:
         return self.machine.executor(threads, name)
 
-    def thread(self, run: Callable[[], None], name: str) -> Thread:
+    def start_thread(self, run: Callable[[], None], name: str) -> JoinableThread:
         return self.machine.spawn(run, name)
 
 
@@ -70,13 +70,13 @@ def environment_of(machine: Machine, network: Network, level: int) -> SimulatedE
         write=machine.disk.write,
         write_synced=machine.disk.write_synced,
         disk_space=machine.disk.space,
-        peers=cast(Any, partial(SimulatedPeers, network, machine)),
-        ask=partial(network.ask, machine),
+        create_peer_transport=cast(Any, partial(SimulatedPeers, network, machine)),
+        call_peer=partial(network.ask, machine),
         connect_client=lambda options: _ClientConnection(network, machine, options.endpoints[0]),
-        queue=machine.queue,
-        hand_over=lambda queue, item: queue.put(item),
-        store=lambda *_: StoreConnection(network.store, machine),
-        level=level,
+        create_queue=machine.queue,
+        put_and_yield=lambda queue, item: queue.put(item),
+        open_object_store=lambda *_: StoreConnection(network.store, machine),
+        max_feature_level=level,
         machine=machine,
     )
 

@@ -11,15 +11,15 @@ from rusd.maintenance.disk_full import DiskFullHandler
 from rusd.maintenance.quota import QuotaMonitor
 from rusd.membership.upgrade_finalizer import UpgradeFinalizer
 from rusd.mvcc.watch import WatchHub
-from rusd.node.lease_expiry import LeaseExpiry
-from rusd.node.lease_renewal import Renewals
-from rusd.node.linearizable_read import Reads
-from rusd.node.log_truncation import Truncation
+from rusd.node.lease_expiry import LeaseExpirer
+from rusd.node.lease_renewal import LeaseRenewer
+from rusd.node.linearizable_read import ReadIndexBatcher
+from rusd.node.log_truncation import LogTruncator
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.snapshot.receiver import SnapshotReceiver
-from rusd.node.snapshot.staging import Staging
-from rusd.node.wal_writer import LogWriter
+from rusd.node.snapshot.staging import StagingDir
+from rusd.node.wal_writer import WalWriter
 from rusd.raft.core import Core
 from rusd.server.member import Member
 from rusd.statemachine.lessor import Lessor
@@ -29,19 +29,19 @@ from tests.sim.scenarios import SCENARIOS
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "promise-before-the-sync": Mutation(
-        Replica._do,
+        Replica._handle_ready,
         "is_inline = (",
         "self._network.send(ready.promises); is_inline = (",
         "power-loss-during-fsync",
     ),
     "read-before-the-snapshot-is-in-place": Mutation(
-        Reads._let_go,
+        ReadIndexBatcher._release_applied,
         "self._replica.applied_index",
         "self._replica.raw.applied",
         "reads-during-snapshot-install",
     ),
     "propose-batches-of-the-present-term-again": Mutation(
-        Proposer._take_back,
+        Proposer._requeue_lost_batches,
         "batch.term < self._applied_term",
         "batch.term <= self._applied_term",
         "crashes-under-load",
@@ -53,28 +53,34 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "failover-after-snapshot",
     ),
     "keep-expiries-of-an-earlier-leader": Mutation(
-        Proposer._leader_changed, "not _leaders_alone(request)", "True", "failover-as-leases-expire"
+        Proposer._on_leader_change,
+        "not _is_leader_only(request)",
+        "True",
+        "failover-as-leases-expire",
     ),
     "apply-behind-a-long-entry": Mutation(
-        Replica._can_apply, " or self._long is not None", "", "crashes-under-load"
+        Replica._can_apply, " or self._large_entry_task is not None", "", "crashes-under-load"
     ),
     "say-done-before-the-sync": Mutation(
-        LogWriter._run,
+        WalWriter._run_thread,
         "done.append(item[1])",
         "self._loop.call_soon_threadsafe(item[1])",
         "power-loss-during-fsync",
     ),
     "drop-the-log-before-the-flush": Mutation(
-        Truncation.check, "self._flush)", "lambda: None)", "crashes-under-load"
+        LogTruncator.check, "self._flush)", "lambda: None)", "crashes-under-load"
     ),
     "renew-before-the-log-promises-it": Mutation(
-        Renewals._serve_renew,
+        LeaseRenewer._serve_renew,
         "if found.logged_in_full:",
         "if True:",
         "failover-after-lease-checkpoints",
     ),
     "lead-without-giving-leases-time": Mutation(
-        LeaseExpiry._take_over, "self._lessor.extend(", "abs(", "failover-after-lease-checkpoints"
+        LeaseExpirer._restart_leases,
+        "self._lessor.extend(",
+        "abs(",
+        "failover-after-lease-checkpoints",
     ),
     "let-leases-run-out-early-after-a-renewal": Mutation(
         Lessor.renew,
@@ -113,8 +119,8 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "upgrade-and-rollback",
     ),
     "take-newer-tables-under-an-older-format": Mutation(
-        Staging._check_level,
-        "raise_format(self.folder.parent.parent, level)",
+        StagingDir._check_level,
+        "raise_format(self.directory.parent.parent, level)",
         "pass",
         "member-replaced-during-upgrade",
     ),
@@ -128,7 +134,10 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "quota-exceeded",
     ),
     "refuse-writes-when-the-disk-has-room-again": Mutation(
-        DiskFullHandler._on_disk_space_change, "self._proposer.accept()", "pass", "full-disk"
+        DiskFullHandler._on_disk_space_change,
+        "self._proposer.resume_requests()",
+        "pass",
+        "full-disk",
     ),
     "serve-from-old-data": Mutation(
         Core._on_heartbeat, "self._diverge(message, commit, is_loss=True)", "pass", "outdated-disk"

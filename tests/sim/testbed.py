@@ -27,7 +27,7 @@ from rusd.backup.writer import export
 from rusd.config import load
 from rusd.membership import control
 from rusd.node import log_truncation
-from rusd.node.identity import founder
+from rusd.node.identity import bootstrap_identity
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.storage import engine, wal
 from rusd.storage import quarantine as divergence
@@ -45,9 +45,9 @@ from tests.sim.violation import ViolationError, require
 
 _LIMITS: Final = (
     (wal, "SEGMENT_BYTES", 4 << 10),
-    (log_truncation, "_MARK_ENTRIES", 3),
-    (log_truncation, "_KEPT_MARKS", 1),
-    (log_truncation, "_KEPT_MARKS_AT_MOST", 10),
+    (log_truncation, "_MARK_INTERVAL_ENTRIES", 3),
+    (log_truncation, "_RETAINED_MARKS", 1),
+    (log_truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", 10),
     (engine, "_modest_threads", Env),
     (Engine, "size", lambda _: 0),
     (ProcessPool, "start", lambda _, work: work()),  # a worker of a process pool cannot fork
@@ -263,7 +263,14 @@ class Site:
             path, root = Path(scratch, "backup"), Path(scratch, "data")
             path.write_bytes(snapshot.content)
             with BackupReader(path) as backup:
-                restore(backup, founder(load(flags, {})), root, "", RevisionBump(), lambda _: None)
+                restore(
+                    backup,
+                    bootstrap_identity(load(flags, {})),
+                    root,
+                    "",
+                    RevisionBump(),
+                    lambda _: None,
+                )
             paths = [each for each in root.rglob("*") if each.is_file()]
             files = {str(each.relative_to(root)): each.read_bytes() for each in paths}
         return Image(files, snapshot.tip)

@@ -12,7 +12,7 @@ from typing import Any, Self
 from rusd.api.errors import status_of
 from rusd.config import Config, load
 from rusd.mvcc.backend import Backend
-from rusd.node.environment import REAL, Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
 from rusd.runtime.log import Logger
@@ -103,7 +103,7 @@ class Running(Member):
         directory: Path,
         *flags: str,
         log: Logger | None = None,
-        environment: Environment = REAL,
+        environment: Environment = REAL_ENVIRONMENT,
         **parts: Any,
     ) -> Self:
         """Opens a member in a new or existing data directory, with command-line flags.

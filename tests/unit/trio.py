@@ -20,7 +20,7 @@ import uvloop
 
 from rusd.membership.startup import StartupHooks, StartupProcedure
 from rusd.node.environment import Environment
-from rusd.node.identity import Identity
+from rusd.node.identity import MemberIdentity
 from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
 from rusd.pb.rpc_pb2 import Member as MemberRow
@@ -120,7 +120,7 @@ class Member(Running):
 
     @property
     def leads(self) -> bool:
-        return self.replica.in_charge
+        return self.replica.is_ready_leader
 
     async def read(self) -> Exception | None:
         """Waits for a linearizable read barrier. Returns the error if it fails."""
@@ -235,7 +235,9 @@ class Trio:
         async def listen(peers: Peers) -> None:
             await peers.listen("127.0.0.1", port)
 
-        environment = Environment(ticks=False, random=_Never(), peers=partial(Link, self))
+        environment = Environment(
+            has_tick_timer=False, random=_Never(), create_peer_transport=partial(Link, self)
+        )
         member = await Member.at(
             directory, *flags, environment=environment, hooks=StartupHooks(listen)
         )
@@ -304,7 +306,7 @@ class Trio:
         """Compacts the log of leader 1, and waits until a lagging member has got a snapshot."""
         leader = self[1]
         leader.raw.compact(leader.raw.applied)
-        leader.replica.unreachable(id_)
+        leader.replica.report_unreachable(id_)
         await self.level()
 
     async def reset(self) -> None:
@@ -335,18 +337,23 @@ async def _start(
 ) -> Member:
     local = trio.rows[id_]
     others = tuple(row for row in trio.rows.values() if row is not local)
-    identity = None if (directory / "member").exists() else Identity(CLUSTER_ID, local, others)
+    identity = (
+        None if (directory / "member").exists() else MemberIdentity(CLUSTER_ID, local, others)
+    )
     with patch.object(StartupProcedure, "run", AsyncMock(return_value=identity)):
         member = await Member.at(
             directory,
             f"--initial-advertise-peer-urls={local.peerURLs[0]}",
             environment=Environment(
-                ticks=False, random=_Never(), peers=partial(Link, trio), level=level
+                has_tick_timer=False,
+                random=_Never(),
+                create_peer_transport=partial(Link, trio),
+                max_feature_level=level,
             ),
             limits=limits,
         )
     # The members share an event loop, which must not wait for a disk that the test has blocked.
-    member.replica.inline_sync_bytes = -1
+    member.replica.max_inline_sync_bytes = -1
     member.disk = Disk(member.wal)
     await member.peers.listen("127.0.0.1", int(local.peerURLs[0].rpartition(":")[2]))
     return member
@@ -359,7 +366,7 @@ async def _stop_all(trio: Trio) -> None:
 
 async def stop(member: Member) -> None:
     member.disk.go_on()
-    member.pipeline.give_up()
+    member.pipeline.fail_all()
     await member.stop()
 
 
@@ -380,7 +387,7 @@ async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncI
     """Runs three connected members with member 1 as the leader. Timeouts are long unless `limits`
     is given.
     """
-    limits = limits or ProposalLimits(request_timeout=SECONDS)
+    limits = limits or ProposalLimits(request_timeout_s=SECONDS)
     trio = Trio(limits)
     async with AsyncExitStack() as stack:
         stack.push_async_callback(_stop_all, trio)

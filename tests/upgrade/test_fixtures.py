@@ -19,7 +19,7 @@ import pytest
 
 from rusd.membership.local import DataDirState, LocalState
 from rusd.mvcc.backend import Backend, scan
-from rusd.node.environment import REAL
+from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
 from rusd.runtime.feature_levels import RELEASES as LEVELS
@@ -116,7 +116,9 @@ def test_the_log_gives_the_same_rows_again(
     )
 
     async def replay() -> None:
-        async with running(again, *flags, environment=replace(REAL, level=level)) as member:
+        async with running(
+            again, *flags, environment=replace(REAL_ENVIRONMENT, max_feature_level=level)
+        ) as member:
             tables = member.keyspace.backend
             await until(lambda: tables.state.get(_SWEPT) == swept, "the physical compaction")
             found = content(tables)

@@ -49,9 +49,9 @@ CHANGES: Final = {
             ),
             (
                 "rusd/node/lease_expiry.py",
-                "        self._go_round()\n",
-                "        self._go_round()\n"
-                "        self._pipeline.propose(Kind.TAG, b'x', b'x', MEMBER_CALLER, 0)\n",
+                "        self._scan_for_checkpoints()\n",
+                "        self._scan_for_checkpoints()\n"
+                "        self._proposer.propose(Kind.TAG, b'x', b'x', MEMBER_CALLER, 0)\n",
             ),
         ),
         "entry TAG",

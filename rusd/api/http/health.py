@@ -10,8 +10,8 @@ from urllib.parse import parse_qs
 from rusd.api import errors
 from rusd.api.http.router import get_only
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.error_reporter import Damage
-from rusd.node.linearizable_read import Reads
+from rusd.node.error_reporter import CorruptionReporter
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.statemachine.alarms import Alarms
@@ -38,8 +38,8 @@ class HealthChecks:
         membership: Membership,
         alarms: Alarms,
         replica: Replica,
-        reads: Reads,
-        corruption_reporter: Damage,
+        reads: ReadIndexBatcher,
+        corruption_reporter: CorruptionReporter,
         conflict: Callable[[], str],
     ) -> None:
         """`conflict` describes a history conflict or quorum loss that blocks this member."""
@@ -96,7 +96,7 @@ class HealthChecks:
             done(f"ALARM CORRUPT: {self._describe_conflict() or errors.DIVERGED.message}")
             return
         # kubeadm's liveness probe excludes NOSPACE, since a restart frees no disk space.
-        if self._replica.no_room is not None and "NOSPACE" not in excluded:
+        if self._replica.disk_full_error is not None and "NOSPACE" not in excluded:
             done("NO ROOM FOR THE LOG")
         elif serializable:
             self._check_serializable_read(lambda reason: done(reason and f"RANGE ERROR:{reason}"))
@@ -166,7 +166,7 @@ class HealthChecks:
         done("not supported for learner" if self._membership.is_learner else "")
 
     def _check_disk_space(self, done: CheckCallback) -> None:
-        done("" if self._replica.no_room is None else errors.DISK_FULL.message)
+        done("" if self._replica.disk_full_error is None else errors.DISK_FULL.message)
 
 
 def startup_routes(status: Callable[[], tuple[str, bool]]) -> dict[str, HttpHandler]:

@@ -21,9 +21,9 @@ from rusd.backup.archive.status import ArchiveStatus
 from rusd.config import Config, ConfigError
 from rusd.maintenance.diagnostics import DoctorCheck, Finding, Severity
 from rusd.mvcc.backend import CorruptBackendError
-from rusd.node.errors import TransferError
-from rusd.node.leader_transfer import Transfer
-from rusd.node.linearizable_read import UNCONFIRMED
+from rusd.node.errors import LeaderTransferError
+from rusd.node.leader_transfer import LeaderTransfer
+from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.overview_pb2 import Archive
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
@@ -62,7 +62,13 @@ _NEW_TIMELINE_INTERVAL_S: Final = 240.0
 _FLUSH_TIMEOUT_S: Final = 5.0
 """The time limit for archiving at shutdown. Docker kills a container 10 s after SIGTERM."""
 _CALL_ERRORS: Final = (PeerCallError, PeerUnreachableError, TimeoutError)
-_WRITE_ERRORS: Final = (ArchiveError, CorruptBackendError, OSError, StoreError, *UNCONFIRMED)
+_WRITE_ERRORS: Final = (
+    ArchiveError,
+    CorruptBackendError,
+    OSError,
+    StoreError,
+    *UNCONFIRMED_READ_ERRORS,
+)
 _MISSING_PACKAGES_MESSAGE: Final = f"the archive needs optional packages: {INSTALL_HINT}"
 
 
@@ -99,7 +105,7 @@ class Archiver:
         keyring: "Keyring | None",
         context: ArchiveContext,
         peers: Peers,
-        transfer: Transfer,
+        transfer: LeaderTransfer,
     ) -> None:
         """`keyring` comes from `load_keyring`."""
         self._context, self._peers, self._transfer = context, peers, transfer
@@ -131,7 +137,7 @@ class Archiver:
         peers.serve(Method.ARCHIVE_STATUS, self._serve_status)
         context.rows.on_change.append(self._on_change)
         self._replica.on_leader_change.append(self._changed.set)
-        self._replica.on_lead.append(self._on_lead)
+        self._replica.on_ready_leader.append(self._on_lead)
 
     @property
     def settings(self) -> pb.Settings:
@@ -238,7 +244,7 @@ class Archiver:
             has_entry = self._context.level.has("entry ARCHIVE")
             if has_entry and self._replica.leader and differing_flags(self.settings, self._flags):
                 waiting_since = min(waiting_since, self._now())
-                with suppress(ArchiveError, *UNCONFIRMED):
+                with suppress(ArchiveError, *UNCONFIRMED_READ_ERRORS):
                     await self._propose_settings(self._now() - waiting_since)
                     self._has_proposed.set()
             is_urgent = not self.settings.url and has_entry and self._flags.url != DISABLED_URL
@@ -291,7 +297,7 @@ class Archiver:
         while True:
             started_at = self._now()
             if self.settings.url:
-                with suppress(*UNCONFIRMED):
+                with suppress(*UNCONFIRMED_READ_ERRORS):
                     await self._context.reads.confirm()
                     self._context.times.confirm(started_at)
             await asyncio.sleep(max(0.0, started_at + _TICK_S - self._now()))
@@ -321,7 +327,7 @@ class Archiver:
                 self._status, self._member_failure = ArchiveStatus(), ""
 
     def _role(self) -> tuple[pb.Settings, bool, int]:
-        is_leading = self._replica.in_charge
+        is_leading = self._replica.is_ready_leader
         return self.settings, is_leading, self._replica.raw.term if is_leading else 0
 
     async def _connect(self, settings: pb.Settings) -> "tuple[StoreClient, Keyring]":
@@ -442,7 +448,7 @@ class Archiver:
             if self.settings.url:
                 await (
                     self._transfer_leadership_if_failing()
-                    if self._replica.in_charge
+                    if self._replica.is_ready_leader
                     else self._poll_leader()
                 )
                 self._log_status()
@@ -452,7 +458,7 @@ class Archiver:
         report = self.report()
         failure = "" if report is None else report.failure
         is_starting = self._status.recovery_point_at == -inf and not self.counters.failures
-        if self._replica.in_charge and failure != self._logged_failure:
+        if self._replica.is_ready_leader and failure != self._logged_failure:
             if failure and not (is_starting and self._session is not None):
                 self._log.warn("archiving is failing", reason=failure)
             elif not failure:
@@ -473,7 +479,7 @@ class Archiver:
             )
         except _CALL_ERRORS:
             return False
-        if not self._replica.in_charge:
+        if not self._replica.is_ready_leader:
             written = self.counters.written_bytes
             self._status.copy_from(Archive.FromString(body), sent, written)
             self._status_updated_at = sent
@@ -490,7 +496,7 @@ class Archiver:
         elif request.can_archive:
             self._takeover_offers[member] = first, now
         report = self.report()
-        if report is None or not self._replica.in_charge:
+        if report is None or not self._replica.is_ready_leader:
             raise PeerCallError("this member does not write the archive")
         return report.SerializeToString()
 
@@ -505,15 +511,15 @@ class Archiver:
         voters = self._replica.raw.conf_state.voters
         for member, (first, last) in self._takeover_offers.items():
             if member in voters and last - first >= needed_s and now - last < 2 * _TICK_S:
-                self._context.events.note(
+                self._context.events.record(
                     "archive-yield",
                     "transferring leadership, because this member cannot write the archive",
                     to=f"{member:x}",
                     reason=self._member_failure or error,
                 )
                 self._transferred_at = -inf if self._member_failure else now
-                with suppress(TransferError):
-                    await self._transfer.to(member)
+                with suppress(LeaderTransferError):
+                    await self._transfer.transfer_to(member)
                 return
 
     # Shutdown.

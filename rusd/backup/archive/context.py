@@ -13,10 +13,10 @@ from rusd.backup.archive.clock import CommitTimes
 from rusd.backup.archive.errors import ArchiveError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import Environment
-from rusd.node.linearizable_read import Reads
-from rusd.node.proposal import Proposal
+from rusd.node.linearizable_read import ReadIndexBatcher
+from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
-from rusd.node.remediation_log import Acts
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.runtime.log import Logger
 from rusd.statemachine.archive import ArchiveRows, Update
@@ -57,7 +57,7 @@ class ArchiveContext:
     engine: Engine
     pipeline: Proposer
     replica: Replica
-    reads: Reads
+    reads: ReadIndexBatcher
     times: CommitTimes
     environment: Environment
     threads: Executor
@@ -68,7 +68,7 @@ class ArchiveContext:
     """The limit on the size of segments that wait for upload, in bytes."""
     key_file: str
     counters: ArchiveCounters
-    events: Acts
+    events: RemediationLog
     log: Logger
 
     def run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
@@ -77,7 +77,7 @@ class ArchiveContext:
 
     async def update_row(self, update: Update) -> None:
         """Commits a change of the archive's replicated state. Raises ArchiveError."""
-        proposal = Proposal()
+        proposal = ProposalWaiter()
         self.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
         await proposal.failure
         if self.rows.values[update.name] != update.value:
@@ -106,7 +106,9 @@ class StoreClient:
             raise
 
     def _open(self) -> Store:
-        return self._context.environment.store(self.url, _STORE_RETRY_TIMEOUT_S, self._may_create)
+        return self._context.environment.open_object_store(
+            self.url, _STORE_RETRY_TIMEOUT_S, self._may_create
+        )
 
     def close(self) -> None:
         """Aborts the requests in progress."""

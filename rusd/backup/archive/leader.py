@@ -297,7 +297,7 @@ class ArchiveSession:
                 self._next_base_at = self._now() + self._settings.base_interval - age
         if result.failure:
             if was_intact and (result.base is not None or status.recovery_point_at > -inf):
-                self._context.events.note(
+                self._context.events.record(
                     "archive-gap",
                     "the archive has a gap; taking a new base backup",
                     reason=result.failure,
@@ -352,7 +352,7 @@ class ArchiveSession:
         self._status.unrestorable = process.returncode != 0
         if self._status.unrestorable:
             text = "the archive's test restore failed"
-            context.events.note("archive-unrestorable", text, error=result)
+            context.events.record("archive-unrestorable", text, error=result)
         else:
             context.log.info("the archive's test restore succeeded", result=result)
 

@@ -80,14 +80,14 @@ async def take_over(
 ) -> tuple[pb.Timeline, TimelineEnd]:
     """Returns the timeline that the leader is to write, and its end. Starts a new one if necessary.
 
-    Raises StoreError, ArchiveError and `rusd.node.linearizable_read.UNCONFIRMED`.
+    Raises StoreError, ArchiveError and `rusd.node.linearizable_read.UNCONFIRMED_READ_ERRORS`.
     """
     timeline = current_timeline(context)
     end = await client.run(partial(read_timeline_end, keyring, timeline))
     # A deposed leader may only be behind the segments that it has just read. After this, it has
     # applied every entry that any member of its history can have archived before.
     await context.reads.confirm()
-    if timeline != current_timeline(context) or not context.replica.in_charge:
+    if timeline != current_timeline(context) or not context.replica.is_ready_leader:
         raise ArchiveError("the leader has changed")
     if not context.replica.raw.position().incarnation:
         raise ArchiveError("the cluster's history has no identity yet")
@@ -143,7 +143,7 @@ async def _start_timeline(
     await context.update_row(Update(TIMELINE_ROW, expected, new.SerializeToString()))
     if old.name:
         text = f"started a new timeline in the archive, because {reason}"
-        context.events.note("archive-timeline", text, timeline=new.name, parent=old.name)
+        context.events.record("archive-timeline", text, timeline=new.name, parent=old.name)
     else:
         context.log.info("started a timeline in the archive", timeline=new.name, reason=reason)
     return new

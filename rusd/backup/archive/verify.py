@@ -34,7 +34,7 @@ from rusd.config import load
 from rusd.mvcc.backend import scan_prefix
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.ranges import run_to_completion
-from rusd.node.identity import founder
+from rusd.node.identity import bootstrap_identity
 from rusd.pb.archive_pb2 import Digest, Summary
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.storage.datadir import current
@@ -116,7 +116,7 @@ def _restore(
     with chain.open(point) as backup, progress("Restoring", backup.size) as advance:
         restore(
             backup,
-            founder(load((), {})),
+            bootstrap_identity(load((), {})),
             data,
             "",
             RevisionBump(min_revision=point.revision),

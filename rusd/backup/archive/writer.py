@@ -257,7 +257,7 @@ class SegmentWriter:
     def _report_gap(self, end: pb.Position) -> None:
         self.gap_sequence = self.sequence + 1
         if self.sequence > 1:  # otherwise there is no base backup yet that the gap could follow
-            self._context.events.note(
+            self._context.events.record(
                 "archive-gap",
                 "the archive has a gap, because history was compacted before it was archived; "
                 "taking a new base backup",

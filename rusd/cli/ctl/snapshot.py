@@ -22,7 +22,7 @@ from rusd.pb.rpc_pb2 import SnapshotRequest
 # The packages that do the work are imported inside the commands: `--help` does not need them.
 if TYPE_CHECKING:
     from rusd.backup.reader import BackupReader, ProgressCallback, SnapshotStatus
-    from rusd.node.identity import Identity
+    from rusd.node.identity import MemberIdentity
 
 _DECOMPRESSOR_BY_MAGIC: Final = {
     b"\x1f\x8b": "gunzip",
@@ -196,13 +196,13 @@ def salvage(
     click.echo("Nothing was lost")
 
 
-def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path, Identity]":
+def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path, MemberIdentity]":
     """Returns the data directory and the identity of the member that the restore flags describe.
     Raises `CommandError`.
     """
     from rusd.config import ConfigError, load
     from rusd.config.validate import check_bootstrap
-    from rusd.node.identity import founder
+    from rusd.node.identity import bootstrap_identity
 
     flags = {"name": name, "data-dir": data_dir or f"{name}.etcd", **cluster}
     try:
@@ -210,7 +210,7 @@ def new_member_identity(data_dir: str, name: str, **cluster: str) -> "tuple[Path
         check_bootstrap(config)
     except ConfigError as error:
         raise CommandError(str(error)) from None
-    return Path(config.data_dir), founder(config)
+    return Path(config.data_dir), bootstrap_identity(config)
 
 
 @contextmanager

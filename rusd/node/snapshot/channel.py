@@ -9,18 +9,29 @@ from collections.abc import Iterable
 from typing import Final, Protocol, TypeVar, cast, runtime_checkable
 from zlib import crc32
 
-from rusd.node.snapshot.protocol import HEAD, PIECE_BYTES, checked_head, head
+from rusd.node.snapshot.protocol import (
+    CHUNK_BYTES,
+    FRAME_HEADER,
+    decode_frame_header,
+    encode_frame_header,
+)
 from rusd.peers.errors import PeerProtocolError, PeerUnreachableError
 
 T = TypeVar("T")
 
-CUT_OFF: Final = (OSError, EOFError, TimeoutError, PeerProtocolError, PeerUnreachableError)
+CONNECTION_ERRORS: Final = (
+    OSError,
+    EOFError,
+    TimeoutError,
+    PeerProtocolError,
+    PeerUnreachableError,
+)
 """The errors that mean that a snapshot's connection failed. A retry may succeed."""
 
-_ROOM: Final = PIECE_BYTES + 64
+_RECEIVE_BUFFER_BYTES: Final = CHUNK_BYTES + 64
 
 
-class Blocking(Protocol):
+class BlockingSocket(Protocol):
     """The methods of a blocking socket that `SnapshotChannel` uses."""
 
     def settimeout(self, seconds: float | None, /) -> None:
@@ -43,27 +54,27 @@ class Blocking(Protocol):
 
 
 @runtime_checkable
-class Secured(Protocol):
+class DetachableTlsTransport(Protocol):
     """An asyncio transport with TLS, whose raw socket carries only ciphertext."""
 
-    def take_over(self) -> Blocking:
+    def to_blocking_socket(self) -> BlockingSocket:
         """Stops reading on the event loop, and returns a blocking plaintext socket for a thread."""
 
 
-class Channel:
+class SnapshotChannel:
     """Sends and receives snapshot frames with blocking calls from one thread.
 
     `abort` and `close` do not block, and may be called from the event loop.
     """
 
-    def __init__(self, connection: Blocking, timeout: float) -> None:
+    def __init__(self, connection: BlockingSocket, timeout: float) -> None:
         """A send or receive raises TimeoutError after `timeout` seconds without progress."""
         connection.settimeout(timeout)
         self._connection = connection
-        self._buffer = bytearray(_ROOM)
+        self._buffer = bytearray(_RECEIVE_BUFFER_BYTES)
 
     @classmethod
-    def of(cls, writer: asyncio.StreamWriter, timeout: float) -> "Channel":
+    def from_stream(cls, writer: asyncio.StreamWriter, timeout: float) -> "SnapshotChannel":
         """Takes over the connection of an asyncio stream. Raises OSError if it is closed.
 
         Call it only when the peer is not sending, or the stream's reader would consume those bytes.
@@ -71,16 +82,16 @@ class Channel:
         transport = cast(asyncio.Transport, writer.transport)
         if transport.is_closing():
             raise ConnectionResetError("the connection is closed")
-        if isinstance(transport, Secured):
-            return cls(transport.take_over(), timeout)
+        if isinstance(transport, DetachableTlsTransport):
+            return cls(transport.to_blocking_socket(), timeout)
         transport.pause_reading()
         return cls(socket.socket(fileno=os.dup(writer.get_extra_info("socket").fileno())), timeout)
 
     def send(self, kind: int, *parts: bytes | memoryview) -> None:
         """Sends one frame. Raises OSError."""
-        first = head(kind, *parts)
-        sent = self._connection.sendmsg((first, *parts))
-        for part in (first, *parts):
+        header = encode_frame_header(kind, *parts)
+        sent = self._connection.sendmsg((header, *parts))
+        for part in (header, *parts):
             if sent < len(part):
                 self._connection.sendall(memoryview(part)[sent:])
             sent = max(0, sent - len(part))
@@ -92,24 +103,24 @@ class Channel:
         OSError.
         """
         view = memoryview(self._buffer)
-        self._fill(view[: HEAD.size])
-        size, crc, kind = checked_head(self._buffer)
+        self._read_exactly(view[: FRAME_HEADER.size])
+        size, crc, kind = decode_frame_header(self._buffer)
         if size > len(view):
             view = memoryview(bytearray(size))
         payload = view[:size]
-        self._fill(payload)
+        self._read_exactly(payload)
         if crc32(payload) != crc:
             raise PeerProtocolError("snapshot frame has a checksum mismatch")
         return kind, payload
 
-    def _fill(self, view: memoryview) -> None:
+    def _read_exactly(self, view: memoryview) -> None:
         while view:
             count = self._connection.recv_into(view)
             if not count:
                 raise EOFError("the peer closed the connection")
             view = view[count:]
 
-    async def finished(self, work: "asyncio.Future[T]") -> T:
+    async def wait_for_worker(self, work: "asyncio.Future[T]") -> T:
         """Awaits the thread that uses this channel. If cancelled, aborts the connection and waits
         for it.
         """

@@ -21,17 +21,19 @@ from rusd.peers.errors import PeerProtocolError
 from rusd.peers.protocol import HEAD_BYTES, decode_message, encode_message
 from rusd.raft.message import Message
 
-PIECE_BYTES: Final = 1 << 20
+CHUNK_BYTES: Final = 1 << 20
 MAX_FILES: Final = 1 << 16
-_MAX_FRAME: Final = 4 << 20
+_MAX_FRAME_BYTES: Final = 4 << 20
 """The maximum payload size. It is enough for a manifest of `MAX_FILES` files."""
-HEAD: Final = struct.Struct(">IIB")
+FRAME_HEADER: Final = struct.Struct(">IIB")
 """A frame's header: the payload's length, its CRC-32, and the frame kind."""
-_COUNT: Final = struct.Struct(">I")
-_FILE: Final = struct.Struct(">BQ")
-_CHECKED: Final = struct.Struct(">II")
-_PIECE: Final = struct.Struct(">IQ")
-_NAME: Final = re.compile(r"\d{1,20}\.(sst|log)|MANIFEST-\d{1,20}|OPTIONS-\d{1,20}|CURRENT")
+_LENGTH_STRUCT: Final = struct.Struct(">I")
+_FILE_STRUCT: Final = struct.Struct(">BQ")
+_CHECKSUM_STRUCT: Final = struct.Struct(">II")
+_CHUNK_HEADER: Final = struct.Struct(">IQ")
+_DATABASE_FILE_PATTERN: Final = re.compile(
+    r"\d{1,20}\.(sst|log)|MANIFEST-\d{1,20}|OPTIONS-\d{1,20}|CURRENT"
+)
 
 
 class SnapshotError(Exception):
@@ -70,7 +72,7 @@ class FileInfo(NamedTuple):
     size: int
 
 
-class Offer(NamedTuple):
+class SnapshotManifest(NamedTuple):
     """The payload of an OFFER frame: a snapshot's Raft message and the list of its files."""
 
     message: Message
@@ -84,63 +86,63 @@ class Offer(NamedTuple):
 
 def is_database_file(name: str) -> bool:
     """Returns whether `name` is that of a RocksDB file that belongs in a snapshot."""
-    return _NAME.fullmatch(name) is not None
+    return _DATABASE_FILE_PATTERN.fullmatch(name) is not None
 
 
-def head(kind: int, *parts: bytes | memoryview) -> bytes:
+def encode_frame_header(kind: int, *parts: bytes | memoryview) -> bytes:
     """Returns the header of a frame whose payload is the concatenation of `parts`."""
     crc = 0
     for part in parts:
         crc = crc32(part, crc)
-    return HEAD.pack(sum(map(len, parts)), crc, kind)
+    return FRAME_HEADER.pack(sum(map(len, parts)), crc, kind)
 
 
-def checked_head(data: bytes | bytearray) -> tuple[int, int, int]:
+def decode_frame_header(data: bytes | bytearray) -> tuple[int, int, int]:
     """Returns a frame header's payload length, CRC-32 and kind. Raises PeerProtocolError if too
     large.
     """
-    size, crc, kind = HEAD.unpack_from(data)
-    if size > _MAX_FRAME:
+    size, crc, kind = FRAME_HEADER.unpack_from(data)
+    if size > _MAX_FRAME_BYTES:
         raise PeerProtocolError(f"snapshot frame of {size} bytes is too large")
     return size, crc, kind
 
 
-def frame(kind: int, payload: bytes = b"") -> bytes:
+def encode_frame(kind: int, payload: bytes = b"") -> bytes:
     """Returns a complete frame: header and payload."""
-    return head(kind, payload) + payload
+    return encode_frame_header(kind, payload) + payload
 
 
 async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
     """Reads the next frame's kind and payload. Raises PeerProtocolError or IncompleteReadError."""
-    size, crc, kind = checked_head(await reader.readexactly(HEAD.size))
+    size, crc, kind = decode_frame_header(await reader.readexactly(FRAME_HEADER.size))
     payload = await reader.readexactly(size)
     if crc32(payload) != crc:
         raise PeerProtocolError("snapshot frame has a checksum mismatch")
     return kind, payload
 
 
-def encode_offer(offer: Offer) -> bytes:
+def encode_manifest(manifest: SnapshotManifest) -> bytes:
     """Returns the payload of an OFFER frame."""
-    message = b"".join(encode_message(offer.message))[HEAD_BYTES:]
-    parts: list[bytes] = [_COUNT.pack(len(message)), message]
-    for file in offer.files:
+    message = b"".join(encode_message(manifest.message))[HEAD_BYTES:]
+    parts: list[bytes] = [_LENGTH_STRUCT.pack(len(message)), message]
+    for file in manifest.files:
         name = file.name.encode()
-        parts += (_FILE.pack(len(name), file.size), name)
+        parts += (_FILE_STRUCT.pack(len(name), file.size), name)
     return b"".join(parts)
 
 
-def decode_offer(payload: bytes) -> Offer:
+def decode_manifest(payload: bytes) -> SnapshotManifest:
     """Parses an OFFER frame. Raises PeerProtocolError if it is malformed or names a
     foreign file.
     """
     try:
-        (size,) = _COUNT.unpack_from(payload)
-        position = _COUNT.size + size
-        message = decode_message(memoryview(payload)[_COUNT.size : position])
+        (size,) = _LENGTH_STRUCT.unpack_from(payload)
+        position = _LENGTH_STRUCT.size + size
+        message = decode_message(memoryview(payload)[_LENGTH_STRUCT.size : position])
         files = []
         while position < len(payload):
-            length, size = _FILE.unpack_from(payload, position)
-            position += _FILE.size
+            length, size = _FILE_STRUCT.unpack_from(payload, position)
+            position += _FILE_STRUCT.size
             name = payload[position : position + length].decode("ascii")
             position += length
             files.append(FileInfo(name, size))
@@ -153,7 +155,7 @@ def decode_offer(payload: bytes) -> Offer:
     names = {file.name for file in files}
     if len(names) < len(files) or not all(map(is_database_file, names)):
         raise PeerProtocolError("snapshot manifest has duplicate or invalid file names")
-    return Offer(message, files)
+    return SnapshotManifest(message, files)
 
 
 def encode_refusal(error: Exception) -> bytes:
@@ -171,24 +173,24 @@ def decode_refusal(payload: bytes) -> SnapshotError:
 
 def encode_checksums(checksums: Sequence[tuple[int, int]]) -> bytes:
     """Returns the payload of a HAVE or CHECKSUMS frame for pairs of file number and CRC-32."""
-    return b"".join(_CHECKED.pack(*checked) for checked in checksums)
+    return b"".join(_CHECKSUM_STRUCT.pack(*pair) for pair in checksums)
 
 
 def decode_checksums(payload: bytes | memoryview) -> dict[int, int]:
     """Returns the CRC-32 of each file by its number in the manifest. Raises PeerProtocolError."""
-    if len(payload) % _CHECKED.size:
+    if len(payload) % _CHECKSUM_STRUCT.size:
         raise PeerProtocolError("snapshot checksum list is truncated")
-    return dict(_CHECKED.iter_unpack(payload))
+    return dict(_CHECKSUM_STRUCT.iter_unpack(payload))
 
 
-def piece_head(file: int, offset: int) -> bytes:
+def encode_chunk_header(file: int, offset: int) -> bytes:
     """Returns the prefix of a PIECE payload. The file's bytes from `offset` follow it."""
-    return _PIECE.pack(file, offset)
+    return _CHUNK_HEADER.pack(file, offset)
 
 
-def decode_piece(payload: bytes | memoryview) -> tuple[int, int, memoryview]:
+def decode_chunk(payload: bytes | memoryview) -> tuple[int, int, memoryview]:
     """Returns the file number, offset and data of a PIECE payload. Raises PeerProtocolError."""
-    if len(payload) < _PIECE.size:
+    if len(payload) < _CHUNK_HEADER.size:
         raise PeerProtocolError("snapshot chunk is truncated")
-    file, offset = _PIECE.unpack_from(payload)
-    return file, offset, memoryview(payload)[_PIECE.size :]
+    file, offset = _CHUNK_HEADER.unpack_from(payload)
+    return file, offset, memoryview(payload)[_CHUNK_HEADER.size :]

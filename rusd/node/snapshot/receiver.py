@@ -10,12 +10,12 @@ from typing import Any, Final, TypeVar
 
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.environment import REAL, Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot import protocol
-from rusd.node.snapshot.channel import CUT_OFF, Channel
+from rusd.node.snapshot.channel import CONNECTION_ERRORS, SnapshotChannel
 from rusd.node.snapshot.limits import SnapshotLimits
-from rusd.node.snapshot.staging import Prepared, Staged, Staging, remove_database
-from rusd.node.snapshot.stats import Transfers
+from rusd.node.snapshot.staging import StagedKeyspace, StagedSnapshot, StagingDir, remove_database
+from rusd.node.snapshot.stats import SnapshotTransferStats
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
@@ -27,7 +27,7 @@ from rusd.storage.engine import Engine
 
 T = TypeVar("T")
 
-_LOOK: Final = 0.25
+_DELETE_RETRY_INTERVAL_S: Final = 0.25
 """The interval between attempts to delete a database that is still being read."""
 
 
@@ -41,10 +41,10 @@ class SnapshotReceiver:
         membership: Membership,
         engine: Engine,
         wanted: Callable[[Message], bool],
-        received: Callable[[Message, Staged], None],
+        received: Callable[[Message, StagedSnapshot], None],
         log: Logger,
         limits: SnapshotLimits | None = None,
-        environment: Environment = REAL,
+        environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
         """Removes the files left over from earlier snapshots. Raises OSError.
 
@@ -54,23 +54,23 @@ class SnapshotReceiver:
         """
         self._applier, self._engine, self._log = applier, engine, log
         self._keyspace, self._membership = keyspace, membership
-        self.wanted, self._received = wanted, received
-        self._stall = (limits or SnapshotLimits()).stall
+        self.is_wanted, self._on_received = wanted, received
+        self._stall_timeout_s = (limits or SnapshotLimits()).stall_timeout_s
         self.on_swap: list[Callable[[int], None]] = []
         """Called with the previous revision after a snapshot has replaced the keyspace."""
-        self.transfers: defaultdict[int, Transfers] = defaultdict(Transfers)
+        self.transfers: defaultdict[int, SnapshotTransferStats] = defaultdict(SnapshotTransferStats)
         """The transfer statistics by sender ID."""
-        self._member = engine.path.parent
+        self._member_dir = engine.path.parent
         self._loop = asyncio.get_running_loop()
         self._environment = environment
-        self._threads = environment.executor(2, "snapshot-receiver")
-        self._staging: Staging | None = None
+        self._threads = environment.create_executor(2, "snapshot-receiver")
+        self._staging: StagingDir | None = None
         """Holds the files received so far, across connections, until the snapshot is complete."""
         self._receiving: tuple[int, asyncio.Task[Any]] | None = None
         """The Raft term and the task of the transfer in progress."""
         self._tasks = Tasks()
         self._stopped = False
-        for path in remove_leftovers(self._member):
+        for path in remove_leftovers(self._member_dir):
             log.info("removed leftover snapshot files", path=str(path))
 
     async def stop(self) -> None:
@@ -81,12 +81,12 @@ class SnapshotReceiver:
         if self._receiving is not None:
             self._receiving[1].cancel()
         if self._tasks:
-            await asyncio.wait([*self._tasks], timeout=self._stall)
+            await asyncio.wait([*self._tasks], timeout=self._stall_timeout_s)
         if self._staging is not None:
             self._staging.thread.shutdown(wait=False)
         self._threads.shutdown(wait=False)
 
-    def _run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def _run_in_thread(self, work: Callable[[], T]) -> "asyncio.Future[T]":
         return self._loop.run_in_executor(self._threads, work)
 
     async def receive(
@@ -95,51 +95,51 @@ class SnapshotReceiver:
         """Receives one snapshot on a connection that `member` has opened. Failures are logged and
         reported to it.
         """
-        counted, began = self.transfers[member], self._loop.time()
-        counted.under_way += 1
+        stats, started_at = self.transfers[member], self._loop.time()
+        stats.in_flight += 1
         try:
             await self._receive(member, reader, writer)
-            counted.succeeded += 1
-            counted.seconds.observe(self._loop.time() - began)
-        except (*CUT_OFF, protocol.SnapshotError) as error:
+            stats.succeeded += 1
+            stats.durations.observe(self._loop.time() - started_at)
+        except (*CONNECTION_ERRORS, protocol.SnapshotError) as error:
             self._log.warn(
                 "failed to receive a snapshot",
                 **{"remote-peer-id": f"{member:x}", "error": str(error)},
             )
-            counted.failed += 1
+            stats.failed += 1
             if not writer.is_closing():
                 refusal = protocol.encode_refusal(error)
-                writer.write(protocol.frame(protocol.SnapshotFrame.REFUSED, refusal))
+                writer.write(protocol.encode_frame(protocol.SnapshotFrame.REFUSED, refusal))
         finally:
-            counted.under_way -= 1
-            if member not in self._membership.members and not counted.under_way:
+            stats.in_flight -= 1
+            if member not in self._membership.members and not stats.in_flight:
                 # Keep no statistics for non-members, because there could be any number of such IDs.
                 self.transfers.pop(member, None)
 
     async def _receive(
         self, member: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
-        async with asyncio.timeout(self._stall):
-            kind, offered = await protocol.read_frame(reader)
+        async with asyncio.timeout(self._stall_timeout_s):
+            kind, payload = await protocol.read_frame(reader)
         if kind != protocol.SnapshotFrame.OFFER:
             raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
         # Decode on a thread, because a manifest may list many files.
-        offer = await self._run(partial(protocol.decode_offer, offered))
-        message = offer.message
+        manifest = await self._run_in_thread(partial(protocol.decode_manifest, payload))
+        message = manifest.message
         snapshot = message.snapshot
         if message.kind != MessageKind.SNAPSHOT or snapshot is None or message.sender != member:
             raise PeerProtocolError("snapshot manifest lacks a valid SNAPSHOT message")
-        if self._stopped or not self.wanted(message):
+        if self._stopped or not self.is_wanted(message):
             raise protocol.SnapshotError("the receiver does not need the snapshot")
-        await self._take_turn(message.term)
-        began, task = self._loop.time(), asyncio.current_task()
+        await self._preempt_transfer(message.term)
+        started_at, task = self._loop.time(), asyncio.current_task()
         assert task is not None
         self._receiving = (message.term, task)
         try:
             if self._staging is None:
-                self._staging = Staging(self._member, snapshot.index, self._environment)
+                self._staging = StagingDir(self._member_dir, snapshot.index, self._environment)
             staging = self._staging
-            prepared = await self._take_content(staging, offer, snapshot, writer)
+            prepared = await self._receive_files(staging, manifest, snapshot, writer)
         finally:
             self._receiving = None
         self._log.info(
@@ -147,51 +147,51 @@ class SnapshotReceiver:
             **{
                 "remote-peer-id": f"{member:x}",
                 "snapshot-index": snapshot.index,
-                "bytes": offer.size,
-                "took": self._loop.time() - began,
+                "bytes": manifest.size,
+                "took": self._loop.time() - started_at,
             },
         )
         # The core installs the snapshot only if these epochs extend its committed history.
         snapshot = replace(snapshot, epochs=prepared.epochs)
-        staged = Staged(
+        staged = StagedSnapshot(
             snapshot,
-            staging.folder,
+            staging.directory,
             partial(self._swap, prepared),
-            partial(self._retire, prepared, staging.folder),
+            partial(self._schedule_removal, prepared, staging.directory),
         )
-        self._received(replace(message, snapshot=snapshot), staged)
-        writer.write(protocol.frame(protocol.SnapshotFrame.DONE))
+        self._on_received(replace(message, snapshot=snapshot), staged)
+        writer.write(protocol.encode_frame(protocol.SnapshotFrame.DONE))
         await writer.drain()
 
-    async def _take_content(
+    async def _receive_files(
         self,
-        staging: Staging,
-        offer: protocol.Offer,
+        staging: StagingDir,
+        manifest: protocol.SnapshotManifest,
         snapshot: Snapshot,
         writer: asyncio.StreamWriter,
-    ) -> Prepared:
+    ) -> StagedKeyspace:
         """Receives the files that `staging` lacks, then verifies and opens the resulting
         database.
         """
         run = partial(self._loop.run_in_executor, staging.thread)
-        have = await run(staging.begin, offer.files)
+        have = await run(staging.begin, manifest.files)
         # The sender is now waiting for HAVE, so no bytes are in flight to the stream's reader.
-        channel = Channel.of(writer, self._stall)
+        channel = SnapshotChannel.from_stream(writer, self._stall_timeout_s)
         try:
             writer.write(
-                protocol.frame(protocol.SnapshotFrame.HAVE, protocol.encode_checksums(have))
+                protocol.encode_frame(protocol.SnapshotFrame.HAVE, protocol.encode_checksums(have))
             )
-            checksums = await channel.finished(run(_take_pieces, staging, channel))
-            working = self._tasks.start(_say_working(writer, self._stall / 4))
+            checksums = await channel.wait_for_worker(run(_receive_chunks, staging, channel))
+            keepalive_task = self._tasks.start(_send_keepalives(writer, self._stall_timeout_s / 4))
             try:
                 await run(staging.finish, checksums)
                 return await self._prepare(staging, snapshot)
             finally:
-                working.cancel()
+                keepalive_task.cancel()
         finally:
             channel.close()
 
-    async def _prepare(self, staging: Staging, snapshot: Snapshot) -> Prepared:
+    async def _prepare(self, staging: StagingDir, snapshot: Snapshot) -> StagedKeyspace:
         """Verifies and opens the received database. The next snapshot starts with an empty
         directory.
         """
@@ -203,43 +203,43 @@ class SnapshotReceiver:
         try:
             return await asyncio.shield(preparing)
         except asyncio.CancelledError:
-            preparing.add_done_callback(partial(self._give_up, staging.folder))
+            preparing.add_done_callback(partial(self._discard_when_prepared, staging.directory))
             raise
         except Exception as error:  # rocksdict has no exception class of its own for corrupt data
             # A reference to the error keeps its frames, and with them the database open.
             del preparing
             if not self._stopped:
-                self._tasks.start(self._remove(staging.folder))
+                self._tasks.start(self._remove(staging.directory))
             if isinstance(error, CorruptBackendError):
                 raise protocol.CorruptSnapshotError(f"the snapshot is corrupt: {error}") from error
             raise protocol.SnapshotError(f"failed to open the snapshot: {error}") from error
         finally:
             staging.thread.shutdown(wait=False)
 
-    async def _take_turn(self, term: int) -> None:
+    async def _preempt_transfer(self, term: int) -> None:
         """Cancels the transfer in progress, so that only one runs at a time.
 
         The highest term wins, and within a term the newest connection. Raises SnapshotError if
         `term` is lower than that of the transfer in progress.
         """
         while self._receiving is not None:
-            under_way, task = self._receiving
-            if term < under_way:
+            current_term, task = self._receiving
+            if term < current_term:
                 raise protocol.SnapshotError("a snapshot of a later term is being received")
             task.cancel()
             await asyncio.wait((task,))
 
-    def _swap(self, prepared: Prepared) -> None:
+    def _swap(self, prepared: StagedKeyspace) -> None:
         """Replaces this member's keyspace and leases with the snapshot's, and deletes the old
         database.
         """
-        before = self._keyspace.revision
+        previous_revision = self._keyspace.revision
         self._engine.exchange(prepared.engine)
         self._applier.take(prepared.keyspace, prepared.lessor)
         # After the exchange `prepared` holds the old database.
-        self._retire(prepared, prepared.engine.path)
-        for follow_up in self.on_swap:
-            follow_up(before)
+        self._schedule_removal(prepared, prepared.engine.path)
+        for callback in self.on_swap:
+            callback(previous_revision)
         self._log.info(
             "installed a snapshot",
             **{
@@ -248,26 +248,30 @@ class SnapshotReceiver:
             },
         )
 
-    def _give_up(self, folder: Path, preparing: "asyncio.Future[Prepared]") -> None:
+    def _discard_when_prepared(
+        self, directory: Path, preparing: "asyncio.Future[StagedKeyspace]"
+    ) -> None:
         if preparing.exception() is None:
-            self._retire(preparing.result(), folder)
+            self._schedule_removal(preparing.result(), directory)
 
-    def _retire(self, prepared: Prepared, folder: Path) -> None:
+    def _schedule_removal(self, prepared: StagedKeyspace, directory: Path) -> None:
         if not self._stopped:  # the next start removes it
-            self._tasks.start(self._close_and_remove(prepared, folder))
+            self._tasks.start(self._close_and_remove(prepared, directory))
 
-    async def _close_and_remove(self, prepared: Prepared, folder: Path) -> None:
-        await self._run(prepared.close)
+    async def _close_and_remove(self, prepared: StagedKeyspace, directory: Path) -> None:
+        await self._run_in_thread(prepared.close)
         del prepared
-        await self._remove(folder)
+        await self._remove(directory)
 
-    async def _remove(self, folder: Path) -> None:
+    async def _remove(self, directory: Path) -> None:
         """Deletes a database once nothing reads it. A closed one may still write for a while."""
-        while not self._stopped and not await self._run(partial(remove_database, folder)):
-            await asyncio.sleep(_LOOK)
+        while not self._stopped and not await self._run_in_thread(
+            partial(remove_database, directory)
+        ):
+            await asyncio.sleep(_DELETE_RETRY_INTERVAL_S)
 
 
-def _take_pieces(staging: Staging, channel: Channel) -> dict[int, int]:
+def _receive_chunks(staging: StagingDir, channel: SnapshotChannel) -> dict[int, int]:
     """Writes incoming chunks to `staging`, and returns the sender's checksums. Blocks."""
     while True:
         kind, payload = channel.receive()
@@ -275,11 +279,11 @@ def _take_pieces(staging: Staging, channel: Channel) -> dict[int, int]:
             return protocol.decode_checksums(payload)
         if kind != protocol.SnapshotFrame.PIECE:
             raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
-        staging.write(*protocol.decode_piece(payload))
+        staging.write(*protocol.decode_chunk(payload))
 
 
-async def _say_working(writer: asyncio.StreamWriter, interval: float) -> None:
+async def _send_keepalives(writer: asyncio.StreamWriter, interval: float) -> None:
     """Sends WORKING frames as keepalives, so that the sender does not time out."""
     while not writer.is_closing():
-        writer.write(protocol.frame(protocol.SnapshotFrame.WORKING))
+        writer.write(protocol.encode_frame(protocol.SnapshotFrame.WORKING))
         await asyncio.sleep(interval)

@@ -18,11 +18,11 @@ from zlib import crc32
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import read_consistent_index
-from rusd.node.environment import REAL, Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot import protocol
-from rusd.node.snapshot.channel import CUT_OFF, Channel
-from rusd.node.snapshot.limits import Pace, SnapshotLimits
-from rusd.node.snapshot.stats import Transfers
+from rusd.node.snapshot.channel import CONNECTION_ERRORS, SnapshotChannel
+from rusd.node.snapshot.limits import SnapshotLimits, SnapshotRateLimiter
+from rusd.node.snapshot.stats import SnapshotTransferStats
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
@@ -36,24 +36,24 @@ from rusd.storage.verification import verify_database
 
 T = TypeVar("T")
 
-Streams = tuple[asyncio.StreamReader, asyncio.StreamWriter]
+StreamPair = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 """A connection to another member that carries one snapshot."""
 
-_CHECKPOINTS: Final = 20
+_MAX_CHECKPOINT_ATTEMPTS: Final = 20
 """The maximum number of attempts to take a checkpoint that is not in the middle of an entry."""
-_ASKS_WITHIN: Final = 15.0
+_RETAIN_ENTRIES_S: Final = 15.0
 """How long after a transfer the entries that follow the snapshot are retained for its receiver."""
 
 
 @dataclass(slots=True, eq=False)
-class _Sending:
+class _ActiveTransfer:
     """A transfer in progress: the core's SNAPSHOT message and the task that sends it."""
 
     message: Message
     task: "asyncio.Task[None]"
 
 
-class _Content(NamedTuple):
+class _SnapshotCheckpoint(NamedTuple):
     """A RocksDB checkpoint on disk, with the snapshot metadata that describes it."""
 
     path: Path
@@ -69,12 +69,12 @@ class SnapshotSender:
         self,
         keyspace: Keyspace,
         engine: Engine,
-        open_stream: Callable[[int], Awaitable[Streams]],
+        open_stream: Callable[[int], Awaitable[StreamPair]],
         wanted: Callable[[Message], bool],
         report: Callable[[int, bool], None],
         log: Logger,
         limits: SnapshotLimits | None = None,
-        environment: Environment = REAL,
+        environment: Environment = REAL_ENVIRONMENT,
     ) -> None:
         """`open_stream` connects to a member.
 
@@ -83,47 +83,49 @@ class SnapshotSender:
         transfer succeeded.
         """
         self._keyspace, self._engine, self._log = keyspace, engine, log
-        self._open_stream, self.wanted, self._report = open_stream, wanted, report
+        self._open_stream, self.is_wanted, self._report = open_stream, wanted, report
         self.limits = limits or SnapshotLimits()
-        self.transfers: defaultdict[int, Transfers] = defaultdict(Transfers)
+        self.transfers: defaultdict[int, SnapshotTransferStats] = defaultdict(SnapshotTransferStats)
         """The transfer statistics by receiver ID."""
         self.on_corrupt: list[Callable[[], None]] = []
         """Called when a snapshot is found to be corrupt, by its receiver or while it is being
         created.
         """
         self._loop = asyncio.get_running_loop()
-        self._threads = environment.executor(self.limits.sent_at_once + 1, "snapshot-sender")
+        self._threads = environment.create_executor(
+            self.limits.max_concurrent_sends + 1, "snapshot-sender"
+        )
         self._sleep = environment.sleep
-        self._slots = asyncio.Semaphore(self.limits.sent_at_once)
-        self._pace = Pace(self.limits, self._served, environment.now)
-        self._sending: dict[int, _Sending] = {}
+        self._slots = asyncio.Semaphore(self.limits.max_concurrent_sends)
+        self._rate_limiter = SnapshotRateLimiter(self.limits, self._request_count, environment.now)
+        self._active_transfers: dict[int, _ActiveTransfer] = {}
         """The transfers in progress by receiver ID."""
         self._tasks = Tasks()
         """The tasks of all transfers, including cancelled ones that have not finished yet."""
-        self._needed: list[int] = []
+        self._retained_indexes: list[int] = []
         self._stopped = False
 
     @property
-    def needed(self) -> int | None:
+    def retained_index(self) -> int | None:
         """The lowest index among the snapshots that are being sent or were just sent, or None.
 
         Their receivers need the log entries after that index.
         """
-        return min(self._needed, default=None)
+        return min(self._retained_indexes, default=None)
 
     async def stop(self) -> None:
         """Cancels all transfers and waits for them to finish."""
         self._stopped = True
-        for sending in self._sending.values():
+        for sending in self._active_transfers.values():
             sending.task.cancel()
         if self._tasks:
-            await asyncio.wait([*self._tasks], timeout=self.limits.stall)
+            await asyncio.wait([*self._tasks], timeout=self.limits.stall_timeout_s)
         self._threads.shutdown(wait=False)
 
-    def _run(self, work: Callable[[], T]) -> "asyncio.Future[T]":
+    def _run_in_thread(self, work: Callable[[], T]) -> "asyncio.Future[T]":
         return self._loop.run_in_executor(self._threads, work)
 
-    def _served(self) -> int:
+    def _request_count(self) -> int:
         """Returns the approximate number of KV requests that this member has served since
         startup.
         """
@@ -136,80 +138,80 @@ class SnapshotSender:
         """
         if self._stopped:
             return
-        under_way = self._sending.get(message.to)
-        if under_way is not None:
+        previous = self._active_transfers.get(message.to)
+        if previous is not None:
             # That transfer is from an earlier term: within a term the core waits for a report.
-            under_way.task.cancel()
+            previous.task.cancel()
         task = self._tasks.start(self._send(message))
-        self._sending[message.to] = _Sending(message, task)
+        self._active_transfers[message.to] = _ActiveTransfer(message, task)
 
     async def _send(self, message: Message) -> None:
         done = False
-        counted, began = self.transfers[message.to], self._loop.time()
-        counted.under_way += 1
+        stats, started_at = self.transfers[message.to], self._loop.time()
+        stats.in_flight += 1
         try:
             async with self._slots:
                 done = await self._send_checkpoint(message)
-        except (*CUT_OFF, protocol.SnapshotError) as error:
+        except (*CONNECTION_ERRORS, protocol.SnapshotError) as error:
             self._log.warn(
                 "failed to send a snapshot",
                 **{"remote-peer-id": f"{message.to:x}", "error": str(error)},
             )
-            counted.failed += 1
+            stats.failed += 1
             if isinstance(error, protocol.CorruptSnapshotError):
-                for follow_up in self.on_corrupt:
-                    follow_up()
+                for callback in self.on_corrupt:
+                    callback()
         finally:
-            counted.under_way -= 1
+            stats.in_flight -= 1
             if done:
-                counted.succeeded += 1
-                counted.seconds.observe(self._loop.time() - began)
-            sending = self._sending.get(message.to)
+                stats.succeeded += 1
+                stats.durations.observe(self._loop.time() - started_at)
+            sending = self._active_transfers.get(message.to)
             if sending is not None and sending.message is message:
-                del self._sending[message.to]
+                del self._active_transfers[message.to]
                 if not self._stopped:
                     self._report(message.to, done)
 
     async def _send_checkpoint(self, message: Message) -> bool:
-        if not self.wanted(message):
+        if not self.is_wanted(message):
             return False
-        began = self._loop.time()
-        made = self._run(self._checkpoint)
+        started_at = self._loop.time()
+        creation = self._run_in_thread(self._create_checkpoint)
         try:
-            content = await asyncio.shield(made)
+            checkpoint = await asyncio.shield(creation)
         except asyncio.CancelledError:
-            made.add_done_callback(self._remove_made)
+            creation.add_done_callback(self._remove_when_created)
             raise
-        index = content.snapshot.index
-        self._needed.append(index)
-        epoch = History(content.snapshot.epochs).epoch_at(index)
-        offer = protocol.Offer(
-            replace(message, snapshot=content.snapshot, epoch=epoch), content.files
+        index = checkpoint.snapshot.index
+        self._retained_indexes.append(index)
+        epoch = History(checkpoint.snapshot.epochs).epoch_at(index)
+        manifest = protocol.SnapshotManifest(
+            replace(message, snapshot=checkpoint.snapshot, epoch=epoch), checkpoint.files
         )
         fields = {
             "remote-peer-id": f"{message.to:x}",
-            "snapshot-index": content.snapshot.index,
-            "bytes": offer.size,
+            "snapshot-index": checkpoint.snapshot.index,
+            "bytes": manifest.size,
         }
         self._log.info("sending a snapshot", **fields)
         try:
-            done = await self._attempt(offer, content)
+            done = await self._send_with_retries(manifest, checkpoint)
         finally:
-            self._loop.call_later(_ASKS_WITHIN, self._needed.remove, index)
-            self._run(content.remove)
+            self._loop.call_later(_RETAIN_ENTRIES_S, self._retained_indexes.remove, index)
+            self._run_in_thread(checkpoint.remove)
         if done:
-            self._log.info("sent a snapshot", **fields, took=self._loop.time() - began)
+            self._log.info("sent a snapshot", **fields, took=self._loop.time() - started_at)
         return done
 
-    def _remove_made(self, made: "asyncio.Future[_Content]") -> None:
-        if made.exception() is None:
-            made.result().remove()
+    def _remove_when_created(self, creation: "asyncio.Future[_SnapshotCheckpoint]") -> None:
+        if creation.exception() is None:
+            creation.result().remove()
 
-    def _checkpoint(self) -> _Content:
+    def _create_checkpoint(self) -> _SnapshotCheckpoint:
         """Creates a checkpoint at an entry boundary. Blocks; raises SnapshotError or OSError."""
-        for _ in range(_CHECKPOINTS):
-            with ExitStack() as made:
-                path = made.enter_context(checkpoint_folder(self._engine.path.parent))
+        for _ in range(_MAX_CHECKPOINT_ATTEMPTS):
+            with ExitStack() as cleanup:
+                path = cleanup.enter_context(checkpoint_folder(self._engine.path.parent))
                 self._engine.checkpoint(path)
                 try:
                     with state_table(path) as state:
@@ -228,82 +230,91 @@ class SnapshotSender:
                     snapshot = Snapshot(
                         applied.position, applied.term, membership.conf_state, epochs
                     )
-                    return _Content(path, snapshot, files, made.pop_all().close)
+                    return _SnapshotCheckpoint(path, snapshot, files, cleanup.pop_all().close)
         raise protocol.SnapshotError("every checkpoint was in the middle of an entry")
 
-    async def _attempt(self, offer: protocol.Offer, content: _Content) -> bool:
+    async def _send_with_retries(
+        self, manifest: protocol.SnapshotManifest, checkpoint: _SnapshotCheckpoint
+    ) -> bool:
         """Sends the checkpoint, reconnecting after a connection failure. Complete files are not
         resent.
 
         Returns False if the snapshot is no longer needed. Raises SnapshotError.
         """
-        pause, reason = self.limits.retry, ""
-        for attempt in range(self.limits.attempts):
+        delay, reason = self.limits.retry_delay_s, ""
+        for attempt in range(self.limits.max_attempts):
             if attempt:
-                await asyncio.sleep(pause)
-                pause *= 2
-            if not self.wanted(offer.message):
+                await asyncio.sleep(delay)
+                delay *= 2
+            if not self.is_wanted(manifest.message):
                 return False
             try:
-                _, writer = await self._open_stream(offer.message.to)
-                channel = Channel.of(writer, self.limits.stall)
+                _, writer = await self._open_stream(manifest.message.to)
+                channel = SnapshotChannel.from_stream(writer, self.limits.stall_timeout_s)
                 try:
-                    transfer = partial(self._transfer, channel, offer, content)
-                    return await channel.finished(self._run(transfer))
+                    transfer = partial(self._transfer, channel, manifest, checkpoint)
+                    return await channel.wait_for_worker(self._run_in_thread(transfer))
                 finally:
                     channel.close()
                     writer.close()
-            except CUT_OFF as error:
+            except CONNECTION_ERRORS as error:
                 reason = str(error)
                 self._log.warn(
                     "snapshot transfer was interrupted",
-                    **{"remote-peer-id": f"{offer.message.to:x}", "error": reason},
+                    **{"remote-peer-id": f"{manifest.message.to:x}", "error": reason},
                 )
         raise protocol.SnapshotError(reason)
 
     # On a worker thread:
 
-    def _transfer(self, channel: Channel, offer: protocol.Offer, content: _Content) -> bool:
+    def _transfer(
+        self,
+        channel: SnapshotChannel,
+        manifest: protocol.SnapshotManifest,
+        checkpoint: _SnapshotCheckpoint,
+    ) -> bool:
         """Sends the snapshot on one connection. Returns False if it is no longer needed.
 
         Raises SnapshotError if the receiver rejects it, and the errors of `SnapshotChannel`.
         """
-        channel.send(protocol.SnapshotFrame.OFFER, protocol.encode_offer(offer))
-        has = protocol.decode_checksums(_answer(channel, protocol.SnapshotFrame.HAVE))
+        channel.send(protocol.SnapshotFrame.OFFER, protocol.encode_manifest(manifest))
+        receiver_checksums = protocol.decode_checksums(
+            _expect_frame(channel, protocol.SnapshotFrame.HAVE)
+        )
         checksums: list[tuple[int, int]] = []
-        for number, file in enumerate(offer.files):
-            path = content.path / file.name
-            crc = has.get(number)
-            if crc is None or _checksum(path) != crc:
-                crc = self._send_file(channel, offer, number, path)
+        for number, file in enumerate(manifest.files):
+            path = checkpoint.path / file.name
+            crc = receiver_checksums.get(number)
+            if crc is None or _file_checksum(path) != crc:
+                crc = self._send_file(channel, manifest, number, path)
                 if crc is None:
                     return False
             checksums.append((number, crc))
         channel.send(protocol.SnapshotFrame.CHECKSUMS, protocol.encode_checksums(checksums))
-        _answer(channel, protocol.SnapshotFrame.DONE)
+        _expect_frame(channel, protocol.SnapshotFrame.DONE)
         return True
 
     def _send_file(
-        self, channel: Channel, offer: protocol.Offer, number: int, path: Path
+        self, channel: SnapshotChannel, manifest: protocol.SnapshotManifest, number: int, path: Path
     ) -> int | None:
         """Sends one file in chunks. Returns its CRC-32, or None if the snapshot is no longer
         needed.
         """
-        size, offset, crc = offer.files[number].size, 0, 0
-        buffer = memoryview(bytearray(protocol.PIECE_BYTES))
+        size, offset, crc = manifest.files[number].size, 0, 0
+        buffer = memoryview(bytearray(protocol.CHUNK_BYTES))
         with path.open("rb", buffering=0) as file:
             while True:
                 data = buffer[: file.readinto(buffer)]
                 crc = crc32(data, crc)
                 channel.send(
-                    protocol.SnapshotFrame.PIECE, protocol.piece_head(number, offset), data
+                    protocol.SnapshotFrame.PIECE, protocol.encode_chunk_header(number, offset), data
                 )
                 offset += len(data)
                 if offset >= size:
                     return crc
-                if not data or not self.wanted(offer.message):
+                if not data or not self.is_wanted(manifest.message):
                     return None
-                self._sleep(self._pace.sent(len(data)))
+                self._sleep(self._rate_limiter.delay_after(len(data)))
 
 
 def _checkpoint_error(path: Path, reason: str) -> protocol.SnapshotError:
@@ -315,13 +326,13 @@ def _checkpoint_error(path: Path, reason: str) -> protocol.SnapshotError:
     return protocol.SnapshotError(reason)
 
 
-def _answer(channel: Channel, wanted: int) -> memoryview:
+def _expect_frame(channel: SnapshotChannel, expected_kind: int) -> memoryview:
     """Returns the payload of the next frame of the expected kind. Raises SnapshotError on a
     rejection.
     """
     while True:
         kind, payload = channel.receive()
-        if kind == wanted:
+        if kind == expected_kind:
             return payload
         if kind == protocol.SnapshotFrame.REFUSED:
             raise protocol.decode_refusal(bytes(payload))
@@ -329,9 +340,9 @@ def _answer(channel: Channel, wanted: int) -> memoryview:
             raise PeerProtocolError(f"unexpected snapshot frame of kind {kind}")
 
 
-def _checksum(path: Path) -> int:
+def _file_checksum(path: Path) -> int:
     crc = 0
     with path.open("rb") as file:
-        while data := file.read(protocol.PIECE_BYTES):
+        while data := file.read(protocol.CHUNK_BYTES):
             crc = crc32(data, crc)
     return crc

@@ -16,7 +16,7 @@ from zlib import crc32
 from rusd.mvcc.backend import new_batch, scan_prefix
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import DURABLE_LOG_POSITION_ROW, ConsistentIndex
-from rusd.node.environment import REAL, Environment
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
@@ -31,31 +31,33 @@ from rusd.storage.format_version import raise_format
 from rusd.storage.verification import verify_database
 from rusd.storage.wal import Wal
 
-_SYNC_BYTES: Final = 4 << 20
+_SYNC_INTERVAL_BYTES: Final = 4 << 20
 """The bytes written between fsyncs. This bounds what a WAL fsync on the same disk waits for."""
-_SYNCS_AHEAD: Final = 4
+_MAX_PENDING_SYNCS: Final = 4
 """The maximum number of pending fsyncs while further chunks are written."""
-_SPARE_BYTES: Final = 64 << 20
+_MIN_FREE_BYTES: Final = 64 << 20
 """The free disk space that must remain after a snapshot is received."""
 
 
-class Staging:
+class StagingDir:
     """The directory into which a snapshot is received. Its methods block, and must run on
     `thread`.
     """
 
-    def __init__(self, member: Path, index: int, environment: Environment = REAL) -> None:
+    def __init__(
+        self, member: Path, index: int, environment: Environment = REAL_ENVIRONMENT
+    ) -> None:
         """`member` is the `member` directory within the data directory."""
-        self.thread = environment.executor(1, "snapshot")
-        self._known = environment.level
-        self.folder = member / f"{KEYSPACE}-{index:x}-{environment.random.getrandbits(32):08x}"
+        self.thread = environment.create_executor(1, "snapshot")
+        self._max_feature_level = environment.max_feature_level
+        self.directory = member / f"{KEYSPACE}-{index:x}-{environment.random.getrandbits(32):08x}"
         self._disk_space = environment.disk_space
         self._files: list[FileInfo] = []
-        self._complete: dict[FileInfo, int] = {}
+        self._complete_files: dict[FileInfo, int] = {}
         """The CRC-32 of each completely received file."""
-        self._syncing = environment.executor(1, "snapshot-sync")
-        self._synced: list[Future[None]] = []
-        self._open: tuple[int, int, int, int] | None = None
+        self._sync_executor = environment.create_executor(1, "snapshot-sync")
+        self._pending_syncs: list[Future[None]] = []
+        self._current_file: tuple[int, int, int, int] | None = None
         """The file being received: its number, its descriptor, and its size and CRC-32 so far."""
 
     def begin(self, files: list[FileInfo]) -> list[tuple[int, int]]:
@@ -64,23 +66,25 @@ class Staging:
 
         Raises SnapshotError if there is not enough disk space.
         """
-        self._close()
-        self.folder.mkdir(mode=0o700, exist_ok=True)
+        self._close_current_file()
+        self.directory.mkdir(mode=0o700, exist_ok=True)
         self._files = files
         wanted = set(files)
-        self._complete = {file: crc for file, crc in self._complete.items() if file in wanted}
-        kept = {file.name for file in self._complete}
-        for path in self.folder.iterdir():
+        self._complete_files = {
+            file: crc for file, crc in self._complete_files.items() if file in wanted
+        }
+        kept = {file.name for file in self._complete_files}
+        for path in self.directory.iterdir():
             if path.name not in kept:
                 path.unlink()
-        needed = sum(file.size for file in files if file not in self._complete)
-        free, _ = self._disk_space(self.folder)
-        if needed + _SPARE_BYTES > free:
+        needed = sum(file.size for file in files if file not in self._complete_files)
+        free, _ = self._disk_space(self.directory)
+        if needed + _MIN_FREE_BYTES > free:
             raise SnapshotError(f"not enough disk space: {needed} bytes needed, {free} free")
         return [
-            (number, self._complete[file])
+            (number, self._complete_files[file])
             for number, file in enumerate(files)
-            if file in self._complete
+            if file in self._complete_files
         ]
 
     def write(self, number: int, offset: int, data: memoryview) -> None:
@@ -93,45 +97,49 @@ class Staging:
             raise PeerProtocolError("snapshot chunk belongs to no file in the manifest")
         file = self._files[number]
         if offset == 0:
-            self._close()
-            self._complete.pop(file, None)
+            self._close_current_file()
+            self._complete_files.pop(file, None)
             flags = os.O_CREAT | os.O_TRUNC | os.O_WRONLY | os.O_CLOEXEC
-            self._open = number, os.open(self.folder / file.name, flags, 0o600), 0, 0
-        if self._open is None or self._open[0] != number or self._open[2] != offset:
+            self._current_file = number, os.open(self.directory / file.name, flags, 0o600), 0, 0
+        if (
+            self._current_file is None
+            or self._current_file[0] != number
+            or self._current_file[2] != offset
+        ):
             raise PeerProtocolError("snapshot chunk is out of order")
-        _, descriptor, size, crc = self._open
+        _, descriptor, size, crc = self._current_file
         if size + len(data) > file.size:
             raise PeerProtocolError("snapshot file is larger than the manifest states")
         written = 0
         while written < len(data):
             written += os.write(descriptor, data[written:])
         size, crc = size + len(data), crc32(data, crc)
-        self._open = number, descriptor, size, crc
+        self._current_file = number, descriptor, size, crc
         if size == file.size:
-            self._open = None
-            self._complete[file] = crc
-            self._synced.append(self._syncing.submit(_sync_and_close, descriptor))
-        elif size // _SYNC_BYTES > offset // _SYNC_BYTES:
-            self._synced.append(self._syncing.submit(syscalls.sync_data, descriptor))
-        if len(self._synced) > _SYNCS_AHEAD:
-            self._synced.pop(0).result()
+            self._current_file = None
+            self._complete_files[file] = crc
+            self._pending_syncs.append(self._sync_executor.submit(_sync_and_close, descriptor))
+        elif size // _SYNC_INTERVAL_BYTES > offset // _SYNC_INTERVAL_BYTES:
+            self._pending_syncs.append(self._sync_executor.submit(syscalls.sync_data, descriptor))
+        if len(self._pending_syncs) > _MAX_PENDING_SYNCS:
+            self._pending_syncs.pop(0).result()
 
     def finish(self, checksums: dict[int, int]) -> None:
         """Checks all files against the sender's checksums and fsyncs them. Raises SnapshotError or
         OSError.
         """
-        self._close()
-        while self._synced:
-            self._synced.pop(0).result()
+        self._close_current_file()
+        while self._pending_syncs:
+            self._pending_syncs.pop(0).result()
         for number, file in enumerate(self._files):
-            if self._complete.get(file) != checksums.get(number, -1):
-                self._complete.pop(file, None)
+            if self._complete_files.get(file) != checksums.get(number, -1):
+                self._complete_files.pop(file, None)
                 raise SnapshotError(f"{file.name} is incomplete or has a checksum mismatch")
-        sync_directory(self.folder)
+        sync_directory(self.directory)
 
     def prepare(
         self, snapshot: Snapshot, cluster_row: tuple[bytes, bytes], is_small: bool
-    ) -> "Prepared":
+    ) -> "StagedKeyspace":
         """Verifies and opens the received database.
 
         `cluster_row` holds this member's identity, and replaces the sender's. `is_small` is passed
@@ -140,8 +148,8 @@ class Staging:
         OSError if it cannot be opened.
         """
         # The transfer's checksums were computed from the sender's files, corrupt or not.
-        verify_database(self.folder)
-        engine = Engine(self.folder.parent, self.folder, is_small=is_small)
+        verify_database(self.directory)
+        engine = Engine(self.directory.parent, self.directory, is_small=is_small)
         try:
             self._check_level(engine)
             batch = new_batch()
@@ -149,7 +157,7 @@ class Staging:
             batch.delete(DURABLE_LOG_POSITION_ROW)  # it describes the sender's WAL
             engine.tables.write(batch)
             engine.flush()
-            prepared = Prepared(engine)
+            prepared = StagedKeyspace(engine)
         except BaseException:
             engine.close()
             raise
@@ -167,17 +175,17 @@ class Staging:
         data.
         """
         level = Level(engine.tables.state.get(Level.ROW)).number
-        if level > self._known:
+        if level > self._max_feature_level:
             raise SnapshotError(f"its feature level {level} needs {release_for(level)}")
-        raise_format(self.folder.parent.parent, level)
+        raise_format(self.directory.parent.parent, level)
 
-    def _close(self) -> None:
-        if self._open is not None:
-            self._syncing.submit(os.close, self._open[1])
-            self._open = None
+    def _close_current_file(self) -> None:
+        if self._current_file is not None:
+            self._sync_executor.submit(os.close, self._current_file[1])
+            self._current_file = None
 
 
-class Prepared:
+class StagedKeyspace:
     """An open keyspace and its leases, loaded from a received snapshot but not yet in use."""
 
     def __init__(self, engine: Engine) -> None:
@@ -200,18 +208,18 @@ class Prepared:
         del self.engine, self.keyspace, self.lessor
 
 
-class Staged:
+class StagedSnapshot:
     """A received and verified snapshot that is ready to replace the keyspace."""
 
     def __init__(
         self,
         snapshot: Snapshot,
-        folder: Path,
+        directory: Path,
         swap: Callable[[], None],
         discard: Callable[[], None],
     ) -> None:
         """`directory` holds the snapshot's database."""
-        self.snapshot, self._folder = snapshot, folder
+        self.snapshot, self._directory = snapshot, directory
         self.swap = swap
         """Switches the running member to the snapshot's data. Call it after `install`."""
         self.discard = discard
@@ -225,7 +233,7 @@ class Staged:
         # The order matters. After a crash in between, the keyspace is ahead of the WAL, and only
         # the snapshot record tells `Wal.reconcile` that this is not corruption.
         wal.note_snapshot(index, term)
-        make_current(self._folder)
+        make_current(self._directory)
         wal.reset(index, term)
 
 
@@ -236,9 +244,9 @@ def _sync_and_close(descriptor: int) -> None:
         os.close(descriptor)
 
 
-def remove_database(folder: Path) -> bool:
+def remove_database(directory: Path) -> bool:
     """Deletes a database and its directory. Returns False if a reader still keeps it open."""
-    if not destroy(folder):
+    if not destroy(directory):
         return False
-    shutil.rmtree(folder, ignore_errors=True)
+    shutil.rmtree(directory, ignore_errors=True)
     return True

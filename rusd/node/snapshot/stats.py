@@ -5,15 +5,15 @@ from typing import Final
 
 from rusd.runtime.histogram import Histogram, exponential
 
-_SECONDS: Final = exponential(0.1, 2, 10)
+_DURATION_BUCKETS_S: Final = exponential(0.1, 2, 10)
 
 
 @dataclass(slots=True)
-class Transfers:
+class SnapshotTransferStats:
     """Statistics of the snapshot transfers with one peer, in one direction."""
 
     succeeded: int = 0
     failed: int = 0
-    under_way: int = 0
-    seconds: Histogram = field(default_factory=lambda: Histogram(_SECONDS))
+    in_flight: int = 0
+    durations: Histogram = field(default_factory=lambda: Histogram(_DURATION_BUCKETS_S))
     """Duration of each successful transfer."""

@@ -7,7 +7,7 @@ from typing import Final
 from rusd.api.snapshot import SnapshotService
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.scrub import Scrubber
-from rusd.node.error_reporter import Damage
+from rusd.node.error_reporter import CorruptionReporter
 from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
@@ -129,7 +129,7 @@ def disk_families(
     ]
 
 
-def corruption_families(damage: Damage, scrubber: Scrubber) -> list[Family]:
+def corruption_families(damage: CorruptionReporter, scrubber: Scrubber) -> list[Family]:
     """Returns the metrics of checksum failures and of the background scrub."""
     return [
         counter(

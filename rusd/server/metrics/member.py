@@ -10,9 +10,9 @@ from rusd.membership.conflicts import ConflictVerdict
 from rusd.membership.monitor import HistoryMonitor
 from rusd.membership.reconfiguration import MembershipChanger
 from rusd.node.entry_applier import EntryApplier
-from rusd.node.linearizable_read import Reads
+from rusd.node.linearizable_read import ReadIndexBatcher
 from rusd.node.proposer import Proposer
-from rusd.node.remediation_log import Acts
+from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
 from rusd.server.metrics.family import Family, counter, gauge, histogram
@@ -33,9 +33,9 @@ def member_families(
     membership: Membership,
     alarms: Alarms,
     level: Level,
-    reads: Reads,
+    reads: ReadIndexBatcher,
     reconfiguration: MembershipChanger,
-    acts: Acts,
+    acts: RemediationLog,
     quota: int,
     features: Collection[str],
 ) -> list[Family]:
@@ -73,7 +73,7 @@ def member_families(
         gauge(
             "etcd_server_snapshot_apply_in_progress_total",
             "Whether a Raft snapshot is being installed (1) or not (0).",
-            lambda: replica.installing,
+            lambda: replica.is_installing_snapshot,
         ),
         counter(
             "etcd_server_heartbeat_send_failures_total",
@@ -90,7 +90,7 @@ def member_families(
             "1 for each active alarm, by member and alarm type.",
             lambda: {
                 (f"{member:x}", AlarmType.Name(kind)): 1
-                for member, kind in alarms.raised(replica.alarms)
+                for member, kind in alarms.raised(replica.local_alarms)
             },
             ("server_id", "alarm_type"),
         ),
@@ -105,7 +105,7 @@ def member_families(
         gauge(
             "rusd_log_waits_for_disk_space",
             "Whether writes are blocked because the WAL's disk is full (1) or not (0).",
-            lambda: replica.no_room is not None,
+            lambda: replica.disk_full_error is not None,
         ),
         counter(
             "rusd_remediations_total",
@@ -116,7 +116,7 @@ def member_families(
         histogram(
             "rusd_event_loop_lag_seconds",
             "Delay with which the event loop ran each Raft tick.",
-            lambda: replica.lag,
+            lambda: replica.loop_lag,
         ),
     ]
 
@@ -172,12 +172,12 @@ def _proposals(
         gauge(
             "etcd_server_proposals_pending",
             "Number of this member's write requests that are not applied yet.",
-            lambda: pipeline.waiting[0] + pipeline.under_way[1],
+            lambda: pipeline.queued[0] + pipeline.in_flight[1],
         ),
         counter(
             "etcd_server_proposals_failed_total",
             "Total number of write requests that timed out, hit a limit, or failed at shutdown.",
-            lambda: pipeline.failures,
+            lambda: pipeline.failed_requests,
         ),
         counter(
             "etcd_server_slow_apply_total",
@@ -192,22 +192,22 @@ def _proposals(
         histogram(
             "rusd_batch_requests",
             "Number of requests in each entry that this member proposed.",
-            lambda: pipeline.batches,
+            lambda: pipeline.batch_sizes,
         ),
         gauge(
             "rusd_waiting_requests",
             "Number of write requests queued to be proposed.",
-            lambda: pipeline.waiting[0],
+            lambda: pipeline.queued[0],
         ),
         gauge(
             "rusd_waiting_request_bytes",
             "Bytes of the write requests queued to be proposed.",
-            lambda: pipeline.waiting[1],
+            lambda: pipeline.queued[1],
         ),
         gauge(
             "rusd_batches_under_way",
             "Number of entries in flight: proposed by this member and not applied yet.",
-            lambda: pipeline.under_way[0],
+            lambda: pipeline.in_flight[0],
         ),
         counter(
             "rusd_defective_requests_total",
@@ -222,27 +222,27 @@ def _proposals(
     ]
 
 
-def _reads(reads: Reads) -> list[Family]:
+def _reads(reads: ReadIndexBatcher) -> list[Family]:
     return [
         counter(
             "etcd_server_slow_read_indexes_total",
             "Total number of ReadIndex requests that had to be retried.",
-            lambda: reads.repeated,
+            lambda: reads.retried_rounds,
         ),
         counter(
             "etcd_server_read_indexes_failed_total",
             "Total number of linearizable reads that failed without a leader or timed out.",
-            lambda: reads.failures,
+            lambda: reads.failed_reads,
         ),
         histogram(
             "rusd_read_round_requests",
             "Number of linearizable reads that shared each ReadIndex round.",
-            lambda: reads.rounds,
+            lambda: reads.round_sizes,
         ),
         gauge(
             "rusd_waiting_reads",
             "Number of linearizable reads waiting for a ReadIndex round.",
-            lambda: reads.waiting,
+            lambda: reads.pending_count,
         ),
     ]
 

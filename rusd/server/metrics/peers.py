@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Mapping
 
-from rusd.node.snapshot.stats import Transfers
+from rusd.node.snapshot.stats import SnapshotTransferStats
 from rusd.peers.stats import Traffic
 from rusd.peers.transport import Peers
 from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
@@ -76,7 +76,7 @@ def peer_families(peers: Peers, local: int) -> list[Family]:
 
 
 def snapshot_families(
-    sent: Mapping[int, Transfers], received: Mapping[int, Transfers]
+    sent: Mapping[int, SnapshotTransferStats], received: Mapping[int, SnapshotTransferStats]
 ) -> list[Family]:
     """Returns the metrics of snapshot transfers. Both mappings are keyed by the peer's
     member ID.
@@ -85,9 +85,9 @@ def snapshot_families(
 
 
 def _transfers(
-    way: str, transfers: Mapping[int, Transfers], labels: tuple[str, ...]
+    way: str, transfers: Mapping[int, SnapshotTransferStats], labels: tuple[str, ...]
 ) -> list[Family]:
-    def of(read: Callable[[Transfers], Value]) -> Callable[[], Reading]:
+    def of(read: Callable[[SnapshotTransferStats], Value]) -> Callable[[], Reading]:
         return lambda: {(f"{member:x}",): read(each) for member, each in transfers.items()}
 
     name = f"etcd_network_snapshot_{way}"
@@ -107,13 +107,13 @@ def _transfers(
         gauge(
             f"{name}_inflights_total",
             f"Number of snapshot {way}s in progress.",
-            of(lambda each: each.under_way),
+            of(lambda each: each.in_flight),
             labels,
         ),
         histogram(
             f"{name}_total_duration_seconds",
             f"Duration of snapshot {way}s.",
-            of(lambda each: each.seconds),
+            of(lambda each: each.durations),
             labels,
         ),
     ]

@@ -242,7 +242,7 @@ async def test_a_password_that_is_set_again_ends_no_login(tmp_path: Path) -> Non
 
 async def test_a_login_without_a_leader_is_one_to_try_again(tmp_path: Path) -> None:
     """Go's client cancels its watches if a login fails with one of etcd's own messages."""
-    async with three(tmp_path, ProposalLimits(request_timeout=0.2)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
         member = await trio.depose(1)
         answer = await member.ask(AuthenticateRequest(name="root", password="root"))
         assert answer.code == Code.UNAVAILABLE

@@ -79,7 +79,7 @@ async def test_who_goes_while_its_key_is_written_leaves_none_behind(tmp_path: Pa
     """A key that already existed is kept: it belongs to another call with the same lease."""
     async with serving(tmp_path) as scene:
         member = scene.member
-        member.replica.inline_sync_bytes = -1
+        member.replica.max_inline_sync_bytes = -1
         disk = Disk(member.wal)
         for is_held in (False, True):
             if is_held:

@@ -79,7 +79,7 @@ class Looks:
 async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_room(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(wal_writer, "_RETRY", 0.02)
+    monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
     async with serving(tmp_path) as service:
         member, looks = service.member, Looks(service)
@@ -93,7 +93,7 @@ async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_
         sync = member.wal.sync
         member.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
         waiting = asyncio.create_task(service.put(b"k"))
-        await until(lambda: replica.no_room is not None, "the WAL waits for disk space")
+        await until(lambda: replica.disk_full_error is not None, "the WAL waits for disk space")
         assert await looks.codes() == [503, 503, 200, 200, 503, 200]
         assert b"free some space" in (await looks.get("/readyz", "")).body
         assert await looks.alarms() == await looks.alarms(NOSPACE) == [(MEMBER_ID, NOSPACE)]
@@ -109,7 +109,7 @@ async def test_a_full_disk_is_told_by_all_that_tells_of_a_member_until_there_is_
 
         member.wal.sync = sync  # type: ignore[method-assign]
         await waiting
-        await until(lambda: replica.no_room is None, "the WAL resumes")
+        await until(lambda: replica.disk_full_error is None, "the WAL resumes")
         assert member.keyspace.revision == 3
         assert [await looks.get(*probe) for probe in PROBES] == well
         assert await looks.alarms() == []

@@ -79,7 +79,7 @@ async def test_streams_that_want_a_leader_end_when_there_was_none_for_three_elec
     assert kept is not handler
     assert (ended.ended, gated.opened[1].heard) == ([None], [])
     assert (does_not.ended, gated.opened[2].heard) == ([], [])
-    trio[1].replica.conf_changed()
+    trio[1].replica.notify_conf_change()
     late, _ = gated.open(WATCH, WITH)
     assert late.ended == [errors.NO_LEADER], "streams are held only at the beginning"
 
@@ -148,7 +148,7 @@ async def test_a_learner_answers_serializable_ranges_and_its_status_alone(trio: 
     row = member.applier.membership.members[3]
     gated = Gated(member)
     row.isLearner = True
-    member.replica.conf_changed()
+    member.replica.notify_conf_change()
     try:
         no = [errors.NOT_SUPPORTED_FOR_LEARNER]
         serializable = RangeRequest(key=b"k", serializable=True).SerializeToString()
@@ -164,7 +164,7 @@ async def test_a_learner_answers_serializable_ranges_and_its_status_alone(trio: 
         assert (watch.ended, snapshot.ended) == (no, [])
     finally:
         row.isLearner = False
-    member.replica.conf_changed()
+    member.replica.notify_conf_change()
     assert gated.turn.gate is None, "it was promoted"
     assert await gated.call(PUT, put(), WITHOUT) == [SERVED]
 

@@ -121,7 +121,7 @@ async def test_a_follower_shows_all_that_was_acknowledged_and_what_the_leader_kn
 
 
 async def test_a_stream_of_a_member_that_finds_no_leader_ends_so(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout=0.2)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
         stream, handler = keep_alive(await trio.depose(1))
         handler.message(ask(1))
         await until(lambda: stream.ended, "the end")

@@ -12,7 +12,7 @@ from rusd.api import errors, interceptors
 from rusd.api.method_permissions import AccessLevel, access_level_of
 from rusd.auth.jwt_tokens import JwtTokens
 from rusd.auth.simple_tokens import SimpleTokens, TokenRecord, secret_digest
-from rusd.node.errors import TimedOutReadError
+from rusd.node.errors import ReadTimeoutError
 from rusd.pb.rpc_pb2 import AuthUserGrantRoleRequest, WatchRequest, WatchResponse
 from rusd.statemachine.entry import Kind
 from rusd.wire.service import StreamHandler, StreamMethod
@@ -116,7 +116,7 @@ async def test_waiting_streams_are_bounded(tmp_path: Path, monkeypatch: pytest.M
             handler.message(b"")
         assert (flooding.ended, timed_out.ended) == (retry, [])
 
-        trio[3].reads.give_up(TimedOutReadError)
+        trio[3].reads.fail_all(ReadTimeoutError)
         await until(lambda: timed_out.ended, "the wait fails")
         assert timed_out.ended == retry
 

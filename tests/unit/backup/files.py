@@ -14,7 +14,7 @@ from rusd.mvcc.hashing import hash_history
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.metadata import StoreMetadata
 from rusd.mvcc.ranges import read_range, run_to_completion
-from rusd.node.identity import Identity
+from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import (
@@ -41,7 +41,7 @@ from tests.unit.mvcc.keyspace_harness import finished
 from tests.unit.node.snapshot.transferring import Site
 
 Items = dict[bytes, bytes]
-IDENTITY = Identity(77, Member(ID=7, name="new", peerURLs=["http://n:2380"]))
+IDENTITY = MemberIdentity(77, Member(ID=7, name="new", peerURLs=["http://n:2380"]))
 
 
 def fill(site: Site, chance: random.Random, steps: int = 150) -> None:

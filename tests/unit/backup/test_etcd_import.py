@@ -16,7 +16,7 @@ from rusd.backup.etcd_import import convert_etcd_data_dir
 from rusd.backup.reader import BackupReader
 from rusd.backup.restore import RevisionBump, restore
 from rusd.config import load
-from rusd.node.identity import founder
+from rusd.node.identity import bootstrap_identity
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
@@ -93,7 +93,7 @@ async def test_a_converted_directory_is_what_rusd_would_have_restored(
     etcdutl_restore(programs, backup, theirs, *FOUNDERS, *bumped)
     convert_etcd_data_dir(theirs, "", QUIET)
     with BackupReader(backup) as opened:
-        restore(opened, founder(load(FOUNDERS, {})), ours, "", bump, lambda _: None)
+        restore(opened, bootstrap_identity(load(FOUNDERS, {})), ours, "", bump, lambda _: None)
     with serving(theirs) as converted, serving(ours) as restored:
         assert content(converted) == content(restored)
         assert converted.membership == restored.membership

@@ -21,7 +21,7 @@ from rusd.backup.wal_replay import quote_key
 from rusd.mvcc.backend import EVENTS_TABLE, HISTORY_TABLE, LATEST_TABLE, scan_prefix
 from rusd.mvcc.compaction import compact_physically
 from rusd.mvcc.keyspace import Keyspace
-from rusd.node.identity import Identity
+from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.pb import rpc_pb2 as rpc
 from rusd.pb.auth_pb2 import User
@@ -38,7 +38,7 @@ from rusd.storage.wal_dir import find_log
 from tests.members import rusd_command
 from tests.unit.storage.corruption import flip, largest_file
 
-IDENTITY = Identity(1, rpc.Member(ID=1), (rpc.Member(ID=2),))
+IDENTITY = MemberIdentity(1, rpc.Member(ID=1), (rpc.Member(ID=2),))
 LEASE = 7
 Items = dict[bytes, bytes | None]
 

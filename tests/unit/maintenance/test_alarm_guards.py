@@ -103,7 +103,7 @@ async def test_alarm_of_another_member_is_cleared_only_by_the_leader_after_a_lon
         assert await alarms_after_polls(leader) == both, "it may only be restarting"
 
         with monkeypatch.context() as patch:
-            patch.setattr(leader.connections, "has_lost", lambda *_: False)
+            patch.setattr(leader.connections, "is_unreachable_for", lambda *_: False)
             monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
             assert await alarms_after_polls(follower) == both, "only a follower has lost it"
 

@@ -86,7 +86,7 @@ async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
         member.submit(Kind.COMPACT, CompactionRequest(revision=18))
         compaction.compact_if_due(0.0)
         await until(lambda: member.keyspace.compacted_revision == 18, "the client's compaction")
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         compaction.compact_if_due(300.0)
         assert policy.due_revision(300.0, 21) == 0
         await member.ask_all(*[PutRequest(key=b"k")] * 20)

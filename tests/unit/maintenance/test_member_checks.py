@@ -33,7 +33,7 @@ async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> 
 
         async def written(size: int) -> str:
             await member.ask(PutRequest(key=b"%d" % size, value=token_bytes(size)))
-            await member.pipeline.idle()
+            await member.pipeline.wait_idle()
             (finding,) = findings(member, DoctorCheck.QUOTA)
             return finding.message
 

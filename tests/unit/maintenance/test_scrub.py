@@ -10,8 +10,8 @@ from pathlib import Path
 
 from rusd.maintenance.scrub import Scrubber
 from rusd.mvcc.backend import EVENTS_TABLE, CorruptBackendError
-from rusd.node.environment import REAL, Environment
-from rusd.node.error_reporter import Damage
+from rusd.node.environment import REAL_ENVIRONMENT, Environment
+from rusd.node.error_reporter import CorruptionReporter
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.log import Logger
 from tests.unit.node.snapshot.transferring import Site, pair
@@ -24,10 +24,10 @@ HOUR_S = 3600
 
 @asynccontextmanager
 async def scrubbing(
-    site: Site, interval_s: float = 0, environment: Environment = REAL
-) -> AsyncIterator[tuple[Scrubber, Damage]]:
+    site: Site, interval_s: float = 0, environment: Environment = REAL_ENVIRONMENT
+) -> AsyncIterator[tuple[Scrubber, CorruptionReporter]]:
     log = Logger(outputs=())
-    damage = Damage(log)
+    damage = CorruptionReporter(log)
     scrubber = Scrubber(site.engine, lambda: site.position, damage, interval_s, log, environment)
     scrubber.start()
     try:
@@ -40,7 +40,10 @@ async def scrubbing(
 async def test_scrub_covers_only_recent_verified_entries_without_corruption(tmp_path: Path) -> None:
     async with pair(tmp_path) as (site, _):
         site.fill(10)
-        async with scrubbing(site, 0, replace(REAL, now=site.clock)) as (scrubber, damage):
+        async with scrubbing(site, 0, replace(REAL_ENVIRONMENT, now=site.clock)) as (
+            scrubber,
+            damage,
+        ):
             assert not scrubber.has_verified(0, HOUR_S)
             scrubber.request_urgent_pass()
             await until(lambda: scrubber.has_verified(site.position, HOUR_S), "a pass")
@@ -62,7 +65,7 @@ async def test_periodic_scrub_finds_corruption_behind_the_block_cache(tmp_path: 
         file = largest_file(site.engine.path, EVENTS_TABLE)
         flip(file, 100)
         await until(lambda: damage.found, "the report")
-        assert str(file) in damage.error
+        assert str(file) in damage.last_error
         assert damage.count == 1
 
 
@@ -73,7 +76,7 @@ async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) 
         paused.set()
         resume.wait(SECONDS)
 
-    slow = replace(REAL, thread_time=count().__next__, sleep=sleep)
+    slow = replace(REAL_ENVIRONMENT, thread_time=count().__next__, sleep=sleep)
     async with pair(tmp_path) as (sender, site), scrubbing(site, 0, slow) as (scrubber, damage):
 
         async def install_snapshot() -> None:
@@ -95,7 +98,7 @@ async def test_scrub_starts_again_on_the_database_of_a_snapshot(tmp_path: Path) 
 
 
 async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
-    slow = replace(REAL, thread_time=count(step=HOUR_S).__next__)
+    slow = replace(REAL_ENVIRONMENT, thread_time=count(step=HOUR_S).__next__)
     async with pair(tmp_path) as (site, _):
         async with scrubbing(site, 0, slow) as (scrubber, _):
             scrubber.request_urgent_pass()
@@ -107,9 +110,9 @@ async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
 async def test_member_with_corrupt_data_sends_no_snapshots(trio: Trio) -> None:
     leader = trio.members[1]
     message = Message(MessageKind.SNAPSHOT, 2, 1, leader.raw.term)
-    assert leader.snapshot_sender.wanted(message)
+    assert leader.snapshot_sender.is_wanted(message)
     leader.damage.found = True
     try:
-        assert not leader.snapshot_sender.wanted(message)
+        assert not leader.snapshot_sender.is_wanted(message)
     finally:
         leader.damage.found = False

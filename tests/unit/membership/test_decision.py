@@ -12,7 +12,7 @@ from rusd.membership import decision
 from rusd.membership.decision import AddMember, Bootstrap, Join, Refuse, Rejoin, Resume, Wait
 from rusd.membership.local import DataDirState, DataSummary, LocalState
 from rusd.membership.probe import HistoryComparison, ProbeOutcome, ProbeResult
-from rusd.node.identity import founder
+from rusd.node.identity import bootstrap_identity
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.raft.history import Position
@@ -337,7 +337,7 @@ def test_startup_decision(name: str) -> None:
     if isinstance(action, Wait | Refuse):
         assert row.text in action.reason
     if isinstance(action, Bootstrap | Join):
-        assert action.identity.joins is isinstance(action, Join)
+        assert action.identity.is_joining is isinstance(action, Join)
         assert row.member_id in (0, action.identity.member.ID)
 
 
@@ -347,15 +347,15 @@ def test_member_without_flags_bootstraps_at_once() -> None:
 
 def test_initial_members_agree_with_etcd_on_all_ids() -> None:
     for name, id_ in (("m1", M1), ("m2", M2), ("m3", M3)):
-        identity = founder(load([f"--name={name}", f"--initial-cluster={CLUSTER}"], {}))
+        identity = bootstrap_identity(load([f"--name={name}", f"--initial-cluster={CLUSTER}"], {}))
         assert (identity.cluster_id, identity.member.ID) == (CLUSTER_ID, id_)
         assert identity.member.name == name
-        assert {id_, *(other.ID for other in identity.others)} == {M1, M2, M3}
+        assert {id_, *(other.ID for other in identity.other_members)} == {M1, M2, M3}
 
 
 def test_member_id_does_not_depend_on_the_order_of_its_urls() -> None:
     one, other = (
-        founder(load(["--name=m3", f"--initial-cluster=m3={url(a)},m3={url(b)}"], {}))
+        bootstrap_identity(load(["--name=m3", f"--initial-cluster=m3={url(a)},m3={url(b)}"], {}))
         for a, b in ((2, 1), (1, 2))
     )
     assert one == other

@@ -9,7 +9,7 @@ import pytest
 from cluster.tls.authority import CertificateAuthority
 from rusd.config import Config, ConfigError, load
 from rusd.membership.discovery import discover_initial_cluster
-from rusd.node.identity import founder
+from rusd.node.identity import bootstrap_identity
 from rusd.runtime.log import SILENT
 from tests.certificates import Certificates
 from tests.members import Cluster
@@ -37,14 +37,15 @@ async def test_members_agree_on_the_cluster_in_dns(zone: Callable[[Zone], None])
     """The cluster ID is derived from the URLs of all members."""
     zone({PLAIN: [ONE, TWO], "_etcd-server-two._tcp.example.test": [TWO]})
     one, two = [
-        founder(await discover_initial_cluster(member(f"127.0.0.{n}"), SILENT)) for n in (1, 2)
+        bootstrap_identity(await discover_initial_cluster(member(f"127.0.0.{n}"), SILENT))
+        for n in (1, 2)
     ]
     assert one.cluster_id == two.cluster_id
-    assert [each.peerURLs for each in one.others] == [["http://127.0.0.2:2380"]]
-    assert (one.member, one.others[0].ID) != (two.member, two.member.ID)
-    assert [one.others[0].ID, two.others[0].ID] == [two.member.ID, one.member.ID]
+    assert [each.peerURLs for each in one.other_members] == [["http://127.0.0.2:2380"]]
+    assert (one.member, one.other_members[0].ID) != (two.member, two.member.ID)
+    assert [one.other_members[0].ID, two.other_members[0].ID] == [two.member.ID, one.member.ID]
     alone = await discover_initial_cluster(member("127.0.0.2", "--discovery-srv-name=two"), SILENT)
-    assert founder(alone).others == ()
+    assert bootstrap_identity(alone).other_members == ()
 
 
 async def test_where_a_cluster_is_listed_twice_the_own_url_decides(

@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from rusd.membership.upgrade_finalizer import FinalizationError
-from rusd.node.environment import REAL
+from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import Method
 from rusd.runtime.feature_levels import LEVEL
@@ -53,7 +53,10 @@ async def test_upgrade_is_not_finalized_automatically_when_disabled_or_before_th
         for delay in ("0", "1h", "1500ms"):
             async with running(tmp_path / delay):
                 pass
-            flag, environment = f"--upgrade-finalize={delay}", replace(REAL, level=NEXT)
+            flag, environment = (
+                f"--upgrade-finalize={delay}",
+                replace(REAL_ENVIRONMENT, max_feature_level=NEXT),
+            )
             member = running(tmp_path / delay, flag, environment=environment)
             members.append(await stack.enter_async_context(member))
         *waiting, control = members

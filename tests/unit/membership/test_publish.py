@@ -38,7 +38,7 @@ async def test_it_waits_until_who_joins_has_the_members(trio: Trio) -> None:
     await asyncio.sleep(0.05)
     assert not publishing.done()
     member.applier.membership.members[2] = row
-    member.replica.conf_changed()
+    member.replica.notify_conf_change()
     await publishing
     assert known(trio, 2)[1] == ("joined", [])
     assert len(member.replica.on_conf_change) == len(trio[1].replica.on_conf_change)

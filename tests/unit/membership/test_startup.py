@@ -16,7 +16,7 @@ from rusd.membership.local import (
     restart_request_for,
 )
 from rusd.membership.startup import StartupHooks, StartupProcedure
-from rusd.node.environment import REAL
+from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.node.errors import BootstrapError
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.log import Logger
@@ -35,7 +35,9 @@ async def test_waiting_process_repeats_its_reason(
     path = tmp_path / "log"
     log = Logger(outputs=[str(path)])
     task = asyncio.create_task(
-        StartupProcedure(LocalState(DataDirState.EMPTY), config, REAL, StartupHooks(), log).run()
+        StartupProcedure(
+            LocalState(DataDirState.EMPTY), config, REAL_ENVIRONMENT, StartupHooks(), log
+        ).run()
     )
     try:
         await until(lambda: path.read_text().count("cannot join yet") > 1, "the second line")

@@ -7,14 +7,14 @@ from pathlib import Path
 from unittest.mock import patch
 
 from rusd.api.errors import NOT_FINALIZED
-from rusd.node.environment import REAL
+from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.rpc_pb2 import CompactionRequest, CompactionResponse, PutRequest
 from rusd.runtime import feature_levels
 from rusd.runtime.feature_levels import LEVEL
 from tests.unit.running import running
 
 NEXT = LEVEL + 1
-UPGRADED = replace(REAL, level=NEXT)
+UPGRADED = replace(REAL_ENVIRONMENT, max_feature_level=NEXT)
 
 
 @contextmanager

@@ -5,7 +5,7 @@ from pathlib import Path
 from unittest.mock import ANY
 
 from rusd.api import errors
-from rusd.node.divergence import reason
+from rusd.node.divergence import divergence_reason
 from rusd.node.errors import DivergedError
 from rusd.pb.health_pb2 import HealthCheckResponse
 from rusd.pb.rpc_pb2 import CORRUPT, AlarmRequest, PutRequest, RangeRequest, StatusRequest
@@ -38,7 +38,7 @@ async def divergence_of(member: Member, leader: Member) -> Divergence:
     divergence = leader.raw.diverged[member.id]
     assert member.replica.divergence == divergence
     status = await leader.ask(StatusRequest())
-    assert list(status.errors) == [reason(divergence)]
+    assert list(status.errors) == [divergence_reason(divergence)]
     return divergence
 
 

@@ -6,11 +6,13 @@ from queue import SimpleQueue
 import pytest
 
 from rusd.node import environment
-from rusd.node.environment import REAL
+from rusd.node.environment import REAL_ENVIRONMENT
 
 
 def test_put_and_yield_returns_once_thread_has_taken_item(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(environment, "_TO_WAKE", 60.0)  # so that a busy CPU cannot fail the test
+    monkeypatch.setattr(
+        environment, "_THREAD_WAKEUP_S", 60.0
+    )  # so that a busy CPU cannot fail the test
     queue: SimpleQueue[int] = SimpleQueue()
     taken: list[int] = []
 
@@ -22,7 +24,7 @@ def test_put_and_yield_returns_once_thread_has_taken_item(monkeypatch: pytest.Mo
     thread.start()
     taken_on_return = 0
     for number in range(200):
-        REAL.hand_over(queue, number)
+        REAL_ENVIRONMENT.put_and_yield(queue, number)
         taken_on_return += queue.empty()
     queue.put(-1)
     thread.join()

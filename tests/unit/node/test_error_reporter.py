@@ -7,7 +7,12 @@ from pathlib import Path
 import pytest
 
 from rusd.mvcc.backend import CorruptBackendError
-from rusd.node.error_reporter import ADVICE, MAKE_ROOM, Damage, advice
+from rusd.node.error_reporter import (
+    CORRUPTION_ADVICE,
+    DISK_FULL_ADVICE,
+    CorruptionReporter,
+    advice_fields,
+)
 from rusd.runtime.log import Logger
 from rusd.storage.errors import DamagedLogError, NoRoomError
 
@@ -16,7 +21,7 @@ DAMAGED = "Corruption: block checksum mismatch in /data/member/keyspace/000012.s
 
 def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
     now = 1000.0
-    damage = Damage(Logger(outputs=[str(tmp_path / "log")]), lambda: now)
+    damage = CorruptionReporter(Logger(outputs=[str(tmp_path / "log")]), lambda: now)
     assert not damage.found
     for _ in range(5):
         damage.report(CorruptBackendError(DAMAGED))
@@ -25,7 +30,7 @@ def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
 
     def logged_errors() -> list[str]:
         lines = [json.loads(line) for line in (tmp_path / "log").read_text().splitlines()]
-        assert {line["advice"] for line in lines} == {ADVICE}
+        assert {line["advice"] for line in lines} == {CORRUPTION_ADVICE}
         return [line["error"] for line in lines]
 
     assert logged_errors() == [DAMAGED, "another"]
@@ -35,7 +40,7 @@ def test_damage_is_said_once_and_again_after_a_while(tmp_path: Path) -> None:
 
 
 def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> None:
-    damage = Damage(Logger(outputs=[str(tmp_path / "log")]))
+    damage = CorruptionReporter(Logger(outputs=[str(tmp_path / "log")]))
     for number in range(1000):
         damage.report(CorruptBackendError(f"block {number}"))
     assert len((tmp_path / "log").read_text().splitlines()) == 100
@@ -44,15 +49,21 @@ def test_however_much_is_damaged_the_log_gets_so_many_lines(tmp_path: Path) -> N
 @pytest.mark.parametrize(
     ("error", "expected"),
     [
-        (CorruptBackendError(DAMAGED), {"advice": ADVICE}),
-        (DamagedLogError(Path("/data/1.log"), 7, "a frame"), {"advice": ADVICE}),
-        (OSError(f"the database in /data cannot be opened: {DAMAGED}"), {"advice": ADVICE}),
-        (NoRoomError(errno.ENOSPC, "No space left on device"), {"advice": MAKE_ROOM}),
-        (Exception("IO error: No space left on device: While appending"), {"advice": MAKE_ROOM}),
+        (CorruptBackendError(DAMAGED), {"advice": CORRUPTION_ADVICE}),
+        (DamagedLogError(Path("/data/1.log"), 7, "a frame"), {"advice": CORRUPTION_ADVICE}),
+        (
+            OSError(f"the database in /data cannot be opened: {DAMAGED}"),
+            {"advice": CORRUPTION_ADVICE},
+        ),
+        (NoRoomError(errno.ENOSPC, "No space left on device"), {"advice": DISK_FULL_ADVICE}),
+        (
+            Exception("IO error: No space left on device: While appending"),
+            {"advice": DISK_FULL_ADVICE},
+        ),
         (OSError(errno.EIO, "Input/output error"), {}),
     ],
 )
 def test_what_ended_a_member_comes_with_what_to_do(
     error: Exception, expected: dict[str, str]
 ) -> None:
-    assert advice(error) == expected
+    assert advice_fields(error) == expected

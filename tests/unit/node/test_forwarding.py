@@ -16,20 +16,22 @@ from tests.unit.trio import Trio, revision, three
 async def test_batches_that_were_lost_hold_up_nobody_and_have_a_bound(
     trio: Trio, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(proposer_module, "_LOST", 0.1)
+    monkeypatch.setattr(proposer_module, "_PRESUMED_LOST_AFTER_S", 0.1)
 
     asked, before, caller = trio[2].pipeline, trio[2].pipeline.limits, Recorder()
-    asked.limits = before._replace(batches=2, next_batch=0.0, waiting_bytes=2500)
+    asked.limits = before._replace(
+        max_inflight_batches=2, batch_interval_s=0.0, max_queued_bytes=2500
+    )
     trio.lose(MessageKind.PROPOSE, 1)
     for tag in range(3):
         trio[2].put(caller, tag, b"lost", b"v" * 1000)
-        await until(lambda: not asked.waiting[0], "the batch is proposed")
+        await until(lambda: not asked.queued[0], "the batch is proposed")
     trio.lose(0)
     trio[2].put(caller, 3, b"later")
-    await asyncio.sleep(2 * proposer_module._LOST)
+    await asyncio.sleep(2 * proposer_module._PRESUMED_LOST_AFTER_S)
     asked.flush()
-    assert asked.waiting[0] == 1, "their bytes count however old they are"
-    asked.limits = before._replace(batches=2)
+    assert asked.queued[0] == 1, "their bytes count however old they are"
+    asked.limits = before._replace(max_inflight_batches=2)
     revision(await caller.answer(3))
     assert list(caller.answers) == [3]
     asked.limits = before
@@ -39,10 +41,10 @@ async def test_a_member_that_stops_without_a_leader_answers_at_once(trio: Trio) 
     caller = Recorder()
     await trio.depose(1)
     trio[1].put(caller, 1, b"waits")
-    trio[1].pipeline.give_up()
+    trio[1].pipeline.fail_all()
     assert await caller.answer(1) == errors.STOPPED
-    await trio[1].pipeline.idle()
-    trio[1].pipeline._ended = None
+    await trio[1].pipeline.wait_idle()
+    trio[1].pipeline._closed_error = None
 
 
 async def test_write_contained_in_snapshot_is_not_proposed_again(tmp_path: Path) -> None:
@@ -89,11 +91,11 @@ async def test_write_without_leader_resumes_after_election(trio: Trio) -> None:
 async def test_write_during_leader_transfer_resumes_afterwards(trio: Trio) -> None:
     caller = Recorder()
     trio.lose(MessageKind.TIMEOUT_NOW, 2)
-    transfer = asyncio.ensure_future(trio[1].transfer.to(2))
+    transfer = asyncio.ensure_future(trio[1].transfer.transfer_to(2))
     timeout_now = await trio.intercepted(MessageKind.TIMEOUT_NOW)
     trio[1].put(caller, 1, b"transfer")
     trio[1].pipeline.flush()
-    assert trio[1].pipeline.waiting[0] == 1
+    assert trio[1].pipeline.queued[0] == 1
     trio[2].replica.receive([timeout_now])
     await transfer
     await trio.level()
@@ -101,7 +103,7 @@ async def test_write_during_leader_transfer_resumes_afterwards(trio: Trio) -> No
 
 
 async def test_timed_out_writes_are_applied_at_most_once(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout=0.3)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout_s=0.3)) as trio:
         caller = Recorder()
         trio.lose(MessageKind.APPEND, 2)
         trio[2].put(caller, 1, b"committed")

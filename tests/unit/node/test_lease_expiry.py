@@ -5,7 +5,7 @@ import time
 from pathlib import Path
 
 from rusd.api import errors
-from rusd.node.lease_expiry import TICK
+from rusd.node.lease_expiry import EXPIRY_CHECK_INTERVAL_S
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, LeaseRevokeRequest, PutRequest
 from rusd.statemachine.entry import Kind
@@ -31,7 +31,7 @@ async def test_an_expiry_does_not_hit_a_later_lease_of_the_same_id(tmp_path: Pat
         member.submit(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
         member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=10))
         member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         assert 1 in member.lessor
     async with running(tmp_path) as member:
         assert 1 in member.lessor
@@ -56,7 +56,7 @@ async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_p
     """
     async with running(tmp_path) as member:
         pipeline, disk = member.pipeline, Disk(member.wal)
-        member.replica.inline_sync_bytes = -1  # the loop must not wait for the disk
+        member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         leases = member.leases
         lease = await granted(member, 1, 100)
         disk.stop()
@@ -67,17 +67,17 @@ async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_p
         member.clock.now += 60
         leases._checkpoint([lease])
         assert not lease.logged_in_full
-        pipeline._look()
+        pipeline._check_timeouts()
         patience = pipeline.limits
-        pipeline.limits = patience._replace(request_timeout=0.0)
+        pipeline.limits = patience._replace(request_timeout_s=0.0)
         await asyncio.sleep(0.01)
-        pipeline._look()
+        pipeline._check_timeouts()
         pipeline.limits = patience
         assert [caller.answers[tag] for tag in range(2)] == [errors.TIMEOUT] * 2
         disk.go_on()
         await until(lambda: lease.remaining == 40, "the checkpoint")
         renewal = Recorder()
-        leases.restore(member.lessor.renew(1), renewal)
+        leases.restore_full_ttl(member.lessor.renew(1), renewal)
         await renewal.answer(1)
         await until(lambda: lease.logged_in_full, "the renewal counts")
 
@@ -103,7 +103,7 @@ async def test_lease_expires_while_leader_stalls_repeatedly(tmp_path: Path) -> N
         await granted(member, 1, 2, b"lock")
         member.clock.now += 1.9
         for _ in range(10):
-            stall(member, 3 * TICK)
+            stall(member, 3 * EXPIRY_CHECK_INTERVAL_S)
             await member.propose(Kind.PUT, PutRequest(key=b"served"))
             if 1 not in member.lessor:
                 break
@@ -113,25 +113,25 @@ async def test_lease_expires_while_leader_stalls_repeatedly(tmp_path: Path) -> N
 async def test_renewal_queued_during_stall_is_served(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
         await granted(member, 1, 2)
-        member.clock.now += 2 - 2 * TICK
-        stall(member, 3 * TICK)
+        member.clock.now += 2 - 2 * EXPIRY_CHECK_INTERVAL_S
+        stall(member, 3 * EXPIRY_CHECK_INTERVAL_S)
         assert await member.renew(1) == 2
 
 
 async def test_blocked_log_defers_lease_expiry_up_to_the_bound(tmp_path: Path) -> None:
     async with running(tmp_path) as member:
-        member.replica.inline_sync_bytes = -1  # the loop must not wait for the disk
+        member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         disk = Disk(member.wal)
         await granted(member, 1, 2)
         await granted(member, 2, 2)
-        member.clock.now += 2 - TICK / 2
+        member.clock.now += 2 - EXPIRY_CHECK_INTERVAL_S / 2
         disk.stop()
         try:
             member.put(Recorder(), 1)
             await until(disk.waiting.is_set, "the log is blocked")
             noticed = len(member.lessor._outages)
             await until(lambda: len(member.lessor._outages) > noticed + 2, "the outage continues")
-            member.clock.now += TICK * 3 / 4
+            member.clock.now += EXPIRY_CHECK_INTERVAL_S * 3 / 4
             assert await member.renew(1) == 2
             member.clock.now += MAX_DEFERRAL_S
             assert await member.renew(2) == 0
@@ -155,7 +155,7 @@ async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) 
     async with running(tmp_path) as member:
         for lease in range(1, 3001):
             member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=10))
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         assert len(member.lessor) == 3000
         member.clock.now += 10 + MAX_DEFERRAL_S
         await until(lambda: not len(member.lessor), "all leases expire")

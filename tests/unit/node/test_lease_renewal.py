@@ -65,7 +65,7 @@ async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) ->
         deposed.put(Recorder(), 1)
         await until(deposed.disk.waiting.is_set, "the log is busy")
         deposed.clock.now += 1000
-        await until(lambda: deposed.pipeline.waiting[0], "the expiry is queued")
+        await until(lambda: deposed.pipeline.queued[0], "the expiry is queued")
         await trio.elect(2)
         assert await trio[2].renew(4) == 100
         trio.heal()
@@ -90,7 +90,7 @@ async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -
         assert not renewal.done()
         trio.heal()
         for follower in (2, 3):
-            trio[1].replica.unreachable(follower)
+            trio[1].replica.report_unreachable(follower)
         trio[1].tick()
         assert await renewal == 100
         await trio.level()
@@ -117,6 +117,6 @@ async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path
 
 
 async def test_renewal_without_leader_fails_with_no_leader(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout=0.2)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout_s=0.2)) as trio:
         await trio.depose(1)
         assert isinstance(await trio[1].renew(1), NoLeaderError)

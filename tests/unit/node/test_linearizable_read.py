@@ -6,10 +6,10 @@ from typing import Any
 
 import pytest
 
-from rusd.node.errors import FailedReadError, StoppedError, TimedOutReadError
+from rusd.node.errors import InternalReadError, ReadTimeoutError, StoppedError
 from rusd.node.proposer import ProposalLimits
 from rusd.node.replica import Replica
-from rusd.node.snapshot.staging import Staged
+from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.raft.message import Message, MessageKind
 from tests.unit.running import SECONDS, Recorder, until
 from tests.unit.trio import Trio, revision, three
@@ -27,24 +27,24 @@ async def test_a_read_that_fails_harms_no_other(trio: Trio) -> None:
     trio[1].reads.wait(fail)
     assert await trio[1].read() is None
     assert [type(error) for error in unhandled] == [ZeroDivisionError]
-    assert [type(error) for error in told] == [type(None), FailedReadError]
+    assert [type(error) for error in told] == [type(None), InternalReadError]
 
 
 async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout=0.3)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout_s=0.3)) as trio:
         trio.cut_off(1)
-        assert isinstance(await trio[1].read(), TimedOutReadError)
+        assert isinstance(await trio[1].read(), ReadTimeoutError)
         await trio.depose(1)
-        assert isinstance(await trio[1].read(), TimedOutReadError)
+        assert isinstance(await trio[1].read(), ReadTimeoutError)
         # A read also times out if it is confirmed but its index is not applied in time.
         trio.heal()
         await trio.elect(2)
         trio[3].hold_up()
         caller = Recorder()
-        trio[2].pipeline.limits = ProposalLimits(request_timeout=SECONDS)  # the put must succeed
+        trio[2].pipeline.limits = ProposalLimits(request_timeout_s=SECONDS)  # the put must succeed
         trio[2].put(caller, 1, b"k")
         revision(await caller.answer(1))
-        assert isinstance(await trio[3].read(), TimedOutReadError)
+        assert isinstance(await trio[3].read(), ReadTimeoutError)
         trio[3].disk.go_on()
 
 
@@ -52,7 +52,7 @@ async def test_a_member_that_stops_tells_who_waits(trio: Trio) -> None:
     await trio.depose(1)
     read = asyncio.ensure_future(trio[1].read())
     await asyncio.sleep(0)
-    trio[1].reads.give_up()
+    trio[1].reads.fail_all()
     assert isinstance(await read, StoppedError)
 
 
@@ -62,7 +62,9 @@ async def test_read_waits_until_snapshot_is_installed(
     """The Raft core counts a snapshot as applied before the keyspace has it."""
     receive_snapshot, held = Replica.receive_snapshot, list[Message]()
 
-    def deliver_reply_with_snapshot(replica: Replica, message: Message, staged: Staged) -> None:
+    def deliver_reply_with_snapshot(
+        replica: Replica, message: Message, staged: StagedSnapshot
+    ) -> None:
         replica.receive(held)
         receive_snapshot(replica, message, staged)
 
@@ -90,7 +92,7 @@ async def test_follower_read_waits_until_acknowledged_write_is_applied(trio: Tri
     await trio[1].write(b"one round trip later")
     assert not read.done()
     trio.heal()
-    trio[1].replica.unreachable(2)
+    trio[1].replica.report_unreachable(2)
     await trio.level()
     assert await read is None
 
@@ -145,7 +147,7 @@ async def test_concurrent_reads_share_one_round(trio: Trio) -> None:
 async def test_read_without_leader_resumes_after_election(trio: Trio) -> None:
     await trio.depose(1)
     read = asyncio.ensure_future(trio[1].read())
-    await until(lambda: trio[1].reads.waiting, "the read waits")
+    await until(lambda: trio[1].reads.pending_count, "the read waits")
     trio.heal()
     await trio.elect(2)
     assert await read is None

@@ -11,8 +11,8 @@ import pytest
 
 from rusd.node import log_truncation as truncation
 from rusd.node.after_entry import AfterEntryPhase
-from rusd.node.log_truncation import Truncation
-from rusd.node.recovery import FIRST
+from rusd.node.log_truncation import LogTruncator
+from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.raft.message import MessageKind
 from rusd.storage.wal import Wal
 from tests.unit.running import SECONDS, Recorder, Running, running, until
@@ -27,9 +27,9 @@ def short(monkeypatch: pytest.MonkeyPatch) -> None:
     snapshot.
     """
     monkeypatch.setattr("rusd.storage.wal.SEGMENT_BYTES", 4096)
-    monkeypatch.setattr(truncation, "_MARK_ENTRIES", MARK)
-    monkeypatch.setattr(truncation, "_KEPT_MARKS", KEPT)
-    monkeypatch.setattr(truncation, "_KEPT_MARKS_AT_MOST", KEPT_AT_MOST)
+    monkeypatch.setattr(truncation, "_MARK_INTERVAL_ENTRIES", MARK)
+    monkeypatch.setattr(truncation, "_RETAINED_MARKS", KEPT)
+    monkeypatch.setattr(truncation, "_RETAINED_MARKS_DURING_SNAPSHOT", KEPT_AT_MOST)
 
 
 class Truncated:
@@ -45,7 +45,7 @@ class Truncated:
         self.member, self.raw = member, member.replica.raw
         self.flush_error: Exception | None = None
         self.executor = ThreadPoolExecutor(1)
-        truncation = Truncation(
+        truncation = LogTruncator(
             member.replica,
             member.keyspace,
             member.membership,
@@ -80,14 +80,14 @@ class Truncated:
 async def test_the_log_in_memory_is_bounded_by_entries_and_by_bytes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(truncation, "_MARK_BYTES", 1000)
-    monkeypatch.setattr(truncation, "KEPT_BYTES", 20_000)
+    monkeypatch.setattr(truncation, "_MARK_INTERVAL_BYTES", 1000)
+    monkeypatch.setattr(truncation, "CATCH_UP_ENTRY_BYTES", 20_000)
 
     async with three(tmp_path) as trio:
         log = Truncated(trio[1])
         await log.put(100)
         assert KEPT * MARK <= log.length <= (KEPT + 2) * MARK
-        monkeypatch.setattr(truncation, "_KEPT_MARKS", 10**6)
+        monkeypatch.setattr(truncation, "_RETAINED_MARKS", 10**6)
         await log.put(60, 1000)
         assert 20 <= log.length <= 24
 
@@ -123,7 +123,7 @@ async def test_a_member_alone_keeps_next_to_nothing_but_all_that_is_not_flushed(
         log.flush_error = OSError(28, "No space left on device")
         await log.put(60, 500)
         assert log.length <= 2 * MARK
-        assert (wal.first_index, member.failures) == (FIRST.index + 1, [])
+        assert (wal.first_index, member.failures) == (BOOTSTRAP_SNAPSHOT.index + 1, [])
         log.flush_error = None
         await segments_go(log, wal)
 

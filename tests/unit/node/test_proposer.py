@@ -41,7 +41,7 @@ async def waiting(
 ) -> AsyncIterator[tuple[Running, Disk, Recorder]]:
     """Yields a member whose disk is stalled while it writes the put with tag 0."""
     async with running(directory, limits=limits) as member:
-        member.replica.inline_sync_bytes = -1  # the loop must not wait for the disk
+        member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
         disk, caller = Disk(member.wal), Recorder()
         disk.stop()
         try:
@@ -53,7 +53,7 @@ async def waiting(
 
 
 async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> None:
-    limits = ProposalLimits(entry_requests=10, entry_bytes=5000)
+    limits = ProposalLimits(max_batch_requests=10, max_batch_bytes=5000)
     async with waiting(tmp_path, limits) as (member, disk, caller):
         for tag in range(1, 26):
             member.put(caller, tag)
@@ -62,13 +62,13 @@ async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> No
         disk.go_on()
         await caller.answer(35)
         assert list(caller.answers) == list(range(36))
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         entries = [len(list(decode(entry.data))) for entry in member.wal.entries(2)]
         assert entries[-7:] == [1, 10, 10, 8, 3, 3, 1]
 
 
 @pytest.mark.parametrize(
-    "limits", [ProposalLimits(waiting_requests=3), ProposalLimits(waiting_bytes=5000)]
+    "limits", [ProposalLimits(max_queued_requests=3), ProposalLimits(max_queued_bytes=5000)]
 )
 async def test_more_than_may_wait_is_refused_at_once(
     tmp_path: Path, limits: ProposalLimits
@@ -84,9 +84,9 @@ async def test_more_than_may_wait_is_refused_at_once(
 
 async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
     """A request that timed out may still be applied."""
-    limits = ProposalLimits(request_timeout=SECONDS)
+    limits = ProposalLimits(request_timeout_s=SECONDS)
     async with waiting(tmp_path, limits) as (member, disk, caller):
-        member.pipeline.limits = limits._replace(request_timeout=0.2)
+        member.pipeline.limits = limits._replace(request_timeout_s=0.2)
         member.put(caller, 1, b"waiting")
         assert [await caller.answer(tag) for tag in range(2)] == [errors.TIMEOUT] * 2
         member.pipeline.limits = limits
@@ -99,8 +99,8 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A request's age counts from its own arrival, not from when the queue was last empty."""
-    monkeypatch.setattr(proposer, "_LOOK", 0.002)
-    limits = ProposalLimits(request_timeout=0.4, entry_requests=2, next_batch=0)
+    monkeypatch.setattr(proposer, "_TIMEOUT_CHECK_INTERVAL_S", 0.002)
+    limits = ProposalLimits(request_timeout_s=0.4, max_batch_requests=2, batch_interval_s=0)
     async with running(tmp_path, limits=limits) as member:
         caller, tag = Recorder(), 0
         # Each response takes 5 ms on the proposer's clock, so a request waits for 0.1 s.
@@ -113,7 +113,7 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
                 member.put(caller, tag)
                 tag += 1
             await asyncio.sleep(0)
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         assert not [each for each in caller.answers.values() if isinstance(each, Status)]
 
 
@@ -134,7 +134,9 @@ async def test_what_failed_leaves_nothing_to_the_garbage_collector(tmp_path: Pat
                 member.submit(kind, request, caller, tag)
             await caller.answer(3)
             with pytest.raises(LastVoterError):
-                await member.pipeline.change(MemberChange(Action.REMOVE, Member(ID=MEMBER_ID)))
+                await member.pipeline.propose_member_change(
+                    MemberChange(Action.REMOVE, Member(ID=MEMBER_ID))
+                )
             assert len(caller.answers) == 4
             caller.answers.clear()
         assert not found
@@ -183,7 +185,7 @@ async def test_an_error_of_this_member_alone_stops_it(tmp_path: Path) -> None:
         caller = Recorder()
         member.put(caller, 1)
         with pytest.raises(MemoryError):
-            await member.pipeline.idle()
+            await member.pipeline.wait_idle()
         assert (len(member.failures), caller.answers) == (1, {})
 
 
@@ -225,7 +227,7 @@ async def test_rejected_request_does_not_fail_its_batch(tmp_path: Path) -> None:
         for tag in (3, 4):
             member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=60), caller, tag)
         member.put(caller, 5)
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         assert revision(caller.answers[5]) == 2
         assert {tag: each for tag, each in caller.answers.items() if isinstance(each, Status)} == {
             1: errors.KEY_NOT_FOUND,
@@ -271,7 +273,7 @@ async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -
             Kind.TXN, request.SerializeToString(), TxnPlan(request), MEMBER_CALLER, 0
         )
         member.put(Recorder(), 2)
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         del vars(keyspace)["write"]
         assert flushed_mid_batch
         async with running(member.crash_copy(tmp_path / "copy")) as restarted:

@@ -12,13 +12,13 @@ from tests.unit.trio import three
 
 
 async def test_a_time_out_tells_what_etcd_tells(tmp_path: Path) -> None:
-    async with three(tmp_path, ProposalLimits(request_timeout=0.4)) as trio:
+    async with three(tmp_path, ProposalLimits(request_timeout_s=0.4)) as trio:
         caller, asked = Recorder(), trio[2]
         trio.lose(MessageKind.PROPOSE, 1, 3)
         asked.put(caller, 1, b"connected")
         assert await caller.answer(1) == errors.TIMEOUT
         limits = asked.pipeline.limits
-        asked.pipeline.limits = limits._replace(request_timeout=SECONDS)  # outlasts the election
+        asked.pipeline.limits = limits._replace(request_timeout_s=SECONDS)  # outlasts the election
         asked.put(caller, 2, b"the next leader")
         await until(lambda: asked.pipeline._pending.batches, "it is sent to the leader")
         await trio.elect(3)
@@ -42,10 +42,10 @@ async def test_a_member_knows_when_clients_may_be_connected_to_it_alone(tmp_path
         # The wait counts from the return of the first member, however long the second one takes.
         begun = now()
         for member in (2, 3):
-            assert not connections.alone_with_clients, "another member stayed connected"
+            assert not connections.client_reconnect_wait_s, "another member stayed connected"
             await trio.restart(member, tmp_path / str(member))
             await until(partial(connections.is_reachable, member), "it is back")
-        assert 0 < connections.alone_with_clients < SECONDS or now() - begun > 1
+        assert 0 < connections.client_reconnect_wait_s < SECONDS or now() - begun > 1
         await trio[1].resign()
         assert now() - begun > 1, "clients wait for a second at least"
-        assert not connections.alone_with_clients
+        assert not connections.client_reconnect_wait_s

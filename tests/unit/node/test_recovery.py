@@ -10,9 +10,9 @@ import pytest
 
 from rusd.mvcc.metadata import ConsistentIndex, DurableLogPosition
 from rusd.node import recovery
-from rusd.node.errors import BootstrapError, DamagedDataError
-from rusd.node.identity import Identity
-from rusd.node.recovery import Recovered, recover
+from rusd.node.errors import BootstrapError, CorruptDataDirError
+from rusd.node.identity import MemberIdentity
+from rusd.node.recovery import RecoveredState, recover
 from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
@@ -31,8 +31,10 @@ def member(id_: int, *, learner: bool = False) -> Member:
     return Member(ID=id_, peerURLs=[f"http://m{id_}:2380"], isLearner=learner)
 
 
-FOUNDER = Identity(77, member(2), (member(1), member(3)))
-JOINER = Identity(77, member(4, learner=True), (member(1), member(2), member(3)), joins=True)
+FOUNDER = MemberIdentity(77, member(2), (member(1), member(3)))
+JOINER = MemberIdentity(
+    77, member(4, learner=True), (member(1), member(2), member(3)), is_joining=True
+)
 
 
 class Directory:
@@ -53,8 +55,8 @@ class Directory:
 
     @contextlib.contextmanager
     def recovered(
-        self, identity: Identity | None = None, *, force_new_cluster: bool = False
-    ) -> Iterator[Recovered]:
+        self, identity: MemberIdentity | None = None, *, force_new_cluster: bool = False
+    ) -> Iterator[RecoveredState]:
         with self.opened() as (engine, wal):
             recovered = recover(
                 engine,
@@ -116,7 +118,9 @@ FIRST_SNAPSHOT = Snapshot(1, 1, ConfState(voters=(1, 2, 3)), (EMPTY_EPOCH,))
 
 
 @pytest.mark.parametrize("own", [FOUNDER, JOINER], ids=["initial member", "joining member"])
-def test_a_member_begins_alike_however_often_it_starts(directory: Directory, own: Identity) -> None:
+def test_a_member_begins_alike_however_often_it_starts(
+    directory: Directory, own: MemberIdentity
+) -> None:
     """An initial member starts at the bootstrap snapshot, and a joining member starts empty."""
     for identity in (own, JOINER, None):
         with directory.recovered(identity) as (applier, persisted):
@@ -126,7 +130,9 @@ def test_a_member_begins_alike_however_often_it_starts(directory: Directory, own
             assert persisted.entries == ()
             membership = applier.membership
             assert (membership.cluster_id, membership.local_id) == (77, own.member.ID)
-            assert membership.members == {each.ID: each for each in (own.member, *own.others)}
+            assert membership.members == {
+                each.ID: each for each in (own.member, *own.other_members)
+            }
 
 
 def test_a_crash_while_founding_leaves_a_founder(directory: Directory) -> None:
@@ -162,7 +168,7 @@ def test_what_is_missing_of_a_log_is_damage(directory: Directory) -> None:
     """This holds even if the backend was legitimately ahead of the WAL."""
 
     def assert_corrupt(reason: str) -> None:
-        with pytest.raises(DamagedDataError, match=reason), directory.recovered():
+        with pytest.raises(CorruptDataDirError, match=reason), directory.recovered():
             pass
 
     assert_corrupt("contain a member identity")
@@ -300,7 +306,7 @@ def test_a_member_keeps_the_last_entries_for_others_also_when_it_starts(
     directory.append(entries, HardState(2, 3, 11))
     with directory.recovered() as (applier, persisted):
         apply(applier, persisted.entries[:6])
-    monkeypatch.setattr(recovery, "KEPT_BYTES", 2 * len(entries[0].data))
+    monkeypatch.setattr(recovery, "CATCH_UP_ENTRY_BYTES", 2 * len(entries[0].data))
     with directory.recovered() as (_, persisted):
         assert (persisted.snapshot.index, [*persisted.entries]) == (7, entries[4:])
 

@@ -49,7 +49,7 @@ async def test_write_is_acknowledged_only_after_quorum_fsync(trio: Trio) -> None
     trio[1].put(caller, 1, b"quorum")
     for follower in (trio[2], trio[3]):
         await until(follower.disk.waiting.is_set, "the follower writes")
-    await until(lambda: not trio[1].replica.busy, "the leader has fsynced")
+    await until(lambda: not trio[1].replica.is_writing, "the leader has fsynced")
     # This round trip follows any premature acknowledgement on the same connections.
     assert await trio[1].read() is None
     assert not caller.answers
@@ -99,11 +99,13 @@ async def test_new_leader_serves_only_after_commit_in_its_term(trio: Trio) -> No
     election = asyncio.ensure_future(trio.elect(2))
     await until(lambda: trio[2].replica.is_leader, "2 is elected")
     read = asyncio.ensure_future(trio[2].read())
-    await until(lambda: trio[2].reads.waiting and not trio[2].replica.busy, "2 has fsynced")
-    assert not trio[2].replica.in_charge
+    await until(
+        lambda: trio[2].reads.pending_count and not trio[2].replica.is_writing, "2 has fsynced"
+    )
+    assert not trio[2].replica.is_ready_leader
     assert not read.done()
     trio.lose(0)
-    trio[2].replica.unreachable(3)
+    trio[2].replica.report_unreachable(3)
     trio[2].tick()
     await election
     assert await read is None
@@ -128,7 +130,7 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
                 member.replica.run()
                 events.append("callback ends")
 
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         monkeypatch.setattr(raw, "ready", recording_ready)
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, propose_from_callback)
         member.put(caller, 1)

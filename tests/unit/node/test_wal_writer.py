@@ -12,7 +12,7 @@ from typing import Any, cast
 import pytest
 
 from rusd.node import wal_writer
-from rusd.node.wal_writer import LogWriter
+from rusd.node.wal_writer import WalWriter
 from rusd.raft.message import Entry
 from rusd.storage.errors import NoRoomError
 from rusd.storage.wal import Wal
@@ -30,7 +30,7 @@ class Log:
         self.failures: list[Exception] = []
         self.done: list[int] = []
         self._wal_put, self.wal._put = self.wal._put, cast(Any, self._put)
-        self.writer = LogWriter(self.wal, asyncio.get_running_loop(), self.failures.append)
+        self.writer = WalWriter(self.wal, asyncio.get_running_loop(), self.failures.append)
         self._last = 0
 
     def _put(self, descriptor: int, data: bytes, offset: int) -> None:
@@ -86,7 +86,7 @@ async def test_after_a_failure_nothing_runs_and_nothing_is_done(tmp_path: Path, 
         raise error
 
     async with opened(tmp_path) as log:
-        log.writer._thread_until = 0.0  # however long the first entry took
+        log.writer._inline_disabled_until = 0.0  # however long the first entry took
         if fails == "job":
             log.submit(fail, 100)
         else:
@@ -112,7 +112,7 @@ async def test_a_little_job_is_done_at_once_unless_syncs_are_slow_or_under_way(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     async with opened(tmp_path) as log:
-        log.writer._thread_until = 0.0  # however long the first entry took
+        log.writer._inline_disabled_until = 0.0  # however long the first entry took
         log.append(is_inline=True)
         assert (log.done, log.wal.last_index, log.syncs) == ([1, 2], 2, 2)
         log.gate.clear()
@@ -121,7 +121,7 @@ async def test_a_little_job_is_done_at_once_unless_syncs_are_slow_or_under_way(
         assert log.done == [1, 2]
         log.gate.set()
         await until(lambda: log.done == [1, 2, 3, 4], "both, in order")
-        log.writer._thread_until = 0.0
+        log.writer._inline_disabled_until = 0.0
         # On this clock, every fsync takes a second.
         monkeypatch.setattr(log.writer, "_now", lambda: time.monotonic() + log.syncs)
         log.append(is_inline=True)
@@ -148,7 +148,7 @@ async def test_a_sync_that_was_slow_alone_drives_nothing_to_the_thread(
 
         monkeypatch.setattr(log.writer, "_now", lambda: now)
         monkeypatch.setattr(log.wal, "_put", slowly)
-        log.writer._thread_until = 0.0  # however long the first entry took
+        log.writer._inline_disabled_until = 0.0  # however long the first entry took
         on_loop: list[int] = []
         for index in range(2, 22):
             on_loop.append(index)
@@ -168,11 +168,11 @@ async def test_what_finds_no_room_waits_for_it_and_is_done_in_order(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """This covers inline and threaded writes. Other jobs still run, because they may free space."""
-    monkeypatch.setattr(wal_writer, "_RETRY", 0.02)
+    monkeypatch.setattr(wal_writer, "_DISK_FULL_RETRY_S", 0.02)
 
     async with opened(tmp_path) as log:
         told: list[NoRoomError | None] = []
-        log.writer._on_room = told.append
+        log.writer._on_disk_full = told.append
         sync = log.wal.sync
         log.wal.sync = cast(Any, no_room)  # type: ignore[method-assign]
         log.append(is_inline=True)

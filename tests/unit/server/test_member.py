@@ -10,7 +10,7 @@ import pytest
 
 from rusd.membership.local import inspect_data_dir, restart_request_for
 from rusd.membership.startup import StartupProcedure
-from rusd.node.errors import BootstrapError, DamagedDataError
+from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.recovery import recover
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import MemberAddRequest, PutRequest
@@ -91,7 +91,7 @@ async def test_a_member_alone_keeps_its_data_when_one_of_two_disks_is_lost(tmp_p
     async with running(tmp_path / "data", f"--wal-dir={log}") as member:
         await member.ask(PutRequest(key=b"k"))
     kept = log.rename(tmp_path / "kept")
-    with pytest.raises(DamagedDataError) as damage:
+    with pytest.raises(CorruptDataDirError) as damage:
         async with running(tmp_path / "data", f"--wal-dir={log}"):
             pass
     restart = restart_request_for(damage.value, None)

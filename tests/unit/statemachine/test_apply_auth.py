@@ -112,7 +112,7 @@ async def test_a_snapshot_brings_users_and_ends_all_tokens(tmp_path: Path) -> No
             await Users(each).set_up()
         token = await logged_in(member, "both")
         await Users(sender).delete("both")
-        await member.pipeline.idle()
+        await member.pipeline.wait_idle()
         member.applier.take(sender.keyspace, sender.lessor)
         assert member.applier.authority.store.users() == ["nobody", "reader", "root", "writer"]
         assert not knows(tokens, token)

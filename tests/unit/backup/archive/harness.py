@@ -17,7 +17,7 @@ from click.testing import CliRunner, Result
 from rusd.backup.archive import archiver, leader, spool
 from rusd.cli.archive import archive as archive_command
 from rusd.maintenance.archive_status import recovery_point_age
-from rusd.node.environment import REAL
+from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.overview_pb2 import Archive as Report
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.storage.objectstore.directory import DirectoryStore
@@ -98,8 +98,8 @@ class Archive:
     ) -> AbstractAsyncContextManager[Running]:
         """Runs a single-member cluster with the data directory `name`."""
         environment = replace(
-            REAL,
-            store=lambda _url, _retry_s, create: _Store(self, create),
+            REAL_ENVIRONMENT,
+            open_object_store=lambda _url, _retry_s, create: _Store(self, create),
             time=lambda: self.time() + self.member_error_s,
             now=self.now,
         )

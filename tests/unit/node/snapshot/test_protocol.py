@@ -8,20 +8,20 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.node.snapshot.protocol import (
-    HEAD,
+    FRAME_HEADER,
     MAX_FILES,
     FileInfo,
-    Offer,
     SnapshotFrame,
-    checked_head,
+    SnapshotManifest,
     decode_checksums,
-    decode_offer,
-    decode_piece,
+    decode_chunk,
+    decode_frame_header,
+    decode_manifest,
     encode_checksums,
-    encode_offer,
-    frame,
-    head,
-    piece_head,
+    encode_chunk_header,
+    encode_frame,
+    encode_frame_header,
+    encode_manifest,
     read_frame,
 )
 from rusd.peers.errors import PeerProtocolError
@@ -30,13 +30,13 @@ from rusd.raft.message import ConfState, Message, MessageKind, Snapshot
 SNAPSHOT = Snapshot(77, 3, ConfState((1, 2), (3,), (1,), (4,), True))
 MESSAGE = Message(MessageKind.SNAPSHOT, 2, 1, 5, snapshot=SNAPSHOT)
 FILES = [FileInfo("000012.sst", 1 << 40), FileInfo("CURRENT", 16), FileInfo("MANIFEST-7", 0)]
-OFFER = encode_offer(Offer(MESSAGE, FILES))
+OFFER = encode_manifest(SnapshotManifest(MESSAGE, FILES))
 
 
 def test_what_is_written_is_read() -> None:
-    assert decode_offer(OFFER) == Offer(MESSAGE, FILES)
+    assert decode_manifest(OFFER) == SnapshotManifest(MESSAGE, FILES)
     assert decode_checksums(encode_checksums([(0, 7), (2, 2**32 - 1)])) == {0: 7, 2: 2**32 - 1}
-    number, offset, data = decode_piece(piece_head(7, 2**40) + b"data")
+    number, offset, data = decode_chunk(encode_chunk_header(7, 2**40) + b"data")
     assert (number, offset, bytes(data)) == (7, 2**40, b"data")
 
 
@@ -58,25 +58,30 @@ def test_what_is_written_is_read() -> None:
 )
 def test_files_that_no_database_has_are_refused(names: list[str]) -> None:
     with pytest.raises(PeerProtocolError):
-        decode_offer(encode_offer(Offer(MESSAGE, [FileInfo(name, 1) for name in names])))
+        decode_manifest(
+            encode_manifest(SnapshotManifest(MESSAGE, [FileInfo(name, 1) for name in names]))
+        )
 
 
 def test_the_largest_offer_fits_into_a_frame_and_none_is_longer() -> None:
     files = [FileInfo(f"{10**19 + number}.sst", 1 << 60) for number in range(MAX_FILES)]
-    offer = encode_offer(Offer(MESSAGE, files))
-    assert checked_head(head(1, offer))[0] == len(offer)
-    assert len(decode_offer(offer).files) == MAX_FILES
+    offer = encode_manifest(SnapshotManifest(MESSAGE, files))
+    assert decode_frame_header(encode_frame_header(1, offer))[0] == len(offer)
+    assert len(decode_manifest(offer).files) == MAX_FILES
     with pytest.raises(PeerProtocolError):
-        checked_head(HEAD.pack(1 << 30, 0, 1))
+        decode_frame_header(FRAME_HEADER.pack(1 << 30, 0, 1))
 
 
 def test_what_is_cut_off_is_refused() -> None:
-    ends = {len(encode_offer(Offer(MESSAGE, FILES[:count]))) for count in range(len(FILES) + 1)}
+    ends = {
+        len(encode_manifest(SnapshotManifest(MESSAGE, FILES[:count])))
+        for count in range(len(FILES) + 1)
+    }
     for end in set(range(len(OFFER))) - ends:
         with pytest.raises(PeerProtocolError):
-            decode_offer(OFFER[:end])
+            decode_manifest(OFFER[:end])
     for data in (b"123456789", b"x"):
-        for decode in (decode_checksums, decode_piece):
+        for decode in (decode_checksums, decode_chunk):
             with pytest.raises(PeerProtocolError):
                 decode(data)
 
@@ -84,7 +89,7 @@ def test_what_is_cut_off_is_refused() -> None:
 @given(st.binary(max_size=300), st.integers(0, len(OFFER)), st.integers(0, 20))
 def test_any_bytes_are_read_or_refused(said: bytes, at: int, without: int) -> None:
     for payload in (said, OFFER[:at] + said + OFFER[at + without :]):
-        for decode in (decode_offer, decode_checksums, decode_piece):
+        for decode in (decode_manifest, decode_checksums, decode_chunk):
             with suppress(PeerProtocolError):
                 decode(payload)
 
@@ -96,10 +101,10 @@ async def test_a_frame_with_any_bit_flipped_is_refused() -> None:
         reader.feed_eof()
         return await read_frame(reader)
 
-    whole = frame(SnapshotFrame.PIECE, b"payload")
+    whole = encode_frame(SnapshotFrame.PIECE, b"payload")
     assert await read(whole) == (SnapshotFrame.PIECE, b"payload")
     for bit in range(8 * len(whole)):
-        if bit // 8 == HEAD.size - 1:
+        if bit // 8 == FRAME_HEADER.size - 1:
             continue  # the frame kind has no checksum; its reader rejects an unexpected one
         flipped = bytearray(whole)
         flipped[bit // 8] ^= 1 << bit % 8

@@ -15,10 +15,10 @@ import pytest
 
 from rusd.node.recovery import recover
 from rusd.node.snapshot import channel, protocol
-from rusd.node.snapshot.channel import Channel
-from rusd.node.snapshot.limits import Pace, SnapshotLimits
-from rusd.node.snapshot.protocol import SnapshotFrame, head
-from rusd.node.snapshot.staging import Staged, Staging
+from rusd.node.snapshot.channel import SnapshotChannel
+from rusd.node.snapshot.limits import SnapshotLimits, SnapshotRateLimiter
+from rusd.node.snapshot.protocol import SnapshotFrame, encode_frame_header
+from rusd.node.snapshot.staging import StagedSnapshot, StagingDir
 from rusd.pb.rpc_pb2 import NOSPACE, AlarmRequest
 from rusd.raft.message import Entry, Snapshot
 from rusd.runtime import syscalls
@@ -34,7 +34,7 @@ from tests.unit.node.snapshot.transferring import SENDER, Site, pair, site
 from tests.unit.running import SECONDS, until
 
 
-async def transferred(sender: Site, receiver: Site) -> Staged:
+async def transferred(sender: Site, receiver: Site) -> StagedSnapshot:
     """Sends a snapshot, and returns it as staged at the receiver."""
     sender.sending.send(sender.message())
     assert await sender.reported()
@@ -52,13 +52,13 @@ async def installed(sender: Site, receiver: Site) -> None:
 async def test_what_arrived_whole_is_not_sent_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(protocol, "PIECE_BYTES", 1 << 14)
+    monkeypatch.setattr(protocol, "CHUNK_BYTES", 1 << 14)
     receivers: list[Site] = []
     written: list[tuple[int, int]] = []
-    write = Staging.write
+    write = StagingDir.write
     cut = False
 
-    def recorded(staging: Staging, number: int, offset: int, data: memoryview) -> None:
+    def recorded(staging: StagingDir, number: int, offset: int, data: memoryview) -> None:
         nonlocal cut
         if len(written) == 12 and not cut:
             cut, connection = True, receivers[0].connections[-1].get_extra_info("socket")
@@ -72,7 +72,7 @@ async def test_what_arrived_whole_is_not_sent_again(
         for part in range(6):
             sender.fill(30, first=30 * part)
             sender.engine.flush()
-        monkeypatch.setattr(Staging, "write", recorded)
+        monkeypatch.setattr(StagingDir, "write", recorded)
         staged = await transferred(sender, receiver)
         assert cut
         assert len(receiver.connections) == 2
@@ -89,9 +89,9 @@ async def test_what_was_kept_is_checked_against_the_sender(tmp_path: Path) -> No
     """Files from another sender may have the same names and sizes."""
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(50)
-        staging = Staging(receiver.directory, 3)
+        staging = StagingDir(receiver.directory, 3)
         receiver.receiving._staging = staging
-        content = sender.sending._checkpoint()
+        content = sender.sending._create_checkpoint()
         staging.begin(content.files)
         for number, file in enumerate(content.files):
             staging.write(number, 0, memoryview(os.urandom(file.size)))
@@ -110,7 +110,7 @@ async def test_a_flipped_bit_on_the_way_is_noticed(
 
     def flipping(given: int, *parts: bytes | memoryview) -> bytes:
         nonlocal flips
-        checked = head(given, *parts)
+        checked = encode_frame_header(given, *parts)
         if given == kind and not flips:
             flips += 1
             checked = checked[:4] + bytes((checked[4] ^ 1,)) + checked[5:]
@@ -118,8 +118,8 @@ async def test_a_flipped_bit_on_the_way_is_noticed(
 
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(50)
-        sender.sending.limits = sender.sending.limits._replace(attempts=1)
-        monkeypatch.setattr(channel, "head", flipping)
+        sender.sending.limits = sender.sending.limits._replace(max_attempts=1)
+        monkeypatch.setattr(channel, "encode_frame_header", flipping)
         sender.sending.send(sender.message())
         assert not await sender.reported()
         assert flips == 1
@@ -133,14 +133,14 @@ async def test_content_that_is_not_what_it_is_called_is_refused(
 ) -> None:
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(10)
-        checkpoint = sender.sending._checkpoint
+        checkpoint = sender.sending._create_checkpoint
 
         def lying() -> Any:
             content = checkpoint()
             snapshot = replace(content.snapshot, index=content.snapshot.index + 1)
             return content._replace(snapshot=snapshot)
 
-        monkeypatch.setattr(sender.sending, "_checkpoint", lying)
+        monkeypatch.setattr(sender.sending, "_create_checkpoint", lying)
         sender.sending.send(sender.message())
         assert not await sender.reported()
         assert not receiver.arrived
@@ -153,7 +153,7 @@ async def test_a_snapshot_that_cannot_be_sent_leaves_nothing(tmp_path: Path) -> 
         for refusing in (None, receiver.receiving, sender.sending):
             port, receiver.port = receiver.port, receiver.port if refusing else 1
             if refusing is not None:
-                refusing.wanted = lambda _: False
+                refusing.is_wanted = lambda _: False
             with uncollected() as found:
                 sender.sending.send(sender.message())
                 assert not await sender.reported()
@@ -182,7 +182,7 @@ async def test_without_space_for_it_a_snapshot_is_refused(
 
 async def test_a_receiver_that_says_nothing_is_given_up(tmp_path: Path) -> None:
     async with pair(tmp_path) as (sender, receiver):
-        sender.sending.limits = sender.sending.limits._replace(stall=0.1, attempts=2)
+        sender.sending.limits = sender.sending.limits._replace(stall_timeout_s=0.1, max_attempts=2)
 
         given_up = asyncio.Event()
 
@@ -205,15 +205,15 @@ async def test_a_later_connection_takes_the_place_of_an_earlier_one(
     """The earlier connection may be hanging without either side having noticed."""
     async with pair(tmp_path) as (sender, receiver):
         sender.fill(50)
-        send, hanging, over = Channel.send, threading.Event(), threading.Event()
+        send, hanging, over = SnapshotChannel.send, threading.Event(), threading.Event()
 
-        def hang(channel: Channel, kind: int, *parts: bytes | memoryview) -> None:
+        def hang(channel: SnapshotChannel, kind: int, *parts: bytes | memoryview) -> None:
             if kind == SnapshotFrame.PIECE and not hanging.is_set():
                 hanging.set()
                 over.wait(SECONDS)
             send(channel, kind, *parts)
 
-        monkeypatch.setattr(Channel, "send", hang)
+        monkeypatch.setattr(SnapshotChannel, "send", hang)
         sender.sending.send(sender.message(term=3))
         await until(hanging.is_set, "the connection")
         async with site(tmp_path / "other", SENDER, receiver) as other:
@@ -224,7 +224,7 @@ async def test_a_later_connection_takes_the_place_of_an_earlier_one(
             assert await other.reported()
             assert len(receiver.arrived) == 1
             receiver.arrived.pop()[1].discard()
-        receiver.receiving.wanted = lambda _: False  # the other one tries again
+        receiver.receiving.is_wanted = lambda _: False  # the other one tries again
         over.set()
         assert not await sender.reported()
 
@@ -256,15 +256,17 @@ async def test_a_checkpoint_never_stands_for_half_an_entry(
 
 def test_a_busy_member_sends_slowly() -> None:
     now, served = 0.0, 0
-    pace = Pace(
-        SnapshotLimits(rate=1 << 30, busy_rate=400_000, busy=500), lambda: served, lambda: now
+    pace = SnapshotRateLimiter(
+        SnapshotLimits(bytes_per_s=1 << 30, busy_bytes_per_s=400_000, busy_requests_per_s=500),
+        lambda: served,
+        lambda: now,
     )
 
     def took(size: int) -> float:
         nonlocal now
         start = now
         for _ in range(size // 8000):
-            now += pace.sent(8000)
+            now += pace.delay_after(8000)
         return now - start
 
     assert took(160_000) > 0.2, "the member counts as busy until the first sample"
@@ -335,7 +337,7 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
             index = staged.snapshot.index
             after = (sender.content(), index, index + 1, index)
             staged.discard()
-            return staged.snapshot, staged._folder.name, before, after
+            return staged.snapshot, staged._directory.name, before, after
 
     snapshot, name, before, after = await received()
     outcomes: list[bool] = []
@@ -343,7 +345,7 @@ async def test_a_crash_at_any_point_leaves_the_old_or_the_new_state_whole(
     while not finished_:
         crash = shutil.copytree(tmp_path / "base", tmp_path / "crash")
         wal = Wal(crash / "wal")
-        install = Staged(snapshot, crash / name, lambda: None, lambda: None).install
+        install = StagedSnapshot(snapshot, crash / name, lambda: None, lambda: None).install
         finished_ = not crashes(partial(install, wal), len(outcomes), steps)
         found = opened_after_a_crash(crash)
         outcomes.append(found == after)

@@ -6,7 +6,7 @@ from zlib import crc32
 import pytest
 
 from rusd.node.snapshot.protocol import FileInfo, SnapshotError
-from rusd.node.snapshot.staging import Staging
+from rusd.node.snapshot.staging import StagingDir
 from rusd.peers.errors import PeerProtocolError
 
 FILES = [FileInfo("000012.sst", 10), FileInfo("CURRENT", 4), FileInfo("MANIFEST-000011", 0)]
@@ -15,19 +15,21 @@ CHECKSUMS = {number: crc32(content) for number, content in enumerate(CONTENT)}
 
 
 @pytest.fixture
-def staging(tmp_path: Path) -> Staging:
+def staging(tmp_path: Path) -> StagingDir:
     """Returns a staging directory that expects all of `FILES`."""
-    made = Staging(tmp_path, 77)
+    made = StagingDir(tmp_path, 77)
     made.begin(FILES)
     return made
 
 
-def piece(staging: Staging, number: int, offset: int, data: bytes) -> None:
+def piece(staging: StagingDir, number: int, offset: int, data: bytes) -> None:
     staging.write(number, offset, memoryview(data))
 
 
 @pytest.mark.parametrize("number", [0, 1, 2])
-def test_a_file_that_is_missing_or_not_as_it_was_is_noticed(staging: Staging, number: int) -> None:
+def test_a_file_that_is_missing_or_not_as_it_was_is_noticed(
+    staging: StagingDir, number: int
+) -> None:
     """The intact files are kept, and only the bad one is sent again."""
     for each, content in enumerate(CONTENT):
         piece(staging, each, 0, content[:3])
@@ -40,19 +42,19 @@ def test_a_file_that_is_missing_or_not_as_it_was_is_noticed(staging: Staging, nu
         staging.finish(CHECKSUMS)
     piece(staging, number, 0, CONTENT[number])
     staging.finish(CHECKSUMS)
-    assert {path.name: path.read_bytes() for path in staging.folder.iterdir()} == {
+    assert {path.name: path.read_bytes() for path in staging.directory.iterdir()} == {
         file.name: content for file, content in zip(FILES, CONTENT, strict=True)
     }
 
 
-def test_what_was_cut_off_in_a_file_is_not_kept(staging: Staging) -> None:
+def test_what_was_cut_off_in_a_file_is_not_kept(staging: StagingDir) -> None:
     piece(staging, 1, 0, b"name")
     piece(staging, 0, 0, b"0123")
     assert staging.begin(FILES) == [(1, crc32(b"name"))]
-    assert [path.name for path in staging.folder.iterdir()] == ["CURRENT"]
+    assert [path.name for path in staging.directory.iterdir()] == ["CURRENT"]
     # A file of another size is another file.
     assert staging.begin([FILES[0], FileInfo("CURRENT", 5)]) == []
-    assert not list(staging.folder.iterdir())
+    assert not list(staging.directory.iterdir())
 
 
 @pytest.mark.parametrize(
@@ -67,7 +69,7 @@ def test_what_was_cut_off_in_a_file_is_not_kept(staging: Staging) -> None:
     ],
 )
 def test_a_piece_that_does_not_fit_ends_it(
-    staging: Staging, number: int, offset: int, data: bytes
+    staging: StagingDir, number: int, offset: int, data: bytes
 ) -> None:
     piece(staging, 0, 0, b"0123")
     with pytest.raises(PeerProtocolError):

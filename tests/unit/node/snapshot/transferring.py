@@ -7,12 +7,12 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 
-from rusd.node.identity import Identity
+from rusd.node.identity import MemberIdentity
 from rusd.node.recovery import recover
 from rusd.node.snapshot.limits import SnapshotLimits
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.sender import SnapshotSender
-from rusd.node.snapshot.staging import Staged
+from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, Member, PutRequest
 from rusd.raft.message import Entry, Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
@@ -25,7 +25,7 @@ from tests.unit.running import CLUSTER_ID, SECONDS, Clock
 
 SENDER, RECEIVER = 1, 2
 MEMBERS = (Member(ID=SENDER, peerURLs=["http://a:2380"]), Member(ID=RECEIVER))
-QUICK = SnapshotLimits(retry=0.01, stall=5.0)
+QUICK = SnapshotLimits(retry_delay_s=0.01, stall_timeout_s=5.0)
 
 
 @dataclass
@@ -40,7 +40,7 @@ class Site:
     receiving: SnapshotReceiver
     clock: Clock
     reports: list[tuple[int, bool]] = field(default_factory=list)
-    arrived: list[tuple[Message, Staged]] = field(default_factory=list)
+    arrived: list[tuple[Message, StagedSnapshot]] = field(default_factory=list)
     connect: Callable[[], "asyncio.Future[int]"] | None = None
     connections: list[asyncio.StreamWriter] = field(default_factory=list)
     port: int = 0
@@ -99,7 +99,7 @@ async def site(
     engine, wal = Engine(directory), Wal(directory / "wal")
     here = next(member for member in MEMBERS if local == member.ID)
     there = tuple(member for member in MEMBERS if local != member.ID)
-    identity = Identity(CLUSTER_ID, here, there, joins=local == RECEIVER)
+    identity = MemberIdentity(CLUSTER_ID, here, there, is_joining=local == RECEIVER)
     applier, _ = recover(engine, wal, Lessor(clock), identity, log)
 
     async def connect(_: int) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
