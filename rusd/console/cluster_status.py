@@ -19,8 +19,8 @@ from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import overview_pb2 as pb
 from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.membership import Membership
@@ -38,7 +38,7 @@ class ClusterStatusService:
         self,
         maintenance: MaintenanceService,
         membership: Membership,
-        peers: Peers,
+        peers: PeerTransport,
         headers: ResponseHeaderCache,
         finalizer: UpgradeFinalizer,
         level: Level,
@@ -58,7 +58,7 @@ class ClusterStatusService:
         self._maintenance, self._membership = maintenance, membership
         self._peers, self._headers = peers, headers
         self._tasks = Tasks()
-        peers.serve(Method.STATUS, self._serve_status)
+        peers.register_rpc_handler(PeerMethod.STATUS, self._serve_status)
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the gRPC methods of this service."""
@@ -108,7 +108,7 @@ class ClusterStatusService:
             if self._membership.local_id == member.ID:
                 body = self._encode_local_status()
             else:
-                body = await self._peers.call(member.ID, Method.STATUS, b"", _PEER_TIMEOUT_S)
+                body = await self._peers.call(member.ID, PeerMethod.STATUS, b"", _PEER_TIMEOUT_S)
         except TimeoutError:
             return pb.MemberState(member=member, error=f"no response within {_PEER_TIMEOUT_S:g} s")
         except (PeerCallError, PeerUnreachableError) as error:

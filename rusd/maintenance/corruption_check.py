@@ -23,8 +23,8 @@ from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import CORRUPT
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.membership import Membership
@@ -57,7 +57,7 @@ class CorruptionChecker:
         keyspace: Keyspace,
         membership: Membership,
         reads: ReadIndexBatcher,
-        peers: Peers,
+        peers: PeerTransport,
         compactor: Compactor,
         full_interval_s: float,
         compaction_interval_s: float,
@@ -80,7 +80,7 @@ class CorruptionChecker:
             for interval_s, compare in checks
             if interval_s
         ]
-        peers.serve(Method.HASH, self._serve_hash)
+        peers.register_rpc_handler(PeerMethod.HASH, self._serve_hash)
 
     def start(self) -> None:
         """Starts the periodic checks. They do nothing while this member is not the leader."""
@@ -175,7 +175,7 @@ class CorruptionChecker:
     async def _request_hash(self, member: int, revision: int) -> HashResult | None:
         body = _HASH_REQUEST.pack(revision)
         try:
-            response = await self._peers.call(member, Method.HASH, body, _PEER_HASH_TIMEOUT_S)
+            response = await self._peers.call(member, PeerMethod.HASH, body, _PEER_HASH_TIMEOUT_S)
             return HashResult(*_HASH_RESPONSE.unpack(response))
         except (PeerCallError, PeerUnreachableError, TimeoutError, struct.error) as error:
             self._log.info(

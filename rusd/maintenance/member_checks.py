@@ -20,7 +20,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.divergence import divergence_advice as divergence_remedy
 from rusd.node.divergence import divergence_reason
 from rusd.node.error_reporter import CORRUPTION_ADVICE, CorruptionReporter
-from rusd.peers.transport import Peers
+from rusd.peers.transport import PeerTransport
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.histogram import Histogram
@@ -170,7 +170,9 @@ def check_bootstrap_flags(config: Config, membership: Membership) -> Iterator[Fi
     yield Finding(DoctorCheck.BOOTSTRAP_FLAGS, Severity.WARNING, message, remedy)
 
 
-def check_peer_urls(config: Config, peers: Peers, membership: Membership) -> Iterator[Finding]:
+def check_peer_urls(
+    config: Config, peers: PeerTransport, membership: Membership
+) -> Iterator[Finding]:
     """Reports registered peer URLs that are unreachable or differ from the flags."""
     own = membership.members.get(membership.local_id)
     if own is None:
@@ -186,7 +188,7 @@ def check_peer_urls(config: Config, peers: Peers, membership: Membership) -> Ite
             f"{registered}: it cannot rejoin after a disk loss",
             "Correct --initial-advertise-peer-urls, or run `etcdctl member update`",
         )
-    if peers.is_undialed:
+    if peers.is_undialable:
         yield Finding(
             DoctorCheck.PEER_URLS,
             Severity.WARNING,

@@ -38,8 +38,8 @@ from rusd.node.error_reporter import CorruptionReporter
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError
-from rusd.peers.protocol import Method, decode_position, encode_position
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod, decode_position, encode_position
+from rusd.peers.transport import PeerTransport
 from rusd.raft.history import Relation
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
@@ -98,7 +98,7 @@ class HistoryMonitor:
         replica: Replica,
         keyspace: Keyspace,
         membership: Membership,
-        peers: Peers,
+        peers: PeerTransport,
         health: DataHealth,
         superseded: tuple[pb.Superseded, ...],
         restart: Callable[[RestartRequest], None],
@@ -125,7 +125,7 @@ class HistoryMonitor:
         self.verdict = ConflictVerdict.NO_CONFLICT
         self.blocked = asyncio.Event()
         """Set once this member cannot serve until an operator acts."""
-        peers.serve(Method.PROBE, self._serve_probe, public=True)
+        peers.register_rpc_handler(PeerMethod.PROBE, self._serve_probe, public=True)
 
     def start(self) -> None:
         """Starts polling for signs of a history conflict."""

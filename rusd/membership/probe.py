@@ -9,14 +9,14 @@ from google.protobuf.message import DecodeError
 
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member, MemberListResponse
-from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
-from rusd.peers.protocol import Method, decode_position
+from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import PeerMethod, decode_position
 from rusd.raft.history import Position, Relation
 
 PeerUrls = tuple[str, ...]
 """The peer URLs of one member, sorted."""
 BootstrapRpc = Callable[[Sequence[str], int, bytes, float], Awaitable[bytes]]
-"""Sends one RPC to a process's peer URLs without being a member: `rusd.peers.bootstrap_client.ask`,
+"""Sends one RPC to a process's peer URLs without being a member: `rusd.peers.bootstrap_client.call_as_non_member`,
 bound to this member's certificate.
 """
 
@@ -117,9 +117,9 @@ async def probe(
     """
     try:
         try:
-            body = await ask(urls, Method.PROBE, request.SerializeToString(), PROBE_TIMEOUT_S)
+            body = await ask(urls, PeerMethod.PROBE, request.SerializeToString(), PROBE_TIMEOUT_S)
         except PeerCallError:  # 0.1.0 does not implement the call
-            body = await ask(urls, Method.MEMBERS, b"", PROBE_TIMEOUT_S)
+            body = await ask(urls, PeerMethod.MEMBERS, b"", PROBE_TIMEOUT_S)
             return result_from_member_list(urls, MemberListResponse.FromString(body))
         state = pb.ProcessState.FromString(body)
     except (PeerCallError, PeerUnreachableError, DecodeError) as error:
@@ -128,7 +128,7 @@ async def probe(
         return ProbeResult(
             urls, ProbeOutcome.TIMED_OUT, error=f"no response within {PROBE_TIMEOUT_S:g} s"
         )
-    except RefusedError as error:
+    except HandshakeRejectedError as error:
         return ProbeResult(urls, ProbeOutcome.REJECTED, error=str(error))
     return ProbeResult(
         urls, ProbeOutcome.RESPONDED, state, _compare_histories(state, cluster_id, compare)

@@ -10,7 +10,7 @@ from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
-from rusd.peers.transport import Peers
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.ids import Origin
@@ -48,7 +48,7 @@ class LearnerPromoter:
         membership: Membership,
         alarms: Alarms,
         replica: Replica,
-        peers: Peers,
+        peers: PeerTransport,
         remediation_log: RemediationLog,
     ) -> None:
         self._membership_changer, self._proposer = membership_changer, proposer
@@ -70,7 +70,9 @@ class LearnerPromoter:
 
     def _poll(self) -> None:
         # A leader that runs 0.1.0 promotes a learner only on a follower's request.
-        if not (self._replica.is_ready_leader or self._peers.level_of(self._replica.leader) == 1):
+        if not (
+            self._replica.is_ready_leader or self._peers.supported_level(self._replica.leader) == 1
+        ):
             return
         for member, alarm in self._alarms.raised():
             if member in self._membership.removed:

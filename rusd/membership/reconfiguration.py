@@ -18,8 +18,8 @@ from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member, MemberListResponse, ResponseHeader
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.statemachine.ids import Origin, generated_id, member_id
 from rusd.statemachine.membership import (
     Action,
@@ -84,7 +84,7 @@ class MembershipChanger:
         proposer: Proposer,
         replica: Replica,
         membership: Membership,
-        peers: Peers,
+        peers: PeerTransport,
         timeout: float,
         strict: bool,
         max_learners: int,
@@ -106,8 +106,8 @@ class MembershipChanger:
         """By joining learner: loop time of the first rejected join at which it was unreachable."""
         self.promotion_count = 0
         """The number of learners that this member has promoted as the leader."""
-        peers.serve(Method.MEMBERS, self._serve_members, public=True)
-        peers.serve(Method.PROMOTE, self._serve_promote)
+        peers.register_rpc_handler(PeerMethod.MEMBERS, self._serve_members, public=True)
+        peers.register_rpc_handler(PeerMethod.PROMOTE, self._serve_promote)
 
     def members(self) -> list[Member]:
         """Returns all members in ID order, as of the last entry that this member has applied."""
@@ -239,7 +239,9 @@ class MembershipChanger:
 
     async def _forward_promotion(self, leader: int, id_: int, timeout: float) -> list[Member]:
         try:
-            response = await self._peers.call(leader, Method.PROMOTE, _MEMBER_ID.pack(id_), timeout)
+            response = await self._peers.call(
+                leader, PeerMethod.PROMOTE, _MEMBER_ID.pack(id_), timeout
+            )
         except PeerCallError as error:
             raise _PROMOTE_ERRORS_BY_NAME.get(str(error), _NotLeaderError) from None
         return list(MemberListResponse.FromString(response).members)

@@ -18,9 +18,9 @@ from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import Member
-from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.raft.confchange import ConfChangeError
 from rusd.statemachine.membership import Membership, MembershipError
 
@@ -49,7 +49,7 @@ class RejoinServer:
         membership: Membership,
         replica: Replica,
         reads: ReadIndexBatcher,
-        peers: Peers,
+        peers: PeerTransport,
         ask: BootstrapRpc,
         remediation_log: RemediationLog,
         is_enabled: bool,
@@ -66,7 +66,7 @@ class RejoinServer:
             is_invited,
         )
         self._lock = asyncio.Lock()
-        peers.serve(Method.REJOIN, self._serve_rejoin, public=True)
+        peers.register_rpc_handler(PeerMethod.REJOIN, self._serve_rejoin, public=True)
 
     async def _serve_rejoin(self, _member: int, body: bytes) -> bytes:
         try:
@@ -137,8 +137,8 @@ class RejoinServer:
     async def _check_token(self, token: bytes, urls: PeerUrls) -> str | None:
         """Returns an error unless the requester is the process that listens at `urls`."""
         try:
-            found = await self._bootstrap_rpc(urls, Method.TOKEN, b"", _CONFIRM_TIMEOUT_S)
-        except (PeerCallError, PeerUnreachableError, RefusedError, TimeoutError) as error:
+            found = await self._bootstrap_rpc(urls, PeerMethod.TOKEN, b"", _CONFIRM_TIMEOUT_S)
+        except (PeerCallError, PeerUnreachableError, HandshakeRejectedError, TimeoutError) as error:
             return f"cannot reach the requester at {','.join(urls)}: {str(error) or 'timeout'}"
         if found != token:
             return f"another process listens at {','.join(urls)}"

@@ -25,8 +25,8 @@ from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb import membership_pb2 as pb
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.ids import Origin
@@ -47,7 +47,7 @@ class CorruptionRepair:
         config: Config,
         replica: Replica,
         membership: Membership,
-        peers: Peers,
+        peers: PeerTransport,
         membership_changer: MembershipChanger,
         leader_transfer: LeaderTransfer,
         monitor: HistoryMonitor,
@@ -70,7 +70,7 @@ class CorruptionRepair:
         self._lock = asyncio.Lock()
         self._safe_since: dict[int, tuple[float, float]] = {}
         """By requester: loop times of the first and last of its consecutive safe requests."""
-        peers.serve(Method.REPLACE, self._serve_replace)
+        peers.register_rpc_handler(PeerMethod.REPLACE, self._serve_replace)
 
     def start(self) -> None:
         """Starts polling for detected corruption."""
@@ -103,7 +103,9 @@ class CorruptionRepair:
         ) is not None:
             return f"data was quarantined here before; check the disk, then move {blocking} away"
         try:
-            body = await self._peers.call(replica.leader, Method.REPLACE, b"", _REPLACE_TIMEOUT_S)
+            body = await self._peers.call(
+                replica.leader, PeerMethod.REPLACE, b"", _REPLACE_TIMEOUT_S
+            )
             return pb.RejoinResponse.FromString(body).detail
         except (PeerCallError, PeerUnreachableError, TimeoutError, DecodeError):
             return "the leader is unreachable"

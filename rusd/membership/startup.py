@@ -42,9 +42,9 @@ from rusd.node.environment import Environment
 from rusd.node.errors import BootstrapError
 from rusd.node.identity import MemberIdentity
 from rusd.pb import membership_pb2 as pb
-from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
-from rusd.peers.protocol import Method, decode_position, encode_position
-from rusd.peers.transport import Peers
+from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
+from rusd.peers.protocol import PeerMethod, decode_position, encode_position
+from rusd.peers.transport import PeerTransport
 from rusd.raft.history import History
 from rusd.runtime.log import SILENT, Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH
@@ -72,7 +72,7 @@ class StartupHooks:
     needs neither.
     """
 
-    listen: Callable[[Peers], Awaitable[None]] = _ignore
+    listen: Callable[[PeerTransport], Awaitable[None]] = _ignore
     """Listens at the peer URLs. Raises OSError."""
     on_wait: Callable[[Wait], Awaitable[None]] = _ignore
     """Called after each decision to wait."""
@@ -278,13 +278,13 @@ class StartupProcedure:
         )
         try:
             body = await self._environment.call_peer(
-                target.urls, Method.REJOIN, request.SerializeToString(), _REJOIN_TIMEOUT_S
+                target.urls, PeerMethod.REJOIN, request.SerializeToString(), _REJOIN_TIMEOUT_S
             )
             response = pb.RejoinResponse.FromString(body)
         except (
             PeerCallError,
             PeerUnreachableError,
-            RefusedError,
+            HandshakeRejectedError,
             TimeoutError,
             DecodeError,
         ) as error:
@@ -337,9 +337,9 @@ class StartupProcedure:
         async def serve_token(_member: int, _body: bytes) -> bytes:
             return self._rejoin_token
 
-        peers.serve(Method.TOKEN, serve_token, public=True)
+        peers.register_rpc_handler(PeerMethod.TOKEN, serve_token, public=True)
         if self._local.disk is not DataDirState.ACTIVE:
-            peers.serve(Method.PROBE, self._serve_probe, public=True)
+            peers.register_rpc_handler(PeerMethod.PROBE, self._serve_probe, public=True)
         try:
             await self._hooks.listen(peers)
             yield

@@ -18,8 +18,8 @@ from rusd.node.proposal import ProposalWaiter
 from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.feature_levels import release_for
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
@@ -50,7 +50,7 @@ class UpgradeFinalizer:
         replica: Replica,
         membership: Membership,
         level: Level,
-        peers: Peers,
+        peers: PeerTransport,
         run_blocking: Callable[[Callable[[], None]], "asyncio.Future[None]"],
         log: Logger,
     ) -> None:
@@ -72,7 +72,7 @@ class UpgradeFinalizer:
         self._periodic = PeriodicTask(
             _POLL_INTERVAL_S, self._poll_until_finalized, run_at_start=True
         )
-        peers.serve(Method.PREPARE, self._prepare_data_dir)
+        peers.register_rpc_handler(PeerMethod.PREPARE, self._prepare_data_dir)
         replica.on_ready_leader.append(self._update_countdown)
 
     def start(self) -> None:
@@ -124,7 +124,9 @@ class UpgradeFinalizer:
 
     def _common_level(self) -> int:
         """Returns the highest level that all members support; 0 while a member is unreachable."""
-        peer_levels = [self._peers.level_of(member) or 0 for member in self._other_member_ids()]
+        peer_levels = [
+            self._peers.supported_level(member) or 0 for member in self._other_member_ids()
+        ]
         return min([self.supported_level, *peer_levels])
 
     async def finalize(self) -> int:
@@ -139,7 +141,9 @@ class UpgradeFinalizer:
             if level < self.supported_level:
                 members = self._membership.members
                 older = [
-                    each for each in self._other_member_ids() if self._peers.level_of(each) == level
+                    each
+                    for each in self._other_member_ids()
+                    if self._peers.supported_level(each) == level
                 ]
                 names = ", ".join(members[each].name for each in older)
                 raise FinalizationError(f"{names} must be upgraded first")
@@ -151,7 +155,7 @@ class UpgradeFinalizer:
             await asyncio.gather(
                 self._prepare_data_dir(self._replica.id, body),
                 *[
-                    self._peers.call(each, Method.PREPARE, body, _PREPARE_TIMEOUT_S)
+                    self._peers.call(each, PeerMethod.PREPARE, body, _PREPARE_TIMEOUT_S)
                     for each in others
                 ],
             )

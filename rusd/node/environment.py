@@ -15,8 +15,8 @@ from random import Random, SystemRandom
 from typing import Any, Final, Protocol
 
 from rusd.client.options import Options
-from rusd.peers.bootstrap_client import ask
-from rusd.peers.transport import Peers
+from rusd.peers.bootstrap_client import call_as_non_member
+from rusd.peers.transport import PeerTransport
 from rusd.runtime import syscalls
 from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.objectstore.connect import open_store
@@ -81,7 +81,7 @@ class Environment:
     """Writes to a file like `write`, and returns once the data is durable."""
     disk_space: Callable[[Path], tuple[int, int]] = syscalls.disk_space
     """Returns the free and the total bytes of the file system that holds a directory."""
-    create_peer_transport: Callable[..., Peers] = Peers
+    create_peer_transport: Callable[..., PeerTransport] = PeerTransport
     """Creates the transport to the other members."""
     call_peer: Callable[..., Any] = call_peer
     """Makes a one-off call to a peer, for use before this member belongs to the cluster."""

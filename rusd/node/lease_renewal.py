@@ -18,8 +18,8 @@ from rusd.node.proposal import ProposalWaiter
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import Tasks
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 
@@ -46,7 +46,7 @@ class LeaseRenewer:
         self,
         replica: Replica,
         reads: ReadIndexBatcher,
-        peers: Peers,
+        peers: PeerTransport,
         lessor: Lessor,
         expirer: LeaseExpirer,
         timeout: float,
@@ -56,8 +56,12 @@ class LeaseRenewer:
         self._lessor, self._expirer, self._timeout = lessor, expirer, timeout
         self._waiting: list[tuple[int, Callable[[int | Exception], None]]] = []
         self._tasks = Tasks()
-        peers.serve(Method.KEEP_ALIVE, partial(_serve_forwarded, self._serve_renew))
-        peers.serve(Method.TIME_TO_LIVE, partial(_serve_forwarded, self._serve_time_to_live))
+        peers.register_rpc_handler(
+            PeerMethod.KEEP_ALIVE, partial(_serve_forwarded, self._serve_renew)
+        )
+        peers.register_rpc_handler(
+            PeerMethod.TIME_TO_LIVE, partial(_serve_forwarded, self._serve_time_to_live)
+        )
 
     def renew(self, lease: int, done: Callable[[int | Exception], None]) -> None:
         """Renews a lease. `done` gets its TTL in seconds, 0 if it does not exist, or a
@@ -93,7 +97,9 @@ class LeaseRenewer:
 
     async def _renew(self, leases: list[int]) -> list[int]:
         body = b"".join(map(_INT64_STRUCT.pack, leases))
-        return _unpack_int64s(await self._call_leader(Method.KEEP_ALIVE, body, self._serve_renew))
+        return _unpack_int64s(
+            await self._call_leader(PeerMethod.KEEP_ALIVE, body, self._serve_renew)
+        )
 
     async def _time_to_live(
         self,
@@ -106,7 +112,9 @@ class LeaseRenewer:
         try:
             response = LeaseTimeToLiveResponse.FromString(
                 await self._call_leader(
-                    Method.TIME_TO_LIVE, without_keys.SerializeToString(), self._serve_time_to_live
+                    PeerMethod.TIME_TO_LIVE,
+                    without_keys.SerializeToString(),
+                    self._serve_time_to_live,
                 )
             )
             if request.keys and response.TTL != _UNKNOWN_LEASE_TTL:
@@ -123,7 +131,10 @@ class LeaseRenewer:
             done(response)
 
     async def _call_leader(
-        self, method: Method, body: bytes, serve_locally: Callable[[int, bytes], Awaitable[bytes]]
+        self,
+        method: PeerMethod,
+        body: bytes,
+        serve_locally: Callable[[int, bytes], Awaitable[bytes]],
     ) -> bytes:
         """Returns the leader's response to a call, using `serve_locally` if this member is the
         leader.

@@ -4,7 +4,7 @@ from typing import Final
 
 from rusd.node.replica import Replica
 from rusd.node.snapshot.sender import SnapshotSender
-from rusd.peers.transport import Peers
+from rusd.peers.transport import PeerTransport
 
 _GRPC_RECONNECT_BACKOFF: Final = 1.0, 1.6, 1.2
 """gRPC's default reconnect backoff: an initial delay of 1 s, a multiplier of 1.6, and a jitter
@@ -15,7 +15,7 @@ factor of up to 1.2.
 class RaftTransport:
     """The network of a `Replica`, with the connection history of each peer."""
 
-    def __init__(self, replica: Replica, peers: Peers, snapshots: SnapshotSender) -> None:
+    def __init__(self, replica: Replica, peers: PeerTransport, snapshots: SnapshotSender) -> None:
         self._replica, self._peers = replica, peers
         self.send = peers.send
         self.send_snapshot = snapshots.send

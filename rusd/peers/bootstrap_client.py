@@ -5,29 +5,34 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 import rusd
-from rusd.peers.connection import Connection, Local, Secure
+from rusd.peers.connection import PeerConnection, SecureDialer, TransportContext
 from rusd.peers.dial import dial
-from rusd.peers.errors import PeerCallError, PeerProtocolError, PeerUnreachableError, RefusedError
+from rusd.peers.errors import (
+    HandshakeRejectedError,
+    PeerCallError,
+    PeerProtocolError,
+    PeerUnreachableError,
+)
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
-    Call,
+    ConnectionType,
+    FrameIterator,
     FrameKind,
-    Frames,
     Hello,
-    Purpose,
-    Reason,
-    decode_answer,
-    encode_call,
+    RejectReason,
+    RpcRequest,
+    decode_rpc_response,
+    encode_rpc_request,
 )
 from rusd.runtime.log import SILENT
 
 
-async def ask(
+async def call_as_non_member(
     urls: Sequence[str],
     method: int,
     body: bytes,
     timeout: float,
-    secure: Secure | None = None,
+    secure: SecureDialer | None = None,
     source: str = "",
 ) -> bytes:
     """Calls a public peer RPC method as a non-member, trying each of `urls` until one succeeds.
@@ -36,7 +41,7 @@ async def ask(
     PeerUnreachableError. Raises TimeoutError after `timeout` seconds, and HandshakeRejectedError if
     the cluster requires a newer version.
     """
-    local = Local(
+    context = TransportContext(
         0,
         0,
         rusd.__version__,
@@ -46,56 +51,59 @@ async def ask(
         lambda _: None,
         lambda _: None,
         secure,
-        source=source,
+        source_address=source,
     )
     error: Callable[[], Exception] = partial(PeerUnreachableError, "no peer URLs")
     try:
         async with asyncio.timeout(timeout):
             for url in urls:
                 try:
-                    hello = Hello(Purpose.ASK, version=rusd.__version__)
-                    connection = await dial(local, url, hello)
-                except (OSError, RefusedError) as failure:
-                    if isinstance(failure, RefusedError) and failure.reason == Reason.PROTOCOL:
+                    hello = Hello(ConnectionType.ASK, version=rusd.__version__)
+                    connection = await dial(context, url, hello)
+                except (OSError, HandshakeRejectedError) as failure:
+                    if (
+                        isinstance(failure, HandshakeRejectedError)
+                        and failure.reason == RejectReason.PROTOCOL
+                    ):
                         raise
                     error = partial(PeerUnreachableError, f"{url}: {failure}")
                     continue
-                asking = _Asking()
+                call = _OneShotCall()
                 try:
-                    connection.adopt(asking)
-                    connection.put(encode_call(Call(1, method, timeout, body)))
+                    connection.set_handler(call)
+                    connection.enqueue(encode_rpc_request(RpcRequest(1, method, timeout, body)))
                     connection.flush()
                     connection.resume()
-                    return await asking.answer
+                    return await call.response
                 except (PeerCallError, PeerUnreachableError) as failure:
                     error = partial(type(failure), str(failure))
                 finally:
                     connection.abort("the call has finished")
     finally:
-        local.turns.end()
+        context.scheduler.close()
     raise error()
 
 
-class _Asking:
+class _OneShotCall:
     """The frame handler of a connection that carries a single RPC."""
 
     def __init__(self) -> None:
-        self.answer: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
+        self.response: asyncio.Future[bytes] = asyncio.get_running_loop().create_future()
 
-    def frames(self, _connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, _connection: PeerConnection, frames: FrameIterator) -> None:
         for kind, payload in frames:
             if kind != FrameKind.ANSWER:
                 raise PeerProtocolError(f"unexpected frame of kind {kind}")
-            answer = decode_answer(payload)
-            if self.answer.done():
+            response = decode_rpc_response(payload)
+            if self.response.done():
                 continue
-            if answer.error is None:
-                self.answer.set_result(answer.body)
+            if response.error is None:
+                self.response.set_result(response.body)
             else:
-                self.answer.set_exception(PeerCallError(answer.error))
+                self.response.set_exception(PeerCallError(response.error))
 
-    def lost(self, _connection: Connection, reason: str) -> None:
-        if not self.answer.done():
-            self.answer.set_exception(
+    def on_connection_lost(self, _connection: PeerConnection, reason: str) -> None:
+        if not self.response.done():
+            self.response.set_exception(
                 PeerUnreachableError(f"connection lost before the response: {reason}")
             )

@@ -12,28 +12,28 @@ from typing import Final, Protocol
 
 from rusd.wire.round_robin import Rotation, Sender
 
-_GAP: Final = 0.002
+_MIN_PAUSE_S: Final = 0.002
 """Minimum pause between two throttled time slices, so that the tasks that a slice started
 can run.
 """
-_SLOWEST: Final = 1 << 20
+_MIN_BYTES_PER_SECOND: Final = 1 << 20
 """Minimum transfer rate of a large message while other connections wait for its memory."""
-_CALLS: Final = 16
+_MAX_CALLS_PER_ITERATION: Final = 16
 """Maximum RPCs started per event loop iteration. The slowest take 0.2 ms each."""
-_STEP: Final = 0.01
+_ACCOUNTING_PERIOD_S: Final = 0.01
 """Interval after which the frame time budget resets, even if no new event loop iteration was
 observed.
 """
 
 
-class Waiting(Protocol):
+class ThrottledConnection(Protocol):
     """A peer connection that a budget can pause and resume."""
 
-    def take_turn(self) -> None:
+    def process_frames(self) -> None:
         """Handles buffered frames for one time slice."""
 
 
-class Turns:
+class FrameScheduler:
     """Shares event loop time among all peer connections.
 
     Each event loop iteration handles frames for one time slice and starts a bounded number of RPCs.
@@ -44,12 +44,12 @@ class Turns:
         self._loop = asyncio.get_running_loop()
         self.frames = Rotation(self._wake)
         """Schedules the connections that have unprocessed frames."""
-        self._since = self._began = self._spent = 0.0
+        self._period_started_at = self._batch_started_at = self._spent_s = 0.0
         """When the current accounting period started, when the latest batch of frames started, and
         the seconds spent on frames in this period.
         """
-        self._woken = False
-        self._begun = 0
+        self._run_scheduled = False
+        self._calls_started = 0
         self._callers: dict[Sender, None] = {}
         """RPC dispatchers with calls that are waiting to start, in round-robin order."""
 
@@ -61,46 +61,46 @@ class Turns:
         cost of an unbatched message. On a busy member, some frames therefore wait one iteration
         needlessly.
         """
-        self._began = now = monotonic()
-        if now > self._since + _STEP:
-            self._since, self._spent = now, 0.0
-        return self._spent < Rotation.SLICE
+        self._batch_started_at = now = monotonic()
+        if now > self._period_started_at + _ACCOUNTING_PERIOD_S:
+            self._period_started_at, self._spent_s = now, 0.0
+        return self._spent_s < Rotation.SLICE
 
-    def handled(self) -> None:
+    def charge_time(self) -> None:
         """Charges the time since the last `has_time` call to the budget."""
-        self._spent += monotonic() - self._began
+        self._spent_s += monotonic() - self._batch_started_at
 
-    def may_begin(self) -> bool:
+    def try_start_call(self) -> bool:
         """Reserves the start of one RPC in this iteration. If it returns False, use
         `enqueue_caller`.
         """
-        if self._begun >= _CALLS:
+        if self._calls_started >= _MAX_CALLS_PER_ITERATION:
             return False
-        self._begun += 1
+        self._calls_started += 1
         self._wake()
         return True
 
-    def wait_to_begin(self, caller: Sender) -> None:
+    def enqueue_caller(self, caller: Sender) -> None:
         """Queues `caller`, so that its `run_step` is called when it may start an RPC."""
         self._callers[caller] = None
         self._wake()
 
-    def end(self) -> None:
+    def close(self) -> None:
         """Releases the scheduler after the last connection has closed. This breaks a reference
         cycle, which matters because the garbage collector runs rarely.
         """
         self.frames = Rotation(lambda: None)
 
     def _wake(self) -> None:
-        if not self._woken:
-            self._woken = True
+        if not self._run_scheduled:
+            self._run_scheduled = True
             self._loop.call_soon(self._run)
 
     def _run(self) -> None:
-        self._woken = False
-        self._since = 0.0
-        self._begun = 0
-        while self._callers and self.may_begin():
+        self._run_scheduled = False
+        self._period_started_at = 0.0
+        self._calls_started = 0
+        while self._callers and self.try_start_call():
             caller = next(iter(self._callers))
             del self._callers[caller]
             if caller.handle_next():
@@ -108,113 +108,113 @@ class Turns:
         self.frames.serve()
 
 
-class TimeShare:
+class LoopTimeBudget:
     """Limits the fraction of event loop time used by connections that are not from known members.
 
     The connections run in round-robin order. Each time slice is followed by a pause for members and
     clients; with a fraction of 0.1, the pause is ten times as long as the slice.
     """
 
-    def __init__(self, share: float) -> None:
-        self._share = share
+    def __init__(self, fraction: float) -> None:
+        self._fraction = fraction
         self._loop = asyncio.get_running_loop()
-        self._waiting: dict[Waiting, None] = {}
+        self._queue: dict[ThrottledConnection, None] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._free_at = 0.0
+        self._next_slice_at = 0.0
 
-    def wait(self, connection: Waiting) -> None:
+    def enqueue(self, connection: ThrottledConnection) -> None:
         """Queues the connection, so that its `process_frames` is called when the budget allows."""
-        self._waiting[connection] = None
+        self._queue[connection] = None
         if self._timer is None:
-            self._timer = self._loop.call_at(self._free_at, self._serve)
+            self._timer = self._loop.call_at(self._next_slice_at, self._run_next)
 
-    def leave(self, connection: Waiting) -> None:
+    def remove(self, connection: ThrottledConnection) -> None:
         """Removes the connection from the queue."""
-        self._waiting.pop(connection, None)
+        self._queue.pop(connection, None)
 
-    def _serve(self) -> None:
-        if self._waiting:
-            connection = next(iter(self._waiting))
-            del self._waiting[connection]
-            began = monotonic()
-            connection.take_turn()
-            spent = monotonic() - began
-            self._free_at = self._loop.time() + max(spent / self._share, _GAP)
+    def _run_next(self) -> None:
+        if self._queue:
+            connection = next(iter(self._queue))
+            del self._queue[connection]
+            started_at = monotonic()
+            connection.process_frames()
+            spent = monotonic() - started_at
+            self._next_slice_at = self._loop.time() + max(spent / self._fraction, _MIN_PAUSE_S)
         # Clear the timer only now, so that an `enqueue` from inside `process_frames` does not start
         # one.
         self._timer = None
-        if self._waiting:
-            self._timer = self._loop.call_at(self._free_at, self._serve)
+        if self._queue:
+            self._timer = self._loop.call_at(self._next_slice_at, self._run_next)
 
 
-class Rate:
+class TokenBucket:
     """A token bucket that allows `burst` events immediately, then one every `interval` seconds.
 
     Rejected events do not use up tokens.
     """
 
-    def __init__(self, burst: int, gap: float) -> None:
-        self._ahead, self._gap = (burst - 1) * gap, gap
-        self._due = 0.0
+    def __init__(self, burst: int, interval: float) -> None:
+        self._burst_window_s, self._interval_s = (burst - 1) * interval, interval
+        self._next_token_at = 0.0
 
     def take(self, now: float) -> bool:
         """Takes a token at `now` (seconds). Returns False if none is available."""
-        if now < self._due - self._ahead:
+        if now < self._next_token_at - self._burst_window_s:
             return False
-        self._due = max(self._due, now) + self._gap
+        self._next_token_at = max(self._next_token_at, now) + self._interval_s
         return True
 
 
-class Arrivals:
+class ReceiveMemoryBudget:
     """A memory budget for partially received large messages, shared by several connections.
 
     When it is exhausted, only the oldest message is read further and the others wait, so every
     message eventually completes.
     """
 
-    def __init__(self, most: int, largest: int) -> None:
+    def __init__(self, max_bytes: int, max_message_bytes: int) -> None:
         """`max_bytes` limits all messages together, and `max_message_bytes` limits a single one."""
-        self.largest = largest
-        self._most = most
+        self.max_message_bytes = max_message_bytes
+        self._max_bytes = max_bytes
         self._loop = asyncio.get_running_loop()
-        self._arrived: dict[Waiting, int] = {}
+        self._received_bytes: dict[ThrottledConnection, int] = {}
         """Bytes received so far of each connection's message, oldest message first."""
-        self._bytes = 0
-        self._waiting: set[Waiting] = set()
-        self._first_since = 0.0
+        self._total_bytes = 0
+        self._paused_connections: set[ThrottledConnection] = set()
+        self._oldest_since = 0.0
 
-    def add(self, connection: Waiting, arrived: int) -> bool:
+    def record_received(self, connection: ThrottledConnection, received_bytes: int) -> bool:
         """Records how many bytes of a connection's message have been received.
 
         Returns False if the connection must pause. Its `process_frames` is then called when it may
         read again.
         """
-        if not self._arrived:
-            self._first_since = self._loop.time()
-        self._bytes += arrived - self._arrived.get(connection, 0)
-        self._arrived[connection] = arrived
-        if self._bytes <= self._most or next(iter(self._arrived)) is connection:
+        if not self._received_bytes:
+            self._oldest_since = self._loop.time()
+        self._total_bytes += received_bytes - self._received_bytes.get(connection, 0)
+        self._received_bytes[connection] = received_bytes
+        if self._total_bytes <= self._max_bytes or next(iter(self._received_bytes)) is connection:
             return True
-        self._waiting.add(connection)
+        self._paused_connections.add(connection)
         return False
 
-    def leave(self, connection: Waiting) -> None:
+    def release(self, connection: ThrottledConnection) -> None:
         """Releases the memory of a message that is complete, or whose connection has closed."""
-        if connection not in self._arrived:
+        if connection not in self._received_bytes:
             return
-        if next(iter(self._arrived)) is connection:
-            self._first_since = self._loop.time()
-        self._bytes -= self._arrived.pop(connection)
-        self._waiting.discard(connection)
-        for waiting in [*self._waiting]:
-            if self._bytes <= self._most or next(iter(self._arrived)) is waiting:
-                self._waiting.discard(waiting)
-                self._loop.call_soon(waiting.take_turn)
+        if next(iter(self._received_bytes)) is connection:
+            self._oldest_since = self._loop.time()
+        self._total_bytes -= self._received_bytes.pop(connection)
+        self._paused_connections.discard(connection)
+        for paused in [*self._paused_connections]:
+            if self._total_bytes <= self._max_bytes or next(iter(self._received_bytes)) is paused:
+                self._paused_connections.discard(paused)
+                self._loop.call_soon(paused.process_frames)
 
-    def is_too_slow(self, connection: Waiting, size: int, patience: float) -> bool:
+    def is_too_slow(self, connection: ThrottledConnection, size: int, timeout: float) -> bool:
         """Returns whether this connection's message of `size` bytes is overdue and is blocking
         others.
         """
-        if not self._waiting or next(iter(self._arrived)) is not connection:
+        if not self._paused_connections or next(iter(self._received_bytes)) is not connection:
             return False
-        return self._loop.time() - self._first_since > patience + size / _SLOWEST
+        return self._loop.time() - self._oldest_since > timeout + size / _MIN_BYTES_PER_SECOND

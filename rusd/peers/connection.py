@@ -21,19 +21,19 @@ from dataclasses import dataclass, field
 from time import monotonic
 from typing import Final, Protocol, cast
 
-from rusd.peers.budgets import Arrivals, TimeShare, Turns
+from rusd.peers.budgets import FrameScheduler, LoopTimeBudget, ReceiveMemoryBudget
 from rusd.peers.errors import PeerProtocolError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
-    HEAD_BYTES,
     MAX_HELLO_BYTES,
-    PING,
+    PEER_FRAME_HEADER_BYTES,
+    PING_FRAME,
     CommittedHistory,
+    FrameIterator,
     FrameReader,
-    Frames,
     Hello,
 )
-from rusd.peers.stats import Traffic
+from rusd.peers.stats import PeerStats
 from rusd.raft.history import Position
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
@@ -41,49 +41,49 @@ from rusd.wire.address import remote_address
 
 _TCP_THIN_LINEAR_TIMEOUTS: Final = 16
 """The number of this Linux socket option, for which Python has no constant."""
-_NOTSENT_BYTES: Final = 128 << 10
-_WRITE_HIGH: Final = 256 << 10
-_WRITE_LOW: Final = 64 << 10
-_JOINED_BYTES: Final = 64 << 10
-_LINGER: Final = 1.0
+_NOTSENT_LOWAT_BYTES: Final = 128 << 10
+_WRITE_HIGH_WATER_BYTES: Final = 256 << 10
+_WRITE_LOW_WATER_BYTES: Final = 64 << 10
+_MAX_COALESCED_BYTES: Final = 64 << 10
+_LINGER_S: Final = 1.0
 """Time that a closing connection gets to send its remaining bytes."""
-_TURN: Final = 0.002
+_TIME_SLICE_S: Final = 0.002
 """Time spent parsing one connection's frames per event loop iteration. Their messages are handled
 as one batch.
 """
 
 
-class Owner(Protocol):
+class FrameHandler(Protocol):
     """Processes the frames of a peer connection."""
 
-    def frames(self, connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         """Handles received frames. Frames that are not consumed are delivered again later.
 
         A handler that passes the connection to another handler must stop consuming frames.
         """
 
-    def lost(self, connection: Connection, reason: str) -> None:
+    def on_connection_lost(self, connection: PeerConnection, reason: str) -> None:
         """Called once, when the connection has closed."""
 
 
-class _NoOwner:
+class _NullFrameHandler:
     """A no-op handler that replaces the real one after a connection has closed.
 
     Connection and handler refer to each other, so otherwise only the garbage collector, which
     rarely runs, would free them.
     """
 
-    def frames(self, connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         pass
 
-    def lost(self, connection: Connection, reason: str) -> None:
+    def on_connection_lost(self, connection: PeerConnection, reason: str) -> None:
         pass
 
 
-_NO_OWNER: Final = _NoOwner()
+_NULL_HANDLER: Final = _NullFrameHandler()
 
 
-class Secure(Protocol):
+class SecureDialer(Protocol):
     """Opens outbound TLS connections to peers."""
 
     async def connect(
@@ -103,7 +103,7 @@ class Secure(Protocol):
 
 
 @dataclass(slots=True)
-class Local:
+class TransportContext:
     """The local member's identity, settings and callbacks, shared by all its peer connections."""
 
     cluster_id: int
@@ -112,34 +112,34 @@ class Local:
     peer_urls: tuple[str, ...]
     limits: PeerLimits
     log: Logger
-    unreachable: Callable[[int], None]
-    removed: Callable[[int], None]
-    secure: Secure | None = None
+    on_unreachable: Callable[[int], None]
+    on_removed: Callable[[int], None]
+    tls_dialer: SecureDialer | None = None
     """The dialer for https peer URLs."""
-    connected: Callable[[int], None] = lambda _: None
+    on_connected: Callable[[int], None] = lambda _: None
     """Called with a member's ID once both links to it are connected."""
-    ended: Callable[[int], None] = lambda _: None
+    on_peer_exited: Callable[[int], None] = lambda _: None
     """Called with the ID of a previously connected member when all its peer URLs refuse
     connections.
     """
-    source: str = ""
+    source_address: str = ""
     """The local IP address to dial from, or "" to let the OS choose."""
-    level: int = LEVEL
+    supported_level: int = LEVEL
     """The highest feature level that this member supports."""
     history: CommittedHistory | None = None
     """This member's committed log, or None in a process that is not a member."""
-    contacted: Callable[[tuple[str, ...]], None] = lambda _: None
+    on_hello_rejected: Callable[[tuple[str, ...]], None] = lambda _: None
     """Called with the peer URLs of a member whose hello was rejected."""
-    needed: int = 1
+    cluster_level: int = 1
     """The cluster's feature level. Members that do not support it are rejected."""
-    levels: dict[int, int] = field(default_factory=dict)
+    peer_levels: dict[int, int] = field(default_factory=dict)
     """The highest feature level that each other member supports, from its handshake response."""
-    connections: set[Connection] = field(default_factory=set)
-    traffic: defaultdict[int, Traffic] = field(default_factory=lambda: defaultdict(Traffic))
+    connections: set[PeerConnection] = field(default_factory=set)
+    peer_stats: defaultdict[int, PeerStats] = field(default_factory=lambda: defaultdict(PeerStats))
     """Traffic counters by member ID."""
-    turns: Turns = field(default_factory=Turns)
+    scheduler: FrameScheduler = field(default_factory=FrameScheduler)
 
-    def hello(self, purpose: int, to: int) -> Hello:
+    def build_hello(self, purpose: int, to: int) -> Hello:
         """Builds the hello that this member sends when it dials the member `to`."""
         return Hello(
             purpose,
@@ -148,7 +148,7 @@ class Local:
             to,
             self.version,
             self.peer_urls,
-            level=self.level,
+            level=self.supported_level,
             position=self.position(),
         )
 
@@ -157,67 +157,67 @@ class Local:
         return Position() if self.history is None else self.history.position()
 
 
-class Connection(asyncio.Protocol):
+class PeerConnection(asyncio.Protocol):
     """A framed connection to another member, either inbound or outbound."""
 
-    def __init__(self, local: Local, owner: Owner) -> None:
-        self._local = local
-        self._owner = owner
+    def __init__(self, context: TransportContext, handler: FrameHandler) -> None:
+        self._context = context
+        self._handler = handler
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
-        self._ended = False
-        self._linger: asyncio.TimerHandle | None = None
-        self._reason = "closed by the remote peer"
+        self._closing = False
+        self._linger_timer: asyncio.TimerHandle | None = None
+        self._close_reason = "closed by the remote peer"
         self.remote = ""
         """The remote address, for logs."""
-        self.gone = asyncio.Event()
+        self.closed = asyncio.Event()
         """Set when the connection has closed, just before `FrameHandler.on_connection_lost` is
         called.
         """
-        self.traffic = Traffic()
+        self.stats = PeerStats()
         """The counters to which this connection's bytes are added."""
-        self.is_lent = False
+        self.is_reverse = False
         """Whether this is a reverse connection, which one member opened for another that cannot
         dial it.
         """
-        self.pinged: float | None = None
+        self.ping_sent_at: float | None = None
         """When the outstanding ping was sent (monotonic seconds), or None."""
 
         # Receiving.
         self._reader = FrameReader(MAX_HELLO_BYTES)
-        self._reads = True
-        self._listens = False
+        self._is_reading = True
+        self._is_delivering = False
         """Whether frames are delivered to the handler, that is, the connection is open and not
         paused.
         """
-        self._in_turn = False
+        self._is_throttled = False
         """Whether the connection is waiting for its time or memory budget."""
-        self._turns = local.turns
-        self._time: TimeShare | None = None
-        self._memory: Arrivals | None = None
-        self._arrives = False
+        self._scheduler = context.scheduler
+        self._time_budget: LoopTimeBudget | None = None
+        self._memory_budget: ReceiveMemoryBudget | None = None
+        self._has_partial_large_message = False
         """Whether a partially received large message is counted in `_memory_budget`."""
 
         # Sending.
         self._max_frame_bytes = MAX_HELLO_BYTES
-        self._waiting: deque[bytes] = deque()
-        self._waiting_bytes = 0
-        self._max_waiting_bytes = local.limits.max_waiting_control_bytes
-        self._paused = False
-        self._answers = False
+        self._send_queue: deque[bytes] = deque()
+        self._queued_bytes = 0
+        self._max_queued_bytes = context.limits.max_queued_control_bytes
+        self._write_paused = False
+        self._is_inbound = False
         """Whether the remote member initiated the connection, so that this side sends only
         responses.
         """
-        self._refused = False
+        self._logged_oversized_frame = False
 
         # Liveness. Times are event loop times.
-        self.pings = False
+        self.sends_pings = False
         self.deadline: float | None = None
         """When the connection is closed, unless `set_handler` is called first."""
-        self._heard = self._moved = self._loop.time()
-        self._written = 0
-        self._unsent_before = 0
-        self._sent_before = 0
+        self._last_received_at = self._last_write_progress_at = self._loop.time()
+        self._bytes_written = 0
+        self._unsent_at_last_check = 0
+        self._sent_at_last_check = 0
 
     @property
     def host(self) -> str:
@@ -225,55 +225,66 @@ class Connection(asyncio.Protocol):
         return self.remote.rpartition(":")[0]
 
     @property
-    def is_certified(self) -> bool:
+    def has_verified_certificate(self) -> bool:
         """Whether the remote side has presented a certificate signed by a trusted CA."""
-        inside = self._transport.get_extra_info("ssl_object") if self._transport else None
-        return inside is not None and bool(inside.getpeercert())
+        ssl_object = self._transport.get_extra_info("ssl_object") if self._transport else None
+        return ssl_object is not None and bool(ssl_object.getpeercert())
 
     # --- handlers and limits -----------------------------------------------------------------
 
-    def adopt(self, owner: Owner, bulk: bool = False, pings: bool = False, member: int = 0) -> None:
+    def set_handler(
+        self, handler: FrameHandler, bulk: bool = False, pings: bool = False, member: int = 0
+    ) -> None:
         """Passes the connection to `handler` after the handshake, and clears its deadline.
 
         Traffic is counted for `member`, unless that is 0. `bulk` allows sending large frames; to
         receive them, call `set_receive_limits`. `pings` enables keepalive pings.
         """
-        limits = self._local.limits
-        self._owner = owner
+        limits = self._context.limits
+        self._handler = handler
         if member:
-            self.traffic = self._local.traffic[member]
-        self.pings = pings
+            self.stats = self._context.peer_stats[member]
+        self.sends_pings = pings
         self.deadline = None
         self._reader.limit = limits.max_control_frame_bytes
         self._max_frame_bytes = limits.max_frame_bytes if bulk else limits.max_control_frame_bytes
         if bulk:
-            self._max_waiting_bytes = limits.max_waiting_bytes
-        self.touch(self._loop.time())
+            self._max_queued_bytes = limits.max_queued_bulk_bytes
+        self.reset_timeouts(self._loop.time())
 
-    def share(self, limit: int, time: TimeShare | None, memory: Arrivals | None) -> None:
+    def set_receive_limits(
+        self,
+        limit: int,
+        time_budget: LoopTimeBudget | None,
+        memory_budget: ReceiveMemoryBudget | None,
+    ) -> None:
         """Marks the connection as inbound, and accepts frames of up to `limit` bytes on it.
 
         `time_budget` and `memory_budget` are shared with other connections. None means unlimited.
         """
-        self._leave()
-        self._answers = True
-        self._reader.limit, self._time, self._memory = limit, time, memory
-        if self._in_turn:
-            self._in_turn = False
-            self._loop.call_soon(self._read_on)
+        self._release_budgets()
+        self._is_inbound = True
+        self._reader.limit, self._time_budget, self._memory_budget = (
+            limit,
+            time_budget,
+            memory_budget,
+        )
+        if self._is_throttled:
+            self._is_throttled = False
+            self._loop.call_soon(self._update_reading)
 
-    def hold(self) -> None:
+    def pause(self) -> None:
         """Stops reading and delivering frames until `resume` or `detach` is called."""
-        self._listens = False
+        self._is_delivering = False
         self._set_reading(False)
 
     def resume(self) -> None:
         """Resumes reading, and delivers frames to the current handler."""
-        self._listens = self._transport is not None and not self._ended
+        self._is_delivering = self._transport is not None and not self._closing
         if self._transport is None:
-            self._tell_lost()
+            self._notify_lost()
         else:
-            self._read_on()
+            self._update_reading()
 
     def detach(self) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Converts the connection to an asyncio stream. This object must not be used afterwards.
@@ -282,45 +293,46 @@ class Connection(asyncio.Protocol):
         """
         transport = self._transport
         if transport is None or transport.is_closing():
-            raise ConnectionResetError(self._reason)
+            raise ConnectionResetError(self._close_reason)
         self._transport = None
-        self._listens = False
-        self._owner = _NO_OWNER
-        self._local.connections.discard(self)
+        self._is_delivering = False
+        self._handler = _NULL_HANDLER
+        self._context.connections.discard(self)
         reader = asyncio.StreamReader(loop=self._loop)
         protocol = asyncio.StreamReaderProtocol(reader, loop=self._loop)
         transport.set_protocol(protocol)
         protocol.connection_made(transport)
-        if rest := self._reader.rest():
+        if rest := self._reader.take_remaining():
             reader.feed_data(rest)
         transport.resume_reading()
         return reader, asyncio.StreamWriter(transport, protocol, reader, self._loop)
 
     # --- sending -----------------------------------------------------------------------------
 
-    def put(self, *pieces: bytes) -> bool:
+    def enqueue(self, *chunks: bytes) -> bool:
         """Queues a frame, given as chunks, for the next `flush`.
 
         Returns False and drops the frame if the send queue is full or the frame is larger than the
         peer accepts.
         """
-        size = sum(map(len, pieces))
-        if size > self._max_frame_bytes + HEAD_BYTES:
-            self._refuse(size)
+        size = sum(map(len, chunks))
+        if size > self._max_frame_bytes + PEER_FRAME_HEADER_BYTES:
+            self._log_oversized_frame(size)
             return False
-        size += self._waiting_bytes
-        if self._waiting and (
-            size > self._max_waiting_bytes or len(self._waiting) >= self._local.limits.max_waiting
+        size += self._queued_bytes
+        if self._send_queue and (
+            size > self._max_queued_bytes
+            or len(self._send_queue) >= self._context.limits.max_queued_chunks
         ):
             return False
-        self._waiting += pieces
-        self._waiting_bytes = size
+        self._send_queue += chunks
+        self._queued_bytes = size
         return True
 
-    def _refuse(self, size: int) -> None:
-        if not self._refused:
-            self._refused = True
-            self._local.log.error(
+    def _log_oversized_frame(self, size: int) -> None:
+        if not self._logged_oversized_frame:
+            self._logged_oversized_frame = True
+            self._context.log.error(
                 "dropped a peer message that exceeds the maximum frame size",
                 size=size,
                 limit=self._max_frame_bytes,
@@ -329,37 +341,37 @@ class Connection(asyncio.Protocol):
 
     def flush(self) -> None:
         """Writes queued frames until the queue is empty or the transport's buffer is full."""
-        waiting, transport = self._waiting, self._transport
-        if transport is None or not waiting:
+        queue, transport = self._send_queue, self._transport
+        if transport is None or not queue:
             return
-        while waiting and not self._paused:
-            if self._waiting_bytes <= _JOINED_BYTES:
-                data = b"".join(waiting) if len(waiting) > 1 else waiting[0]
-                waiting.clear()
-                self._waiting_bytes = 0
+        while queue and not self._write_paused:
+            if self._queued_bytes <= _MAX_COALESCED_BYTES:
+                data = b"".join(queue) if len(queue) > 1 else queue[0]
+                queue.clear()
+                self._queued_bytes = 0
             else:
-                data = waiting.popleft()
-                self._waiting_bytes -= len(data)
-            self._written += len(data)
-            self.traffic.sent += len(data)
+                data = queue.popleft()
+                self._queued_bytes -= len(data)
+            self._bytes_written += len(data)
+            self.stats.sent_bytes += len(data)
             transport.write(data)
 
     def pause_writing(self) -> None:
         """Stops flushing, because the transport's buffer is full."""
-        self._paused = True
+        self._write_paused = True
 
     def resume_writing(self) -> None:
         """Resumes flushing and reading after the transport's buffer has drained."""
-        self._paused = False
+        self._write_paused = False
         self.flush()
-        if not self._reads and not self._in_turn:
-            self._read_on()
+        if not self._is_reading and not self._is_throttled:
+            self._update_reading()
 
     @property
-    def unsent(self) -> int:
+    def unsent_bytes(self) -> int:
         """Queued and buffered bytes that the kernel has not accepted yet."""
         transport = self._transport
-        return self._waiting_bytes + (transport.get_write_buffer_size() if transport else 0)
+        return self._queued_bytes + (transport.get_write_buffer_size() if transport else 0)
 
     # --- receiving ---------------------------------------------------------------------------
 
@@ -367,93 +379,109 @@ class Connection(asyncio.Protocol):
         """Registers the new connection and sets its socket options."""
         # uvloop's transports have the methods of asyncio.Transport without being one.
         opened = cast(asyncio.Transport, transport)
-        if self._ended:
+        if self._closing:
             # Connecting was cancelled. uvloop never calls `connection_lost` for such a transport.
             opened.abort()
             return
         self._transport = opened
-        self._listens = True
-        self._transport.set_write_buffer_limits(high=_WRITE_HIGH, low=_WRITE_LOW)
+        self._is_delivering = True
+        self._transport.set_write_buffer_limits(
+            high=_WRITE_HIGH_WATER_BYTES, low=_WRITE_LOW_WATER_BYTES
+        )
         self.remote = remote_address(self._transport)
-        self._local.connections.add(self)
-        _tune(self._transport)
+        self._context.connections.add(self)
+        _set_socket_options(self._transport)
 
     def data_received(self, data: bytes) -> None:
         """Buffers received bytes, and handles their frames now if the time budget allows."""
-        self._heard = self._loop.time()
-        self.traffic.received += len(data)
+        self._last_received_at = self._loop.time()
+        self.stats.received_bytes += len(data)
         self._reader.feed(data)
-        if self._in_turn or not self._listens:
+        if self._is_throttled or not self._is_delivering:
             return
-        if self._time is None and self._turns.has_time():
-            self.take_turn()
-            self._turns.handled()
+        if self._time_budget is None and self._scheduler.has_time():
+            self.process_frames()
+            self._scheduler.charge_time()
         else:
-            self._read_on()
+            self._update_reading()
 
     def handle_next(self) -> bool:
         """Handles buffered frames, and requeues the connection if any remain. Implements
         `Schedulable`.
         """
-        self.take_turn()
+        self.process_frames()
         return False
 
-    def take_turn(self) -> None:
+    def process_frames(self) -> None:
         """Delivers buffered frames to the handler for up to `_TIME_SLICE_S`."""
-        self._in_turn = False
-        reader, time, owner = self._reader, self._time, None
+        self._is_throttled = False
+        reader, time_budget, handler = self._reader, self._time_budget, None
         try:
             # A new handler gets the frames after the hello immediately, unless it has a different
             # time budget.
-            while self._listens and owner is not self._owner and time is self._time:
-                owner = self._owner
-                owner.frames(self, reader.frames(_TURN))
+            while (
+                self._is_delivering
+                and handler is not self._handler
+                and time_budget is self._time_budget
+            ):
+                handler = self._handler
+                handler.handle_frames(self, reader.frames(_TIME_SLICE_S))
         except PeerProtocolError as error:
             self.abort(str(error))
-        if reader.size or self._arrives or not self._reads or self._paused:
-            self._read_on()
+        if (
+            reader.buffered_bytes
+            or self._has_partial_large_message
+            or not self._is_reading
+            or self._write_paused
+        ):
+            self._update_reading()
 
-    def _read_on(self) -> None:
+    def _update_reading(self) -> None:
         """Resumes reading, or pauses it and queues the connection for its time or memory budget."""
-        if not self._listens:
+        if not self._is_delivering:
             return
-        if self._paused and self._answers:
+        if self._write_paused and self._is_inbound:
             self._set_reading(False)  # `resume_writing` continues
             return
         if self._reader.is_ready:
-            self._in_turn = True
-            if self._time is None:
-                self._turns.frames.wait(self)
+            self._is_throttled = True
+            if self._time_budget is None:
+                self._scheduler.frames.wait(self)
             else:
-                self._time.wait(self)
-        elif self._memory is not None:
+                self._time_budget.enqueue(self)
+        elif self._memory_budget is not None:
             reader = self._reader
-            if reader.awaited > self._local.limits.max_control_frame_bytes + HEAD_BYTES:
-                if reader.size > self._memory.largest:
+            if (
+                reader.needed_bytes
+                > self._context.limits.max_control_frame_bytes + PEER_FRAME_HEADER_BYTES
+            ):
+                if reader.buffered_bytes > self._memory_budget.max_message_bytes:
                     self.abort("message exceeds the size limit for unknown members")
                     return
-                self._arrives = True
-                self._in_turn = not self._memory.add(self, reader.size)
-            elif self._arrives:
-                self._arrives = False
-                self._memory.leave(self)
-        self._set_reading(not self._in_turn)
+                self._has_partial_large_message = True
+                self._is_throttled = not self._memory_budget.record_received(
+                    self, reader.buffered_bytes
+                )
+            elif self._has_partial_large_message:
+                self._has_partial_large_message = False
+                self._memory_budget.release(self)
+        self._set_reading(not self._is_throttled)
 
-    def _set_reading(self, reads: bool) -> None:
-        if self._transport is not None and self._reads is not reads:
-            self._reads = reads
-            if reads:
+    def _set_reading(self, reading: bool) -> None:
+        if self._transport is not None and self._is_reading is not reading:
+            self._is_reading = reading
+            if reading:
                 self._transport.resume_reading()
             else:
                 self._transport.pause_reading()
 
-    def _leave(self) -> None:
+    def _release_budgets(self) -> None:
         """Releases the connection's share of the time and memory budgets."""
-        if self._time is not None:
-            self._time.leave(self)
-        if self._memory is not None:
-            self._memory.leave(self)
-        self._arrives = False
+        if self._time_budget is not None:
+            self._time_budget.remove(self)
+        if self._memory_budget is not None:
+            self._memory_budget.release(self)
+        self._has_partial_large_message = False
 
     def eof_received(self) -> None:
         """Lets asyncio close the transport when the remote side has closed."""
@@ -463,23 +491,23 @@ class Connection(asyncio.Protocol):
         if self._transport is None:
             return
         self._transport = None
-        self._listens = False
-        self._local.connections.discard(self)
-        if self._linger is not None:
-            self._linger.cancel()
-            self._linger = None
-        if exc is not None and not self._ended:
-            self._reason = str(exc)
-        self._waiting.clear()
-        self._waiting_bytes = 0
+        self._is_delivering = False
+        self._context.connections.discard(self)
+        if self._linger_timer is not None:
+            self._linger_timer.cancel()
+            self._linger_timer = None
+        if exc is not None and not self._closing:
+            self._close_reason = str(exc)
+        self._send_queue.clear()
+        self._queued_bytes = 0
         self._reader.clear()
-        self._leave()
-        self.gone.set()
-        self._tell_lost()
+        self._release_budgets()
+        self.closed.set()
+        self._notify_lost()
 
-    def _tell_lost(self) -> None:
-        owner, self._owner = self._owner, _NO_OWNER
-        owner.lost(self, self._reason)
+    def _notify_lost(self) -> None:
+        handler, self._handler = self._handler, _NULL_HANDLER
+        handler.on_connection_lost(self, self._close_reason)
 
     # --- closing -----------------------------------------------------------------------------
 
@@ -487,27 +515,27 @@ class Connection(asyncio.Protocol):
         """Closes the connection once its buffer has been sent, or after `_LINGER_S` at the
         latest.
         """
-        if self._transport is None or self._ended:
+        if self._transport is None or self._closing:
             return
-        self._ended = True
-        self._listens = False
-        self._reason = reason
+        self._closing = True
+        self._is_delivering = False
+        self._close_reason = reason
         self.flush()
-        self._linger = self._loop.call_later(_LINGER, self._give_up)
+        self._linger_timer = self._loop.call_later(_LINGER_S, self._force_close)
         self._transport.close()
 
     def abort(self, reason: str) -> None:
         """Closes the connection immediately, or as soon as it opens if it is still connecting."""
-        if not self._ended:
-            self._ended = True
-            self._listens = False
-            self._reason = reason
+        if not self._closing:
+            self._closing = True
+            self._is_delivering = False
+            self._close_reason = reason
         if self._transport is not None:
             self._transport.abort()
-            if self._linger is None:
-                self._linger = self._loop.call_later(_LINGER, self._give_up)
+            if self._linger_timer is None:
+                self._linger_timer = self._loop.call_later(_LINGER_S, self._force_close)
 
-    def _give_up(self) -> None:
+    def _force_close(self) -> None:
         """Treats the connection as lost, because asyncio has not reported the close in time or the
         peer is not reading the remaining bytes.
         """
@@ -517,56 +545,56 @@ class Connection(asyncio.Protocol):
 
     # --- health ------------------------------------------------------------------------------
 
-    def touch(self, now: float) -> None:
+    def reset_timeouts(self, now: float) -> None:
         """Restarts the read and write timeouts, when earlier silence says nothing about
         the peer.
         """
-        self._heard = self._moved = now
+        self._last_received_at = self._last_write_progress_at = now
 
-    def check(self, now: float) -> None:
+    def check_liveness(self, now: float) -> None:
         """Aborts the connection if a timeout has expired, and otherwise pings the peer if pings are
         enabled.
 
         Call this every `ping_interval`.
         """
-        limits = self._local.limits
+        limits = self._context.limits
         if self.deadline is not None:
             if now > self.deadline:
                 self.abort("handshake timed out")
             return
-        if not self._reads:
-            self._heard = now  # the silence is not the peer's fault: reading is paused
-        unsent = self.unsent
-        sent = self._written + self._waiting_bytes - unsent
-        moving = sent > self._sent_before
-        if moving or not unsent:
-            self._moved = now
-        if moving and self._unsent_before:
+        if not self._is_reading:
+            self._last_received_at = now  # the silence is not the peer's fault: reading is paused
+        unsent = self.unsent_bytes
+        sent = self._bytes_written + self._queued_bytes - unsent
+        made_progress = sent > self._sent_at_last_check
+        if made_progress or not unsent:
+            self._last_write_progress_at = now
+        if made_progress and self._unsent_at_last_check:
             # The last ping was queued behind these bytes, so its pong cannot be expected yet.
-            self._heard = now
-        self._sent_before, self._unsent_before = sent, unsent
-        if self._memory is not None and self._memory.is_too_slow(
-            self, self._reader.awaited, limits.read_timeout
+            self._last_received_at = now
+        self._sent_at_last_check, self._unsent_at_last_check = sent, unsent
+        if self._memory_budget is not None and self._memory_budget.is_too_slow(
+            self, self._reader.needed_bytes, limits.read_timeout
         ):
             self.abort("a large message arrived too slowly and blocked other connections")
-        elif now - self._heard > limits.read_timeout:
+        elif now - self._last_received_at > limits.read_timeout:
             self.abort(f"nothing was received for {limits.read_timeout:g}s")
-        elif now - self._moved > limits.write_timeout:
+        elif now - self._last_write_progress_at > limits.write_timeout:
             self.abort(f"nothing could be written for {limits.write_timeout:g}s")
-        elif self.pings and not unsent:
-            if self.pinged is None:
-                self.pinged = monotonic()
-            self.put(PING)
+        elif self.sends_pings and not unsent:
+            if self.ping_sent_at is None:
+                self.ping_sent_at = monotonic()
+            self.enqueue(PING_FRAME)
             self.flush()
 
-    def ponged(self) -> None:
+    def on_pong(self) -> None:
         """Records the round-trip time of the outstanding ping."""
-        if self.pinged is not None:
-            self.traffic.round_trips.observe(monotonic() - self.pinged)
-            self.pinged = None
+        if self.ping_sent_at is not None:
+            self.stats.round_trips.observe(monotonic() - self.ping_sent_at)
+            self.ping_sent_at = None
 
 
-def _tune(transport: asyncio.Transport) -> None:
+def _set_socket_options(transport: asyncio.Transport) -> None:
     sock = transport.get_extra_info("socket")
     if sock is None or sock.family not in (socket.AF_INET, socket.AF_INET6):
         return
@@ -574,7 +602,7 @@ def _tune(transport: asyncio.Transport) -> None:
     if hasattr(socket, "TCP_NOTSENT_LOWAT"):
         # Data in the kernel's buffer can no longer be dropped or overtaken, so keep that buffer
         # small.
-        options[socket.TCP_NOTSENT_LOWAT] = _NOTSENT_BYTES
+        options[socket.TCP_NOTSENT_LOWAT] = _NOTSENT_LOWAT_BYTES
         # Only a few small packets are in flight here. When a partition heals, they must not wait
         # for a retransmission timer that has doubled to seconds. Linux; harmless elsewhere.
         options[_TCP_THIN_LINEAR_TIMEOUTS] = 1

@@ -5,98 +5,109 @@ from collections.abc import Callable
 from functools import partial
 
 from rusd.config.url import parse_url
-from rusd.peers.connection import Connection, Local
-from rusd.peers.errors import RefusedError
+from rusd.peers.connection import PeerConnection, TransportContext
+from rusd.peers.errors import HandshakeRejectedError
 from rusd.peers.protocol import (
-    Frames,
+    ConnectionType,
+    FrameIterator,
     Hello,
-    Purpose,
-    Reason,
-    Welcome,
+    HelloResponse,
+    RejectReason,
+    check_compatible,
     check_history,
-    check_peer,
-    decode_welcome,
+    decode_hello_response,
     encode_hello,
 )
 from rusd.wire.address import connect, host_port
 
 
-async def dial(local: Local, url: str, hello: Hello, address: str = "") -> Connection:
+async def dial(
+    context: TransportContext, url: str, hello: Hello, address: str = ""
+) -> PeerConnection:
     """Connects to a peer URL and performs the handshake. The returned connection is paused.
 
     `address`, if given, is dialed instead of resolving the URL's host. Raises
     HandshakeRejectedError if either side rejects the other, and OSError (including TimeoutError) if
     no member is reachable at `url`.
     """
-    greeting = _Greeting()
+    handshake = _OutboundHandshake()
     try:
-        place = parse_url(url)
+        parsed_url = parse_url(url)
     except ValueError as error:
         raise OSError(str(error)) from None
-    secure = local.secure if place.is_secure else None
-    if place.is_secure and secure is None:
+    tls_dialer = context.tls_dialer if parsed_url.is_secure else None
+    if parsed_url.is_secure and tls_dialer is None:
         raise OSError(f"no TLS is configured for {url}")
-    connection = Connection(local, greeting)
-    address = address or place.host
-    what = f"dial {host_port(address, place.port)}"
+    connection = PeerConnection(context, handshake)
+    address = address or parsed_url.host
+    operation = f"dial {host_port(address, parsed_url.port)}"
     try:
-        async with asyncio.timeout(local.limits.connect_timeout):
-            if secure is not None:
-                await secure.connect(place.host, place.port, connection, address, local.source)
+        async with asyncio.timeout(context.limits.connect_timeout):
+            if tls_dialer is not None:
+                await tls_dialer.connect(
+                    parsed_url.host, parsed_url.port, connection, address, context.source_address
+                )
             else:
-                await connect(lambda: connection, address, place.port, local.source)
-        what = f"{url}: waiting for the handshake response"
-        await _greet(local, connection, hello, greeting)
+                await connect(lambda: connection, address, parsed_url.port, context.source_address)
+        operation = f"{url}: waiting for the handshake response"
+        await _perform_handshake(context, connection, hello, handshake)
     except TimeoutError:
         connection.abort("handshake timed out")
-        raise TimeoutError(f"{what}: i/o timeout") from None
+        raise TimeoutError(f"{operation}: i/o timeout") from None
     except UnicodeError as error:
-        raise OSError(f"{what}: {error}") from None
+        raise OSError(f"{operation}: {error}") from None
     except BaseException:
         connection.abort("dial aborted")
         raise
     return connection
 
 
-async def use_lent(local: Local, connection: Connection, hello: Hello) -> None:
+async def handshake_on_reverse_connection(
+    context: TransportContext, connection: PeerConnection, hello: Hello
+) -> None:
     """Performs the handshake on a reverse connection that the other member opened. Raises the same
     errors as `dial`.
     """
-    greeting = _Greeting()
-    connection.adopt(greeting)
+    handshake = _OutboundHandshake()
+    connection.set_handler(handshake)
     connection.resume()
     try:
-        await _greet(local, connection, hello, greeting)
+        await _perform_handshake(context, connection, hello, handshake)
     except BaseException:
         connection.abort("dial aborted")
         raise
 
 
-async def _greet(local: Local, connection: Connection, hello: Hello, greeting: "_Greeting") -> None:
-    connection.put(encode_hello(hello))
+async def _perform_handshake(
+    context: TransportContext,
+    connection: PeerConnection,
+    hello: Hello,
+    handshake: "_OutboundHandshake",
+) -> None:
+    connection.enqueue(encode_hello(hello))
     connection.flush()
-    async with asyncio.timeout(local.limits.hello_timeout):
-        answer = await greeting.answer
-    if not isinstance(answer, Welcome):
-        raise answer()
-    _check(local, hello, answer)
+    async with asyncio.timeout(context.limits.hello_timeout):
+        response = await handshake.response
+    if not isinstance(response, HelloResponse):
+        raise response()
+    _verify_response(context, hello, response)
 
 
-def _check(local: Local, hello: Hello, welcome: Welcome) -> None:
+def _verify_response(context: TransportContext, hello: Hello, welcome: HelloResponse) -> None:
     """Verifies that the remote member is the one that was dialed, without relying on its own
     checks.
 
     Also records its feature level. Raises HandshakeRejectedError.
     """
-    check_peer(welcome, hello.purpose, hello.cluster, local.needed)
-    if hello.purpose != Purpose.ASK and welcome.member != hello.to:
+    check_compatible(welcome, hello.purpose, hello.cluster, context.cluster_level)
+    if hello.purpose != ConnectionType.ASK and welcome.member != hello.to:
         text = f"this is member {welcome.member:x}, not {hello.to:x}"
-        raise RefusedError(Reason.WRONG_MEMBER, text)
-    check_history(local.history, welcome.position)
-    local.levels[welcome.member] = welcome.level
+        raise HandshakeRejectedError(RejectReason.WRONG_MEMBER, text)
+    check_history(context.history, welcome.position)
+    context.peer_levels[welcome.member] = welcome.level
 
 
-class _Greeting:
+class _OutboundHandshake:
     """The frame handler of an outbound connection until the response to its hello arrives."""
 
     def __init__(self) -> None:
@@ -104,18 +115,22 @@ class _Greeting:
         # Errors are set as results, because asyncio logs exceptions that are never retrieved, as
         # after a cancelled dial. The result is a function that creates the error, because a stored
         # exception would form a reference cycle with the frame that raises it.
-        self.answer: asyncio.Future[Welcome | Callable[[], Exception]] = loop.create_future()
+        self.response: asyncio.Future[HelloResponse | Callable[[], Exception]] = (
+            loop.create_future()
+        )
 
-    def frames(self, connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         for kind, payload in frames:
-            if not self.answer.done():
-                connection.hold()
+            if not self.response.done():
+                connection.pause()
                 try:
-                    self.answer.set_result(decode_welcome(kind, payload))
-                except RefusedError as error:
-                    self.answer.set_result(partial(RefusedError, error.reason, str(error)))
+                    self.response.set_result(decode_hello_response(kind, payload))
+                except HandshakeRejectedError as error:
+                    self.response.set_result(
+                        partial(HandshakeRejectedError, error.reason, str(error))
+                    )
             return
 
-    def lost(self, _connection: Connection, reason: str) -> None:
-        if not self.answer.done():
-            self.answer.set_result(partial(ConnectionResetError, reason))
+    def on_connection_lost(self, _connection: PeerConnection, reason: str) -> None:
+        if not self.response.done():
+            self.response.set_result(partial(ConnectionResetError, reason))

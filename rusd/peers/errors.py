@@ -5,7 +5,7 @@ class PeerProtocolError(Exception):
     """The remote side violated the peer protocol, so the connection must be closed."""
 
 
-class RefusedError(Exception):
+class HandshakeRejectedError(Exception):
     """A peer handshake was rejected by either side, for example because of a cluster ID
     mismatch.
     """

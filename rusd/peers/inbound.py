@@ -10,49 +10,49 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from typing import Final
 
-from rusd.peers.budgets import Arrivals, Rate, TimeShare
-from rusd.peers.connection import Connection, Local
-from rusd.peers.errors import PeerProtocolError, RefusedError
+from rusd.peers.budgets import LoopTimeBudget, ReceiveMemoryBudget, TokenBucket
+from rusd.peers.connection import PeerConnection, TransportContext
+from rusd.peers.errors import HandshakeRejectedError, PeerProtocolError
 from rusd.peers.protocol import (
-    LEND,
     MAX_HELLO_BYTES,
-    PONG,
+    PONG_FRAME,
+    REVERSE_REQUEST_FRAME,
+    ConnectionType,
+    FrameIterator,
     FrameKind,
-    Frames,
     Hello,
-    Purpose,
-    Reason,
-    Welcome,
+    HelloResponse,
+    RejectReason,
+    check_compatible,
     check_history,
-    check_peer,
-    decode_call,
     decode_hello,
     decode_message,
-    encode_refusal,
-    encode_welcome,
+    decode_rpc_request,
+    encode_hello_response,
+    encode_rejection,
 )
-from rusd.peers.rpc_server import Answering, Handler
+from rusd.peers.rpc_server import RpcDispatcher, RpcHandler
 from rusd.raft.message import Message
 from rusd.runtime.feature_levels import SINCE
 
-StreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
+PeerStreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
-_LANES: Final = frozenset((Purpose.CONTROL, Purpose.BULK))
-_LOGGED: Final = 256
+_LINK_TYPES: Final = frozenset((ConnectionType.CONTROL, ConnectionType.BULK))
+_MAX_LOGGED_SENDERS: Final = 256
 """Number of senders whose last rejection is cached, so that it is not logged again."""
-_ASK_SECONDS: Final = 30.0
+_NON_MEMBER_LIFETIME_S: Final = 30.0
 """Maximum lifetime of a non-member's connection."""
-_VISITOR_URLS: Final = 8
+_MAX_UNKNOWN_MEMBER_URLS: Final = 8
 """Maximum number of an unknown member's peer URLs that this member dials."""
-_VISITOR_GAP: Final = 0.1
+_UNKNOWN_MEMBER_INTERVAL_S: Final = 0.1
 """Minimum interval between accepting unknown members after a burst, since each one is
 dialed back.
 """
-_PAUSE: Final = 1.0
+_FAILED_STREAM_DELAY_S: Final = 1.0
 """Time for which a failed stream still counts towards its member's stream limit."""
 
 
-class Acceptor:
+class PeerAcceptor:
     """Accepts and tracks inbound peer connections.
 
     Each member has at most one CONTROL and one BULK connection. A new one replaces the old one.
@@ -60,201 +60,212 @@ class Acceptor:
 
     def __init__(
         self,
-        local: Local,
-        receive: Callable[[Sequence[Message]], None],
-        arrived: Callable[[int, Sequence[str], str], None],
-        left: Callable[[int], None],
+        context: TransportContext,
+        on_messages: Callable[[Sequence[Message]], None],
+        on_connected: Callable[[int, Sequence[str], str], None],
+        on_disconnected: Callable[[int], None],
     ) -> None:
         """`on_connected` is called with a member's ID, advertised peer URLs and source address when
         its CONTROL connection is accepted. `on_disconnected` is called with the ID when that
         connection is lost.
         """
-        self.local = local
-        self.receive = receive
+        self.context = context
+        self.on_messages = on_messages
         self.members: Collection[int] = ()
         self.removed: Collection[int] = ()
-        self.methods: dict[int, Handler] = {}
-        self.public: set[int] = set()
-        self.streams: dict[int, StreamHandler] = {}
-        self.tasks: set[asyncio.Task[None]] = set()
+        self.rpc_handlers: dict[int, RpcHandler] = {}
+        self.public_methods: set[int] = set()
+        self.stream_handlers: dict[int, PeerStreamHandler] = {}
+        self.rpc_tasks: set[asyncio.Task[None]] = set()
         """The tasks of all RPCs that are being handled."""
-        self._arrived = arrived
-        self._left = left
-        self._pending: dict[Connection, None] = {}
-        self._lanes: dict[tuple[int, int], _Inbound] = {}
-        self._askers: dict[Connection, None] = {}
-        self._visits = Rate(local.limits.max_visitors, _VISITOR_GAP)
-        self._strangers = TimeShare(local.limits.strangers_share)
-        limits = local.limits
-        self._members_memory = Arrivals(limits.max_arriving_bytes, limits.max_frame_bytes)
-        self._visitors_memory = Arrivals(
-            limits.max_arriving_visitor_bytes, limits.max_visitor_frame_bytes
+        self._on_connected = on_connected
+        self._on_disconnected = on_disconnected
+        self._pending_handshakes: dict[PeerConnection, None] = {}
+        self._links: dict[tuple[int, int], _InboundLink] = {}
+        self._non_member_connections: dict[PeerConnection, None] = {}
+        self._unknown_member_rate = TokenBucket(
+            context.limits.max_unknown_members, _UNKNOWN_MEMBER_INTERVAL_S
+        )
+        self._untrusted_time_budget = LoopTimeBudget(context.limits.untrusted_time_fraction)
+        limits = context.limits
+        self._member_memory_budget = ReceiveMemoryBudget(
+            limits.max_receive_buffer_bytes, limits.max_frame_bytes
+        )
+        self._unknown_member_memory_budget = ReceiveMemoryBudget(
+            limits.max_unknown_member_buffer_bytes, limits.max_unknown_member_frame_bytes
         )
         self._open_streams: dict[int, set[asyncio.Task[None]]] = {}
-        self._borrowing: dict[asyncio.Future[Connection], int] = {}
+        self._reverse_waiters: dict[asyncio.Future[PeerConnection], int] = {}
         """Futures that wait for a reverse connection, each with the ID of the member that must open
         it.
         """
-        self._logged: dict[object, object] = {}
+        self._last_logged: dict[object, object] = {}
         self._stopping = False
 
-    def make(self) -> Connection:
+    def create_connection(self) -> PeerConnection:
         """Creates the protocol object for a connection that the listener has accepted."""
-        connection = Connection(self.local, self)
+        connection = PeerConnection(self.context, self)
         self._await_hello(connection)
         return connection
 
-    def lend(self, connection: Connection) -> None:
+    def serve_reverse_connection(self, connection: PeerConnection) -> None:
         """Treats a connection that this member opened as inbound, so that the remote member can use
         it.
         """
-        connection.is_lent = True
-        connection.adopt(self)
+        connection.is_reverse = True
+        connection.set_handler(self)
         self._await_hello(connection)
         connection.resume()
 
-    def _await_hello(self, connection: Connection) -> None:
-        connection.deadline = asyncio.get_running_loop().time() + self.local.limits.hello_timeout
-        self._pending[connection] = None
-        if len(self._pending) > self.local.limits.max_pending:
-            _first_of_most(self._pending).abort("too many pending handshakes")
+    def _await_hello(self, connection: PeerConnection) -> None:
+        connection.deadline = asyncio.get_running_loop().time() + self.context.limits.hello_timeout
+        self._pending_handshakes[connection] = None
+        if len(self._pending_handshakes) > self.context.limits.max_pending_handshakes:
+            _oldest_of_busiest_host(self._pending_handshakes).abort("too many pending handshakes")
 
-    async def borrow(self, member: int) -> Connection:
+    async def request_reverse_connection(self, member: int) -> PeerConnection:
         """Requests a reverse connection from a member that cannot be dialed, and waits for it.
 
         Raises OSError if the member is not connected to this one, runs a version without reverse
         connections, or does not connect in time.
         """
-        lane = self._lanes.get((member, Purpose.CONTROL))
-        if lane is None or not lane.lends:
+        link = self._links.get((member, ConnectionType.CONTROL))
+        if link is None or not link.supports_reverse:
             raise ConnectionError("the member cannot open a reverse connection")
-        lent: asyncio.Future[Connection] = asyncio.get_running_loop().create_future()
-        self._borrowing[lent] = member
+        waiter: asyncio.Future[PeerConnection] = asyncio.get_running_loop().create_future()
+        self._reverse_waiters[waiter] = member
         try:
-            lane.connection.put(LEND)
-            lane.connection.flush()
-            async with asyncio.timeout(self.local.limits.connect_timeout):
-                return await lent
+            link.connection.enqueue(REVERSE_REQUEST_FRAME)
+            link.connection.flush()
+            async with asyncio.timeout(self.context.limits.connect_timeout):
+                return await waiter
         finally:
-            del self._borrowing[lent]
+            del self._reverse_waiters[waiter]
 
-    def since(self, member: int) -> float | None:
+    def connected_since(self, member: int) -> float | None:
         """Returns the event loop time at which the member's inbound CONTROL connection was
         accepted, or None.
         """
-        lane = self._lanes.get((member, Purpose.CONTROL))
-        return lane.since if lane is not None else None
+        link = self._links.get((member, ConnectionType.CONTROL))
+        return link.connected_at if link is not None else None
 
     def is_dialed_by(self, member: int) -> bool:
         """Returns whether the member has dialed this one directly, instead of using a reverse
         connection.
         """
-        lane = self._lanes.get((member, Purpose.CONTROL))
-        return lane is not None and not lane.connection.is_lent
+        link = self._links.get((member, ConnectionType.CONTROL))
+        return link is not None and not link.connection.is_reverse
 
-    def update(self, members: Collection[int], removed: Collection[int]) -> None:
+    def update_members(self, members: Collection[int], removed: Collection[int]) -> None:
         """Sets the current and the removed member IDs, and disconnects members that have left."""
-        before = self.members
+        previous = self.members
         self.members, self.removed = members, removed
 
         def has_left(member: int) -> bool:
-            return member in removed or (member in before and member not in members)
+            return member in removed or (member in previous and member not in members)
 
-        for (member, _), lane in list(self._lanes.items()):
+        for (member, _), link in list(self._links.items()):
             if has_left(member):
                 # A removed member learns of its removal when it connects again.
-                lane.connection.close("no longer a cluster member")
-            elif member in members and member not in before:
-                self._share(lane)
+                link.connection.close("no longer a cluster member")
+            elif member in members and member not in previous:
+                self._apply_limits(link)
         for member in filter(has_left, list(self._open_streams)):
             for task in self._open_streams[member]:
                 task.cancel()
 
     def disconnect(self, member: int, reason: str) -> None:
         """Closes the member's inbound links and streams, so that it repeats the handshake."""
-        for (sender, _), lane in list(self._lanes.items()):
+        for (sender, _), link in list(self._links.items()):
             if sender == member:
-                lane.connection.abort(reason)
+                link.connection.abort(reason)
         for task in self._open_streams.get(member, ()):
             task.cancel()
 
     async def stop(self) -> None:
         """Cancels all RPCs and streams, and rejects new connections."""
         self._stopping = True
-        self.update((), ())
-        running = self.tasks.union(*self._open_streams.values())
+        self.update_members((), ())
+        running = self.rpc_tasks.union(*self._open_streams.values())
         for task in running:
             task.cancel()
         await asyncio.gather(*running, return_exceptions=True)
 
     # --- handshake ---------------------------------------------------------------------------
 
-    def frames(self, connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         """Accepts or rejects a new connection based on its first frame, the hello."""
         for kind, payload in frames:
             hello = decode_hello(kind, payload)
             try:
-                self._check(hello)
-                self._pending.pop(connection, None)
+                self._validate_hello(hello)
+                self._pending_handshakes.pop(connection, None)
                 self._accept(connection, hello)
-            except RefusedError as error:
-                self._refuse(connection, hello, error)
+            except HandshakeRejectedError as error:
+                self._reject(connection, hello, error)
             return
 
-    def lost(self, connection: Connection, reason: str) -> None:
+    def on_connection_lost(self, connection: PeerConnection, reason: str) -> None:
         """Logs a connection that closed before its handshake completed."""
-        if connection in self._pending:
-            del self._pending[connection]
+        if connection in self._pending_handshakes:
+            del self._pending_handshakes[connection]
             # Log at most once a minute per host.
-            if not connection.is_lent and self._is_new(connection.host, _minute()):
-                self.local.log.warn(
+            if not connection.is_reverse and self._should_log(connection.host, _current_minute()):
+                self.context.log.warn(
                     "rejected connection on peer URL", remote_addr=connection.remote, error=reason
                 )
 
-    def _check(self, hello: Hello) -> None:
-        local = self.local
+    def _validate_hello(self, hello: Hello) -> None:
+        context = self.context
         if self._stopping:
-            raise RefusedError(Reason.BUSY, "this member is shutting down")
-        if hello.purpose != Purpose.ASK and not local.cluster_id:
-            raise RefusedError(
-                Reason.BUSY, "this process has no data yet and is waiting to join the cluster"
+            raise HandshakeRejectedError(RejectReason.BUSY, "this member is shutting down")
+        if hello.purpose != ConnectionType.ASK and not context.cluster_id:
+            raise HandshakeRejectedError(
+                RejectReason.BUSY, "this process has no data yet and is waiting to join the cluster"
             )
-        check_peer(hello, hello.purpose, local.cluster_id, local.needed)
-        if hello.purpose == Purpose.ASK:
+        check_compatible(hello, hello.purpose, context.cluster_id, context.cluster_level)
+        if hello.purpose == ConnectionType.ASK:
             return
         if hello.sender in self.removed:
             text = "the member has been permanently removed from the cluster"
-            raise RefusedError(Reason.REMOVED, text)
-        if hello.to != local.member_id:
-            text = f"this is member {local.member_id:x}, not {hello.to:x}"
-            raise RefusedError(Reason.WRONG_MEMBER, text)
-        check_history(local.history, hello.position)
-        if hello.sender not in self.members and not self._may_visit(hello):
-            text = f"member {hello.sender:x} is not known to member {local.member_id:x}"
-            raise RefusedError(Reason.UNKNOWN_MEMBER, text)
-        if hello.purpose == Purpose.CONTROL:
+            raise HandshakeRejectedError(RejectReason.REMOVED, text)
+        if hello.to != context.member_id:
+            text = f"this is member {context.member_id:x}, not {hello.to:x}"
+            raise HandshakeRejectedError(RejectReason.WRONG_MEMBER, text)
+        check_history(context.history, hello.position)
+        if hello.sender not in self.members and not self._may_accept_unknown_member(hello):
+            text = f"member {hello.sender:x} is not known to member {context.member_id:x}"
+            raise HandshakeRejectedError(RejectReason.UNKNOWN_MEMBER, text)
+        if hello.purpose == ConnectionType.CONTROL:
             now = asyncio.get_running_loop().time()
-            if hello.sender not in self.members and not self._visits.take(now):
-                raise RefusedError(Reason.BUSY, "too many connections from unknown members")
-        elif hello.purpose == Purpose.LENT:
-            if self._borrower_from(hello.sender) is None:
-                raise RefusedError(
-                    Reason.BUSY, "this member has not requested a reverse connection"
+            if hello.sender not in self.members and not self._unknown_member_rate.take(now):
+                raise HandshakeRejectedError(
+                    RejectReason.BUSY, "too many connections from unknown members"
                 )
-        elif hello.purpose not in _LANES:
-            if hello.purpose not in self.streams:
-                raise RefusedError(Reason.PURPOSE, f"unknown purpose {hello.purpose}")
-            if self._streams_beside(hello.sender) >= local.limits.max_streams:
-                raise RefusedError(Reason.BUSY, "too many connections")
+        elif hello.purpose == ConnectionType.LENT:
+            if self._oldest_reverse_waiter(hello.sender) is None:
+                raise HandshakeRejectedError(
+                    RejectReason.BUSY, "this member has not requested a reverse connection"
+                )
+        elif hello.purpose not in _LINK_TYPES:
+            if hello.purpose not in self.stream_handlers:
+                raise HandshakeRejectedError(
+                    RejectReason.PURPOSE, f"unknown purpose {hello.purpose}"
+                )
+            if self._count_streams(hello.sender) >= context.limits.max_streams:
+                raise HandshakeRejectedError(RejectReason.BUSY, "too many connections")
 
-    def _borrower_from(self, member: int) -> asyncio.Future[Connection] | None:
+    def _oldest_reverse_waiter(self, member: int) -> asyncio.Future[PeerConnection] | None:
         """Returns the oldest future that is waiting for a reverse connection from `member`, or
         None.
         """
-        borrowing = self._borrowing.items()
-        return next((lent for lent, of in borrowing if of == member and not lent.done()), None)
+        waiters = self._reverse_waiters.items()
+        return next(
+            (waiter for waiter, member_id in waiters if member_id == member and not waiter.done()),
+            None,
+        )
 
-    def _streams_beside(self, member: int) -> int:
+    def _count_streams(self, member: int) -> int:
         """Returns the number of open streams that count towards this member's limit.
 
         All unknown members share a single limit.
@@ -265,124 +276,135 @@ class Acceptor:
             len(tasks) for each, tasks in self._open_streams.items() if each not in self.members
         )
 
-    def _may_visit(self, hello: Hello) -> bool:
+    def _may_accept_unknown_member(self, hello: Hello) -> bool:
         """Returns whether to accept a sender that is not in the local membership.
 
         It may be a real member: while this member was down, new members may have replaced all those
         that it knows.
         """
-        visitors = {member for member, _ in self._lanes if member not in self.members}
-        visitors.add(hello.sender)
+        unknown_members = {member for member, _ in self._links if member not in self.members}
+        unknown_members.add(hello.sender)
         return (
             bool(hello.peer_urls)
-            and hello.sender not in (0, self.local.member_id)
-            and len(visitors) <= self.local.limits.max_visitors
+            and hello.sender not in (0, self.context.member_id)
+            and len(unknown_members) <= self.context.limits.max_unknown_members
         )
 
-    def _refuse(self, connection: Connection, hello: Hello, error: RefusedError) -> None:
-        self._pending.pop(connection, None)
+    def _reject(
+        self, connection: PeerConnection, hello: Hello, error: HandshakeRejectedError
+    ) -> None:
+        self._pending_handshakes.pop(connection, None)
         # A non-member can use a new ID each time, so deduplicate its log lines by host.
         is_member = hello.sender in self.members or hello.sender in self.removed
         if (
-            self._is_new(hello.sender, error.reason)
+            self._should_log(hello.sender, error.reason)
             if is_member
-            else self._is_new((connection.host, error.reason), _minute())
+            else self._should_log((connection.host, error.reason), _current_minute())
         ):
-            self.local.log.warn(
+            self.context.log.warn(
                 "rejected connection from remote peer",
                 remote_addr=connection.remote,
                 remote_peer_id=f"{hello.sender:x}",
                 error=error,
             )
-        self.local.contacted(hello.peer_urls[:_VISITOR_URLS])
-        connection.put(encode_refusal(error))
+        self.context.on_hello_rejected(hello.peer_urls[:_MAX_UNKNOWN_MEMBER_URLS])
+        connection.enqueue(encode_rejection(error))
         connection.close(str(error))
 
-    def _accept(self, connection: Connection, hello: Hello) -> None:
-        local, member, purpose = self.local, hello.sender, hello.purpose
-        welcome = Welcome(
-            local.cluster_id,
-            local.member_id,
-            local.version,
-            level=local.level,
-            position=local.position(),
+    def _accept(self, connection: PeerConnection, hello: Hello) -> None:
+        context, member, purpose = self.context, hello.sender, hello.purpose
+        welcome = HelloResponse(
+            context.cluster_id,
+            context.member_id,
+            context.version,
+            level=context.supported_level,
+            position=context.position(),
         )
-        connection.put(encode_welcome(welcome))
+        connection.enqueue(encode_hello_response(welcome))
         connection.flush()
-        if purpose == Purpose.ASK:
-            connection.adopt(_Asker(self, connection))
-            connection.share(MAX_HELLO_BYTES, self._strangers, None)
-            connection.deadline = asyncio.get_running_loop().time() + _ASK_SECONDS
-            self._askers[connection] = None
-            if len(self._askers) > local.limits.max_askers:
-                _first_of_most(self._askers).abort("too many connections from non-members")
+        if purpose == ConnectionType.ASK:
+            connection.set_handler(_NonMemberSession(self, connection))
+            connection.set_receive_limits(MAX_HELLO_BYTES, self._untrusted_time_budget, None)
+            connection.deadline = asyncio.get_running_loop().time() + _NON_MEMBER_LIFETIME_S
+            self._non_member_connections[connection] = None
+            if len(self._non_member_connections) > context.limits.max_non_member_connections:
+                _oldest_of_busiest_host(self._non_member_connections).abort(
+                    "too many connections from non-members"
+                )
             return
-        if purpose == Purpose.LENT and (borrower := self._borrower_from(member)) is not None:
-            connection.hold()
-            connection.is_lent = True
-            borrower.set_result(connection)  # if unused, it is closed at its deadline
+        if (
+            purpose == ConnectionType.LENT
+            and (waiter := self._oldest_reverse_waiter(member)) is not None
+        ):
+            connection.pause()
+            connection.is_reverse = True
+            waiter.set_result(connection)  # if unused, it is closed at its deadline
             return
-        self._logged.pop(member, None)
-        if purpose not in _LANES:
+        self._last_logged.pop(member, None)
+        if purpose not in _LINK_TYPES:
             self._open_stream(connection, member, purpose)
             return
-        before = self._lanes.get((member, purpose))
-        lends = hello.level >= SINCE["frame LEND"]
-        lane = self._lanes[member, purpose] = _Inbound(self, connection, member, purpose, lends)
-        connection.adopt(lane, member=member)
-        self._share(lane)
-        if before is not None:
-            before.connection.abort("replaced by a newer connection")
-        if purpose == Purpose.CONTROL:
+        previous = self._links.get((member, purpose))
+        supports_reverse = hello.level >= SINCE["frame LEND"]
+        link = self._links[member, purpose] = _InboundLink(
+            self, connection, member, purpose, supports_reverse
+        )
+        connection.set_handler(link, member=member)
+        self._apply_limits(link)
+        if previous is not None:
+            previous.connection.abort("replaced by a newer connection")
+        if purpose == ConnectionType.CONTROL:
             urls = hello.peer_urls
             known = member in self.members
-            self._arrived(member, urls if known else urls[:_VISITOR_URLS], connection.host)
+            self._on_connected(
+                member, urls if known else urls[:_MAX_UNKNOWN_MEMBER_URLS], connection.host
+            )
 
-    def _share(self, lane: "_Inbound") -> None:
+    def _apply_limits(self, link: "_InboundLink") -> None:
         """Applies the frame size limit and the time and memory budgets to an inbound link."""
-        limits, connection = self.local.limits, lane.connection
-        is_member = lane.member in self.members
-        is_bulk = lane.purpose == Purpose.BULK
+        limits, connection = self.context.limits, link.connection
+        is_member = link.member in self.members
+        is_bulk = link.purpose == ConnectionType.BULK
         memory = None
-        if is_bulk and not connection.is_certified:
-            memory = self._members_memory if is_member else self._visitors_memory
-        connection.share(
+        if is_bulk and not connection.has_verified_certificate:
+            memory = self._member_memory_budget if is_member else self._unknown_member_memory_budget
+        connection.set_receive_limits(
             limits.max_frame_bytes if is_bulk else limits.max_control_frame_bytes,
-            None if is_member else self._strangers,
+            None if is_member else self._untrusted_time_budget,
             memory,
         )
 
-    def _is_new(self, key: object, state: object) -> bool:
+    def _should_log(self, key: object, state: object) -> bool:
         """Returns whether `state` differs from the last one logged for `key`, and records it."""
-        if self._logged.get(key) == state:
+        if self._last_logged.get(key) == state:
             return False
-        self._logged.pop(key, None)
-        self._logged[key] = state
-        if len(self._logged) > _LOGGED:
-            del self._logged[next(iter(self._logged))]
+        self._last_logged.pop(key, None)
+        self._last_logged[key] = state
+        if len(self._last_logged) > _MAX_LOGGED_SENDERS:
+            del self._last_logged[next(iter(self._last_logged))]
         return True
 
     # --- open connections --------------------------------------------------------------------
 
-    def lane_lost(self, lane: "_Inbound", reason: str) -> None:
+    def on_link_lost(self, link: "_InboundLink", reason: str) -> None:
         """Unregisters an inbound link whose connection has closed."""
-        key = (lane.member, lane.purpose)
-        if self._lanes.get(key) is lane:
-            del self._lanes[key]
-            is_gone = not any(member == lane.member for member, _ in self._lanes)
-            if is_gone and lane.member not in self.members:
-                self.local.traffic.pop(lane.member, None)
-            if lane.purpose == Purpose.CONTROL:
-                self._left(lane.member)
-            self.local.log.debug(
-                "lost connection of remote peer", remote_peer_id=f"{lane.member:x}", error=reason
+        key = (link.member, link.purpose)
+        if self._links.get(key) is link:
+            del self._links[key]
+            is_gone = not any(member == link.member for member, _ in self._links)
+            if is_gone and link.member not in self.members:
+                self.context.peer_stats.pop(link.member, None)
+            if link.purpose == ConnectionType.CONTROL:
+                self._on_disconnected(link.member)
+            self.context.log.debug(
+                "lost connection of remote peer", remote_peer_id=f"{link.member:x}", error=reason
             )
 
-    def asker_lost(self, connection: Connection) -> None:
+    def on_non_member_lost(self, connection: PeerConnection) -> None:
         """Unregisters a non-member's connection that has closed."""
-        self._askers.pop(connection, None)
+        self._non_member_connections.pop(connection, None)
 
-    def _open_stream(self, connection: Connection, member: int, purpose: int) -> None:
+    def _open_stream(self, connection: PeerConnection, member: int, purpose: int) -> None:
         reader, writer = connection.detach()
         task = asyncio.create_task(self._run_stream(member, purpose, reader, writer))
         self._open_streams.setdefault(member, set()).add(task)
@@ -398,14 +420,14 @@ class Acceptor:
         self, member: int, purpose: int, reader: asyncio.StreamReader, writer: asyncio.StreamWriter
     ) -> None:
         try:
-            await self.streams[purpose](member, reader, writer)
+            await self.stream_handlers[purpose](member, reader, writer)
             return
         except (OSError, EOFError) as error:
-            self.local.log.info(
+            self.context.log.info(
                 "lost connection of remote peer", remote_peer_id=f"{member:x}", error=error
             )
         except Exception as error:
-            self.local.log.error(
+            self.context.log.error(
                 "connection of remote peer failed", remote_peer_id=f"{member:x}", error=error
             )
         finally:
@@ -415,28 +437,37 @@ class Acceptor:
             if (lost := reader.exception()) is not None:
                 lost.__traceback__ = None
         # Without this delay, a stream that repeatedly fails immediately would flood the log.
-        await asyncio.sleep(_PAUSE)
+        await asyncio.sleep(_FAILED_STREAM_DELAY_S)
 
 
-class _Inbound:
+class _InboundLink:
     """The frame handler of an inbound CONTROL or BULK connection from another member."""
 
     def __init__(
-        self, acceptor: Acceptor, connection: Connection, member: int, purpose: int, lends: bool
+        self,
+        acceptor: PeerAcceptor,
+        connection: PeerConnection,
+        member: int,
+        purpose: int,
+        supports_reverse: bool,
     ) -> None:
         """`supports_reverse` says whether the member's version can open reverse connections."""
-        self.lends = lends
+        self.supports_reverse = supports_reverse
         self.connection = connection
         self.member = member
         self.purpose = purpose
-        self.since = asyncio.get_running_loop().time()
+        self.connected_at = asyncio.get_running_loop().time()
         self._acceptor = acceptor
-        self._local_id = acceptor.local.member_id
-        self._answering = Answering(
-            acceptor.local, acceptor.tasks, connection, member, acceptor.local.limits.max_calls
+        self._local_id = acceptor.context.member_id
+        self._rpc_dispatcher = RpcDispatcher(
+            acceptor.context,
+            acceptor.rpc_tasks,
+            connection,
+            member,
+            acceptor.context.limits.max_calls,
         )
 
-    def frames(self, connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         messages: list[Message] = []
         try:
             for kind, payload in frames:
@@ -445,57 +476,61 @@ class _Inbound:
                     if message.to == self._local_id and message.sender == self.member:
                         messages.append(message)
                 elif kind == FrameKind.PING:
-                    connection.put(PONG)
-                elif kind == FrameKind.CALL and self.purpose == Purpose.CONTROL:
-                    call = decode_call(payload)
-                    self._answering.answer(call, self._acceptor.methods.get(call.method))
+                    connection.enqueue(PONG_FRAME)
+                elif kind == FrameKind.CALL and self.purpose == ConnectionType.CONTROL:
+                    call = decode_rpc_request(payload)
+                    self._rpc_dispatcher.dispatch(
+                        call, self._acceptor.rpc_handlers.get(call.method)
+                    )
                 else:
                     raise PeerProtocolError(f"unexpected frame of kind {kind}")
         finally:
             if messages:
-                self._acceptor.receive(messages)
+                self._acceptor.on_messages(messages)
             connection.flush()
 
-    def lost(self, _connection: Connection, reason: str) -> None:
-        self._answering.cancel()
-        self._acceptor.lane_lost(self, reason)
+    def on_connection_lost(self, _connection: PeerConnection, reason: str) -> None:
+        self._rpc_dispatcher.cancel()
+        self._acceptor.on_link_lost(self, reason)
 
 
-class _Asker:
+class _NonMemberSession:
     """The frame handler of a non-member's connection: public methods only, one RPC per
     time slice.
     """
 
-    def __init__(self, acceptor: Acceptor, connection: Connection) -> None:
+    def __init__(self, acceptor: PeerAcceptor, connection: PeerConnection) -> None:
         self._acceptor = acceptor
-        self._answering = Answering(acceptor.local, acceptor.tasks, connection, 0, most=1)
+        self._rpc_dispatcher = RpcDispatcher(
+            acceptor.context, acceptor.rpc_tasks, connection, 0, max_calls=1
+        )
 
-    def frames(self, connection: Connection, frames: Frames) -> None:
+    def handle_frames(self, connection: PeerConnection, frames: FrameIterator) -> None:
         for kind, payload in frames:
             if kind != FrameKind.CALL:
                 raise PeerProtocolError(f"unexpected frame of kind {kind}")
-            call = decode_call(payload)
-            public = call.method in self._acceptor.public
-            self._answering.answer(
-                call, self._acceptor.methods.get(call.method) if public else None
+            call = decode_rpc_request(payload)
+            public = call.method in self._acceptor.public_methods
+            self._rpc_dispatcher.dispatch(
+                call, self._acceptor.rpc_handlers.get(call.method) if public else None
             )
             connection.flush()
             return
 
-    def lost(self, connection: Connection, _reason: str) -> None:
-        self._answering.cancel()
-        self._acceptor.asker_lost(connection)
+    def on_connection_lost(self, connection: PeerConnection, _reason: str) -> None:
+        self._rpc_dispatcher.cancel()
+        self._acceptor.on_non_member_lost(connection)
 
 
-def _first_of_most(connections: Iterable[Connection]) -> Connection:
+def _oldest_of_busiest_host(connections: Iterable[PeerConnection]) -> PeerConnection:
     """Returns the oldest connection of the host that has the most connections.
 
     Evicting that one keeps a flood from one host from displacing the connections of other hosts.
     """
     hosts = Counter(connection.host for connection in connections)
-    ((crowded, _),) = hosts.most_common(1)
-    return next(connection for connection in connections if connection.host == crowded)
+    ((busiest, _),) = hosts.most_common(1)
+    return next(connection for connection in connections if connection.host == busiest)
 
 
-def _minute() -> int:
+def _current_minute() -> int:
     return int(asyncio.get_running_loop().time() / 60)

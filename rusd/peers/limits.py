@@ -3,7 +3,7 @@
 from dataclasses import dataclass, replace
 from typing import Final
 
-_PART: Final = 8
+_MEMORY_DIVISOR: Final = 8
 """Partially received messages may use 1/8 of the memory, and those of unknown members
 another 1/8.
 """
@@ -23,40 +23,40 @@ class PeerLimits:
     """Maximum delay between reconnection attempts. The first delay is 1/20 of this."""
     max_frame_bytes: int = 128 << 20
     """Maximum frame size on BULK connections. This limits a Raft message, including its entries."""
-    max_arriving_bytes: int = 128 << 20
+    max_receive_buffer_bytes: int = 128 << 20
     """Total memory for partially received large messages from members without a certificate. When
     it is exhausted, messages are read one at a time.
     """
-    max_arriving_visitor_bytes: int = 96 << 20
+    max_unknown_member_buffer_bytes: int = 96 << 20
     """Total memory for partially received large messages from members that are not in the local
     membership yet.
     """
-    max_visitor_frame_bytes: int = 32 << 20
+    max_unknown_member_frame_bytes: int = 32 << 20
     """Maximum frame size from an unknown member. This exceeds a batch of typical requests."""
     max_control_frame_bytes: int = 1 << 20
     """Maximum frame size on non-BULK connections. This limits RPCs and Raft messages without
     entries.
     """
-    max_waiting_bytes: int = 64 << 20
+    max_queued_bulk_bytes: int = 64 << 20
     """Maximum bytes queued on the BULK connection to one member, besides the message being
     written.
     """
-    max_waiting_control_bytes: int = 4 << 20
-    max_waiting: int = 8192
+    max_queued_control_bytes: int = 4 << 20
+    max_queued_chunks: int = 8192
     """Maximum messages, or chunks of large messages, queued on one connection."""
     max_calls: int = 256
     """Maximum concurrent RPCs to one member, and from one member. Further calls wait."""
-    max_pending: int = 64
+    max_pending_handshakes: int = 64
     """Maximum accepted connections that have not sent a hello. Beyond this, the oldest connection
     of the host with the most connections is closed.
     """
-    max_askers: int = 16
+    max_non_member_connections: int = 16
     """Maximum connections from non-members. Excess ones are evicted as for
     `max_pending_handshakes`.
     """
-    max_visitors: int = 16
+    max_unknown_members: int = 16
     """Maximum connected members that are not in the local membership yet."""
-    strangers_share: float = 0.1
+    untrusted_time_fraction: float = 0.1
     """Fraction of event loop time that unknown members and non-members may use together."""
     max_streams: int = 4
     """Maximum concurrent byte streams, such as snapshot transfers, from one member."""
@@ -66,15 +66,15 @@ class PeerLimits:
         """Seconds between the pings and liveness checks of a connection."""
         return min(self.read_timeout, self.write_timeout) / 5
 
-    def within(self, memory: int) -> "PeerLimits":
+    def for_memory(self, memory: int) -> "PeerLimits":
         """Returns these limits scaled down for a machine with `memory` bytes.
 
         Frame size limits do not change, because other members do not know how much memory this
         machine has.
         """
-        most = memory // _PART
+        max_bytes = memory // _MEMORY_DIVISOR
         return replace(
             self,
-            max_arriving_bytes=min(self.max_arriving_bytes, most),
-            max_arriving_visitor_bytes=min(self.max_arriving_visitor_bytes, most),
+            max_receive_buffer_bytes=min(self.max_receive_buffer_bytes, max_bytes),
+            max_unknown_member_buffer_bytes=min(self.max_unknown_member_buffer_bytes, max_bytes),
         )

@@ -21,7 +21,7 @@ from google.protobuf.message import DecodeError
 from google.protobuf.message import Message as ProtobufMessage
 
 from rusd.pb import peer_pb2 as pb
-from rusd.peers.errors import PeerProtocolError, RefusedError
+from rusd.peers.errors import HandshakeRejectedError, PeerProtocolError
 from rusd.raft.history import Position, Relation
 from rusd.raft.message import (
     MAX_MESSAGE_ENTRIES,
@@ -34,30 +34,30 @@ from rusd.raft.message import (
 )
 from rusd.runtime.feature_levels import LEVEL, release_for
 
-PROTOCOL: Final = 1
+PEER_PROTOCOL_VERSION: Final = 1
 """The peer protocol version. Members with different versions reject each other, so it never
 changes. Protocol additions are gated by feature levels (`rusd.runtime.feature_levels`).
 """
-MAGIC: Final = 0x72757364
+HELLO_MAGIC: Final = 0x72757364
 MAX_HELLO_BYTES: Final = 16 << 10
-MAX_NUMBER: Final = (1 << 63) - 1
+MAX_TERM_OR_INDEX: Final = (1 << 63) - 1
 """The largest valid Raft term or log index."""
-MAX_MESSAGE_HEAD_BYTES: Final = 128 << 10
+MAX_MESSAGE_HEADER_BYTES: Final = 128 << 10
 """Maximum size of a Raft message without its entries' data. A message with `MAX_MESSAGE_ENTRIES`
 entries fits.
 """
 
-HEAD_BYTES: Final = 5
-_pack_head: Final = Struct(">IB").pack
-_unpack_head: Final = Struct(">IB").unpack_from
-_pack_message_head: Final = Struct(">IBI").pack
+PEER_FRAME_HEADER_BYTES: Final = 5
+_pack_header: Final = Struct(">IB").pack
+_unpack_header: Final = Struct(">IB").unpack_from
+_pack_message_header: Final = Struct(">IBI").pack
 _unpack_length: Final = Struct(">I").unpack_from
 _LENGTH_BYTES: Final = 4
-_JOINED_BYTES: Final = 16 << 10
+_MIN_ZERO_COPY_ENTRY_BYTES: Final = 16 << 10
 """Entries that are smaller than this on average are copied into one chunk with their message."""
-_LOOSE_CHUNKS: Final = 1024
+_MAX_UNJOINED_CHUNKS: Final = 1024
 """Maximum chunks of an incomplete frame that are kept separately before they are joined."""
-_UNTIMED_BYTES: Final = 1 << 10
+_BYTES_PER_CLOCK_CHECK: Final = 1 << 10
 """Bytes of frames yielded between two checks of the clock, which is a few dozen small frames."""
 
 
@@ -76,7 +76,7 @@ class FrameKind(IntEnum):
     """Requests that the dialing member open a reverse connection (type LENT)."""
 
 
-class Purpose(IntEnum):
+class ConnectionType(IntEnum):
     """What a peer connection is used for, as declared in its hello."""
 
     CONTROL = 1
@@ -93,7 +93,7 @@ class Purpose(IntEnum):
     """
 
 
-class Method(IntEnum):
+class PeerMethod(IntEnum):
     """The RPC methods that members call on each other. Non-members may call the public ones."""
 
     MEMBERS = 1
@@ -121,7 +121,7 @@ class Method(IntEnum):
     """Returns the leader's archive status."""
 
 
-class Reason(IntEnum):
+class RejectReason(IntEnum):
     """Why a handshake was rejected."""
 
     PROTOCOL = 1
@@ -159,7 +159,7 @@ class Hello:
     to: int = 0
     version: str = ""
     peer_urls: tuple[str, ...] = ()
-    protocol: int = PROTOCOL
+    protocol: int = PEER_PROTOCOL_VERSION
     level: int = LEVEL
     """The highest feature level that the sender supports."""
     position: Position = field(default_factory=Position)
@@ -167,13 +167,13 @@ class Hello:
 
 
 @dataclass(frozen=True, slots=True)
-class Welcome:
+class HelloResponse:
     """The response that accepts a hello, with the dialed member's cluster ID and member ID."""
 
     cluster: int
     member: int
     version: str = ""
-    protocol: int = PROTOCOL
+    protocol: int = PEER_PROTOCOL_VERSION
     level: int = LEVEL
     position: Position = field(default_factory=Position)
 
@@ -189,7 +189,7 @@ class CommittedHistory(Protocol):
 
 
 @dataclass(frozen=True, slots=True)
-class Call:
+class RpcRequest:
     """A peer RPC request. The caller waits `timeout` seconds for the response."""
 
     number: int
@@ -199,7 +199,7 @@ class Call:
 
 
 @dataclass(frozen=True, slots=True)
-class Answer:
+class RpcResponse:
     """The response to the RPC with the same `number`: `body` on success, or `error` on failure."""
 
     number: int
@@ -209,21 +209,21 @@ class Answer:
 
 # Frames
 
-Frames = Iterator[tuple[int, memoryview]]
+FrameIterator = Iterator[tuple[int, memoryview]]
 """An iterator over the (kind, payload) of received frames."""
 
 
-def frame(kind: int, payload: bytes = b"") -> bytes:
+def encode_peer_frame(kind: int, payload: bytes = b"") -> bytes:
     """Encodes a frame with the given kind and payload."""
-    return _pack_head(len(payload), kind) + payload
+    return _pack_header(len(payload), kind) + payload
 
 
-PING: Final = frame(FrameKind.PING)
-PONG: Final = frame(FrameKind.PONG)
-LEND: Final = frame(FrameKind.LEND)
+PING_FRAME: Final = encode_peer_frame(FrameKind.PING)
+PONG_FRAME: Final = encode_peer_frame(FrameKind.PONG)
+REVERSE_REQUEST_FRAME: Final = encode_peer_frame(FrameKind.LEND)
 
 
-_TLS_RECORD: Final = b"\x16\x03"
+_TLS_RECORD_PREFIX: Final = b"\x16\x03"
 """First bytes of a TLS handshake (RFC 8446 section 5.1)."""
 _HTTP_REQUEST_PREFIXES: Final = (b"GET ", b"HEAD", b"POST", b"PUT ", b"DELE", b"OPTI", b"PRI ")
 """First four bytes of common HTTP/1.1 requests, and of the HTTP/2 preface."""
@@ -232,7 +232,7 @@ _ETCD_HINT: Final = "if the peer is etcd, note that etcd and rusd members cannot
 
 def _describe_oversized_frame(start: bytes, length: int) -> str:
     """Explains a frame over the size limit, whose first bytes often belong to another protocol."""
-    if start.startswith(_TLS_RECORD):
+    if start.startswith(_TLS_RECORD_PREFIX):
         return "received a TLS handshake on a peer URL without TLS"
     if start.startswith(_HTTP_REQUEST_PREFIXES):
         return f"received an HTTP request on the peer port; {_ETCD_HINT}"
@@ -253,84 +253,84 @@ class FrameReader:
         self._chunks: list[bytes] = []
         self._joined_chunks = 0  # leading chunks that were joined from small ones
         self._position = 0  # offset of the first unconsumed byte in the first chunk
-        self.size = 0
+        self.buffered_bytes = 0
         """Number of buffered bytes that have not been yielded yet."""
-        self._needed = HEAD_BYTES
+        self._needed_bytes = PEER_FRAME_HEADER_BYTES
 
     def feed(self, data: bytes) -> None:
         """Appends received bytes to the buffer."""
         self._chunks.append(data)
-        self.size += len(data)
+        self.buffered_bytes += len(data)
 
     @property
     def is_ready(self) -> bool:
         """Whether `frames` can make progress, because a frame or a frame header is complete."""
-        return self.size >= self._needed
+        return self.buffered_bytes >= self._needed_bytes
 
     @property
-    def awaited(self) -> int:
+    def needed_bytes(self) -> int:
         """Total size of the incomplete frame, or the header size while its header is incomplete."""
-        return self._needed
+        return self._needed_bytes
 
-    def frames(self, seconds: float = inf) -> Frames:
+    def frames(self, seconds: float = inf) -> FrameIterator:
         """Yields the kind and payload of complete frames for about `seconds`, and at least one if
         there is any.
 
         Remaining frames are yielded by the next call. Raises PeerProtocolError if a payload exceeds
         the limit.
         """
-        if self.size < self._needed:
-            self._join_small()
+        if self.buffered_bytes < self._needed_bytes:
+            self._join_small_chunks()
             return
-        until, untimed = 0.0, 0
-        while self.size >= self._needed:
-            data = self._joined()
-            length, kind = _unpack_head(data, self._position)
+        deadline, bytes_since_check = 0.0, 0
+        while self.buffered_bytes >= self._needed_bytes:
+            data = self._join_all_chunks()
+            length, kind = _unpack_header(data, self._position)
             if length > self.limit:
-                header = data[self._position : self._position + HEAD_BYTES]
+                header = data[self._position : self._position + PEER_FRAME_HEADER_BYTES]
                 raise PeerProtocolError(_describe_oversized_frame(header, length))
-            size = HEAD_BYTES + length
-            if self.size < size:
-                self._needed = size
+            size = PEER_FRAME_HEADER_BYTES + length
+            if self.buffered_bytes < size:
+                self._needed_bytes = size
                 return
-            start, end = self._position + HEAD_BYTES, self._position + size
-            self._needed = HEAD_BYTES
+            start, end = self._position + PEER_FRAME_HEADER_BYTES, self._position + size
+            self._needed_bytes = PEER_FRAME_HEADER_BYTES
             self._position = end
-            self.size -= size
-            if not self.size:
+            self.buffered_bytes -= size
+            if not self.buffered_bytes:
                 self._chunks.clear()
                 self._joined_chunks = self._position = 0
             yield kind, memoryview(data)[start:end]
-            untimed += size
-            if untimed > _UNTIMED_BYTES:
-                untimed = 0
+            bytes_since_check += size
+            if bytes_since_check > _BYTES_PER_CLOCK_CHECK:
+                bytes_since_check = 0
                 now = monotonic()
-                until = until or now + seconds
-                if now > until:
+                deadline = deadline or now + seconds
+                if now > deadline:
                     return
 
-    def rest(self) -> bytes:
+    def take_remaining(self) -> bytes:
         """Removes and returns the bytes that have not been yielded as frames."""
-        data = self._joined()[self._position :] if self._chunks else b""
+        data = self._join_all_chunks()[self._position :] if self._chunks else b""
         self.clear()
         return data
 
     def clear(self) -> None:
         """Drops the bytes that have not been yielded as frames."""
         self._chunks.clear()
-        self._joined_chunks = self._position = self.size = 0
-        self._needed = HEAD_BYTES
+        self._joined_chunks = self._position = self.buffered_bytes = 0
+        self._needed_bytes = PEER_FRAME_HEADER_BYTES
 
-    def _join_small(self) -> None:
+    def _join_small_chunks(self) -> None:
         """Joins a large frame's chunks when there are many. One-byte chunks would use 40 times the
         memory.
         """
         first = self._joined_chunks
-        if len(self._chunks) - first > _LOOSE_CHUNKS:
+        if len(self._chunks) - first > _MAX_UNJOINED_CHUNKS:
             self._chunks[first:] = [b"".join(self._chunks[first:])]
             self._joined_chunks += 1
 
-    def _joined(self) -> bytes:
+    def _join_all_chunks(self) -> bytes:
         chunks = self._chunks
         if len(chunks) > 1:
             whole = b"".join((memoryview(chunks[0])[self._position :], *chunks[1:]))
@@ -356,7 +356,7 @@ def decode_position(message: pb.Position) -> Position:
 def encode_hello(hello: Hello) -> bytes:
     """Encodes a HELLO frame."""
     message = pb.Hello(
-        magic=MAGIC,
+        magic=HELLO_MAGIC,
         protocol=hello.protocol,
         version=hello.version,
         cluster=hello.cluster,
@@ -367,16 +367,16 @@ def encode_hello(hello: Hello) -> bytes:
         level=hello.level,
         position=encode_position(hello.position) if hello.position.index else None,
     )
-    return frame(FrameKind.HELLO, message.SerializeToString())
+    return encode_peer_frame(FrameKind.HELLO, message.SerializeToString())
 
 
 def decode_hello(kind: int, payload: memoryview) -> Hello:
     """Decodes a connection's first frame. Raises PeerProtocolError if it is not a valid hello."""
     try:
-        message = _decoded(pb.Hello, payload)
+        message = _parse_protobuf(pb.Hello, payload)
     except PeerProtocolError:
         message = None
-    if kind != FrameKind.HELLO or message is None or message.magic != MAGIC:
+    if kind != FrameKind.HELLO or message is None or message.magic != HELLO_MAGIC:
         raise PeerProtocolError("the first frame is not a rusd peer handshake")
     return Hello(
         message.purpose,
@@ -391,7 +391,7 @@ def decode_hello(kind: int, payload: memoryview) -> Hello:
     )
 
 
-def encode_welcome(welcome: Welcome) -> bytes:
+def encode_hello_response(welcome: HelloResponse) -> bytes:
     """Encodes the WELCOME frame that accepts a hello."""
     message = pb.Welcome(
         protocol=welcome.protocol,
@@ -401,69 +401,69 @@ def encode_welcome(welcome: Welcome) -> bytes:
         level=welcome.level,
         position=encode_position(welcome.position) if welcome.position.index else None,
     )
-    return frame(FrameKind.WELCOME, message.SerializeToString())
+    return encode_peer_frame(FrameKind.WELCOME, message.SerializeToString())
 
 
-def encode_refusal(refusal: RefusedError) -> bytes:
+def encode_rejection(rejection: HandshakeRejectedError) -> bytes:
     """Encodes the REFUSED frame that rejects a hello."""
-    message = pb.Refusal(reason=refusal.reason, text=str(refusal))
-    return frame(FrameKind.REFUSED, message.SerializeToString())
+    message = pb.Refusal(reason=rejection.reason, text=str(rejection))
+    return encode_peer_frame(FrameKind.REFUSED, message.SerializeToString())
 
 
-NOT_ACCEPTED: Final = encode_refusal(
-    RefusedError(Reason.CERTIFICATE, "remote error: tls: bad certificate")
+BAD_CERTIFICATE_FRAME: Final = encode_rejection(
+    HandshakeRejectedError(RejectReason.CERTIFICATE, "remote error: tls: bad certificate")
 )
 """The frame sent instead of a TLS alert when a peer's certificate is rejected after the
 handshake.
 """
 
 
-def check_peer(other: Hello | Welcome, purpose: int, expected: int, level: int) -> None:
+def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, level: int) -> None:
     """Raises HandshakeRejectedError if the other side is incompatible with this cluster.
 
     It must use the same protocol version, support the feature level `level`, and have the cluster
     ID `expected`. The cluster ID is not checked for non-member connections.
     """
-    if other.protocol != PROTOCOL:
-        text = f"peer protocol {other.protocol} instead of {PROTOCOL}"
-        raise RefusedError(Reason.PROTOCOL, text)
+    if other.protocol != PEER_PROTOCOL_VERSION:
+        text = f"peer protocol {other.protocol} instead of {PEER_PROTOCOL_VERSION}"
+        raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     if other.level < level:
         text = f"this cluster's members need {release_for(level)}, and not rusd {other.version}"
-        raise RefusedError(Reason.PROTOCOL, text)
+        raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     cluster = other.cluster
-    if purpose != Purpose.ASK and cluster != expected:
+    if purpose != ConnectionType.ASK and cluster != expected:
         text = f"request cluster ID mismatch (got {cluster:x} want {expected:x})"
-        raise RefusedError(Reason.CLUSTER_MISMATCH, text)
+        raise HandshakeRejectedError(RejectReason.CLUSTER_MISMATCH, text)
 
 
 def check_history(history: CommittedHistory | None, other: Position) -> None:
-    """Raises RefusedError if the other member's position conflicts with the committed log.
+    """Raises HandshakeRejectedError if the other member's position conflicts with the committed log.
 
     Both sides of a connection call this, so the one with the longer history detects any conflict.
     """
     if history is not None and history.compare(other) is Relation.CONFLICTS:
         text = "the members have conflicting histories: run `rusd conflict show`"
-        raise RefusedError(Reason.HISTORY_CONFLICT, text)
+        raise HandshakeRejectedError(RejectReason.HISTORY_CONFLICT, text)
 
 
-def decode_refusal(payload: memoryview) -> RefusedError:
+def decode_rejection(payload: memoryview) -> HandshakeRejectedError:
     """Decodes the payload of a REFUSED frame into the error to raise."""
-    message = _decoded(pb.Refusal, payload)
-    return RefusedError(message.reason, message.text)
+    message = _parse_protobuf(pb.Refusal, payload)
+    return HandshakeRejectedError(message.reason, message.text)
 
 
-def decode_welcome(kind: int, payload: memoryview) -> Welcome:
+def decode_hello_response(kind: int, payload: memoryview) -> HelloResponse:
     """Decodes the response to a hello.
 
     Raises HandshakeRejectedError for a REFUSED frame, and PeerProtocolError for anything else but a
     valid WELCOME.
     """
     if kind == FrameKind.REFUSED:
-        raise decode_refusal(payload)
+        raise decode_rejection(payload)
     if kind != FrameKind.WELCOME:
         raise PeerProtocolError("the response is not a rusd peer handshake")
-    message = _decoded(pb.Welcome, payload)
-    return Welcome(
+    message = _parse_protobuf(pb.Welcome, payload)
+    return HelloResponse(
         message.cluster,
         message.member,
         message.version,
@@ -508,14 +508,16 @@ def encode_message(message: Message) -> list[bytes]:
         encoded.snapshot.auto_leave = conf.auto_leave
     body = encoded.SerializeToString()
     length = _LENGTH_BYTES + len(body) + total
-    head = _pack_message_head(length, FrameKind.MESSAGE, len(body)) + body
+    head = _pack_message_header(length, FrameKind.MESSAGE, len(body)) + body
     if not total:
         return [head]
-    pieces = [head, *[entry.data for entry in message.entries]]
-    return pieces if total >= _JOINED_BYTES * len(message.entries) else [b"".join(pieces)]
+    chunks = [head, *[entry.data for entry in message.entries]]
+    return (
+        chunks if total >= _MIN_ZERO_COPY_ENTRY_BYTES * len(message.entries) else [b"".join(chunks)]
+    )
 
 
-_KINDS: Final = {int(kind): kind for kind in MessageKind}
+_MESSAGE_KINDS: Final = {int(kind): kind for kind in MessageKind}
 _ENTRY_KINDS: Final = {int(kind): kind for kind in EntryKind}
 
 
@@ -528,20 +530,20 @@ def decode_message(payload: memoryview) -> Message:
     if len(payload) < _LENGTH_BYTES:
         raise PeerProtocolError("truncated Raft message")
     length = _unpack_length(payload)[0]
-    if length > min(len(payload) - _LENGTH_BYTES, MAX_MESSAGE_HEAD_BYTES):
+    if length > min(len(payload) - _LENGTH_BYTES, MAX_MESSAGE_HEADER_BYTES):
         raise PeerProtocolError(f"invalid Raft message header length {length}")
     end = _LENGTH_BYTES + length
-    encoded = _decoded(pb.Message, payload[_LENGTH_BYTES:end])
+    encoded = _parse_protobuf(pb.Message, payload[_LENGTH_BYTES:end])
     entries = encoded.entries
     if len(entries) > MAX_MESSAGE_ENTRIES:
         raise PeerProtocolError(f"too many entries in a Raft message: {len(entries)}")
     data = payload[end:]
-    kind = _KINDS.get(encoded.kind)
+    kind = _MESSAGE_KINDS.get(encoded.kind)
     if kind is None:
         raise PeerProtocolError(f"a message of unknown kind {encoded.kind}")
     term, log_term = encoded.term, encoded.log_term
     index, commit, hint = encoded.index, encoded.commit, encoded.hint
-    if max(term, log_term, index, commit, hint) > MAX_NUMBER:
+    if max(term, log_term, index, commit, hint) > MAX_TERM_OR_INDEX:
         raise PeerProtocolError("a term or an index out of range")
     return Message(
         kind,
@@ -568,7 +570,7 @@ def _decode_entries(encoded: Sequence[pb.Entry], data: memoryview) -> tuple[Entr
         if kind is None:
             raise PeerProtocolError(f"an entry of unknown kind {entry.kind}")
         term, index = entry.term, entry.index
-        if term > MAX_NUMBER or index > MAX_NUMBER:
+        if term > MAX_TERM_OR_INDEX or index > MAX_TERM_OR_INDEX:
             raise PeerProtocolError("a term or an index out of range")
         end = start + entry.size
         entries.append(Entry(term, index, bytes(data[start:end]), kind))
@@ -579,7 +581,7 @@ def _decode_entries(encoded: Sequence[pb.Entry], data: memoryview) -> tuple[Entr
 
 
 def _decode_snapshot(encoded: pb.Snapshot) -> Snapshot:
-    if encoded.index > MAX_NUMBER or encoded.term > MAX_NUMBER:
+    if encoded.index > MAX_TERM_OR_INDEX or encoded.term > MAX_TERM_OR_INDEX:
         raise PeerProtocolError("a term or an index out of range")
     conf = ConfState(
         tuple(encoded.voters),
@@ -594,7 +596,7 @@ def _decode_snapshot(encoded: pb.Snapshot) -> Snapshot:
 # RPCs
 
 
-def encode_call(call: Call) -> bytes:
+def encode_rpc_request(call: RpcRequest) -> bytes:
     """Encodes an RPC request as a CALL frame."""
     message = pb.Call(
         number=call.number,
@@ -602,36 +604,36 @@ def encode_call(call: Call) -> bytes:
         timeout_ms=min(int(call.timeout * 1000) + 1, (1 << 32) - 1),
         body=call.body,
     )
-    return frame(FrameKind.CALL, message.SerializeToString())
+    return encode_peer_frame(FrameKind.CALL, message.SerializeToString())
 
 
-def decode_call(payload: memoryview) -> Call:
+def decode_rpc_request(payload: memoryview) -> RpcRequest:
     """Decodes the payload of a CALL frame. Raises PeerProtocolError if it is invalid."""
-    message = _decoded(pb.Call, payload)
-    return Call(message.number, message.method, message.timeout_ms / 1000, message.body)
+    message = _parse_protobuf(pb.Call, payload)
+    return RpcRequest(message.number, message.method, message.timeout_ms / 1000, message.body)
 
 
-def encode_answer(answer: Answer) -> bytes:
+def encode_rpc_response(response: RpcResponse) -> bytes:
     """Encodes an RPC response as an ANSWER frame."""
     message = pb.Answer(
-        number=answer.number,
-        failed=answer.error is not None,
-        body=answer.body,
-        error=answer.error or "",
+        number=response.number,
+        failed=response.error is not None,
+        body=response.body,
+        error=response.error or "",
     )
-    return frame(FrameKind.ANSWER, message.SerializeToString())
+    return encode_peer_frame(FrameKind.ANSWER, message.SerializeToString())
 
 
-def decode_answer(payload: memoryview) -> Answer:
+def decode_rpc_response(payload: memoryview) -> RpcResponse:
     """Decodes the payload of an ANSWER frame. Raises PeerProtocolError if it is invalid."""
-    message = _decoded(pb.Answer, payload)
-    return Answer(message.number, message.body, message.error if message.failed else None)
+    message = _parse_protobuf(pb.Answer, payload)
+    return RpcResponse(message.number, message.body, message.error if message.failed else None)
 
 
-_Decoded = TypeVar("_Decoded", bound=ProtobufMessage)
+_ProtobufT = TypeVar("_ProtobufT", bound=ProtobufMessage)
 
 
-def _decoded(kind: type[_Decoded], payload: memoryview) -> _Decoded:
+def _parse_protobuf(kind: type[_ProtobufT], payload: memoryview) -> _ProtobufT:
     try:
         return kind.FromString(bytes(payload))
     except DecodeError:

@@ -6,18 +6,18 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from functools import partial
 
-from rusd.peers.connection import Connection, Local
+from rusd.peers.connection import PeerConnection, TransportContext
 from rusd.peers.errors import PeerCallError
-from rusd.peers.protocol import Answer, Call, encode_answer
+from rusd.peers.protocol import RpcRequest, RpcResponse, encode_rpc_response
 
-Handler = Callable[[int, bytes], Awaitable[bytes]]
+RpcHandler = Callable[[int, bytes], Awaitable[bytes]]
 """An RPC handler. It takes the caller's member ID (0 for a non-member) and the request body, and
 returns the response body.
 """
 
 
 @dataclass(slots=True, eq=False)
-class Answering:
+class RpcDispatcher:
     """Runs the RPCs received on one connection, with limits on concurrency and memory.
 
     At most `max_calls` calls, with a bounded total size, run at a time. Further calls are queued,
@@ -26,97 +26,99 @@ class Answering:
     in one event loop iteration.
     """
 
-    local: Local
-    running: set[asyncio.Task[None]]
+    context: TransportContext
+    all_tasks: set[asyncio.Task[None]]
     """The running RPC tasks of all connections."""
-    connection: Connection
+    connection: PeerConnection
     member: int
-    most: int
+    max_calls: int
     tasks: set[asyncio.Task[None]] = field(default_factory=set)
-    _bytes: int = 0
-    _waiting: deque[tuple[Call, Handler, float]] = field(default_factory=deque)
+    _running_bytes: int = 0
+    _queue: deque[tuple[RpcRequest, RpcHandler, float]] = field(default_factory=deque)
     """Queued calls, each with its handler and the event loop time of its arrival."""
-    _waiting_bytes: int = 0
+    _queued_bytes: int = 0
 
-    def answer(self, call: Call, handler: Handler | None) -> None:
+    def dispatch(self, call: RpcRequest, handler: RpcHandler | None) -> None:
         """Starts or queues a call. If `handler` is None, an error response is sent with the next
         flush.
         """
         if handler is None:
-            self._send(Answer(call.number, error=f"unknown method {call.method}"))
-        elif self._waiting or not self._has_place or not self.local.turns.may_begin():
-            self._waiting.append((call, handler, asyncio.get_running_loop().time()))
-            self._waiting_bytes += len(call.body)
-            if self._is_full(len(self._waiting), self._waiting_bytes):
-                self.connection.hold()
-            if self._has_place:
-                self.local.turns.wait_to_begin(self)
+            self._send(RpcResponse(call.number, error=f"unknown method {call.method}"))
+        elif self._queue or not self._has_capacity or not self.context.scheduler.try_start_call():
+            self._queue.append((call, handler, asyncio.get_running_loop().time()))
+            self._queued_bytes += len(call.body)
+            if self._is_full(len(self._queue), self._queued_bytes):
+                self.connection.pause()
+            if self._has_capacity:
+                self.context.scheduler.enqueue_caller(self)
         else:
             self._start(call, handler)
 
     @property
-    def _has_place(self) -> bool:
+    def _has_capacity(self) -> bool:
         """Whether another call may run without exceeding the limits."""
-        return not self._is_full(len(self.tasks), self._bytes)
+        return not self._is_full(len(self.tasks), self._running_bytes)
 
     def _is_full(self, calls: int, size: int) -> bool:
-        return calls >= self.most or size >= self.local.limits.max_waiting_control_bytes
+        return calls >= self.max_calls or size >= self.context.limits.max_queued_control_bytes
 
-    def _start(self, call: Call, handler: Handler) -> None:
-        self._bytes += len(call.body)
+    def _start(self, call: RpcRequest, handler: RpcHandler) -> None:
+        self._running_bytes += len(call.body)
         task = asyncio.create_task(self._run(call, handler))
         self.tasks.add(task)
-        self.running.add(task)
-        task.add_done_callback(partial(self._done, len(call.body)))
+        self.all_tasks.add(task)
+        task.add_done_callback(partial(self._on_call_done, len(call.body)))
 
-    def _done(self, size: int, task: asyncio.Task[None]) -> None:
+    def _on_call_done(self, size: int, task: asyncio.Task[None]) -> None:
         self.tasks.discard(task)
-        self.running.discard(task)
-        self._bytes -= size
-        if self._waiting:
-            self.local.turns.wait_to_begin(self)
+        self.all_tasks.discard(task)
+        self._running_bytes -= size
+        if self._queue:
+            self.context.scheduler.enqueue_caller(self)
 
     def handle_next(self) -> bool:
         """Starts the oldest queued call. Returns whether another one can start now."""
-        if not self._waiting or not self._has_place:
+        if not self._queue or not self._has_capacity:
             return False
-        was_full = self._is_full(len(self._waiting), self._waiting_bytes)
-        call, handler, since = self._waiting.popleft()
-        self._waiting_bytes -= len(call.body)
-        left = call.timeout - (asyncio.get_running_loop().time() - since)
-        if left > 0:  # otherwise the caller has already timed out
-            self._start(replace(call, timeout=left), handler)
-        if was_full and not self._is_full(len(self._waiting), self._waiting_bytes):
+        was_full = self._is_full(len(self._queue), self._queued_bytes)
+        call, handler, arrived_at = self._queue.popleft()
+        self._queued_bytes -= len(call.body)
+        remaining = call.timeout - (asyncio.get_running_loop().time() - arrived_at)
+        if remaining > 0:  # otherwise the caller has already timed out
+            self._start(replace(call, timeout=remaining), handler)
+        if was_full and not self._is_full(len(self._queue), self._queued_bytes):
             self.connection.resume()
-        return bool(self._waiting) and self._has_place
+        return bool(self._queue) and self._has_capacity
 
-    async def _run(self, call: Call, handler: Handler) -> None:
+    async def _run(self, call: RpcRequest, handler: RpcHandler) -> None:
         try:
             async with asyncio.timeout(call.timeout):
-                answer = Answer(call.number, await handler(self.member, call.body))
+                response = RpcResponse(call.number, await handler(self.member, call.body))
         except PeerCallError as error:
-            answer = Answer(call.number, error=str(error))
+            response = RpcResponse(call.number, error=str(error))
         except TimeoutError:
-            answer = Answer(call.number, error="the call took too long")
+            response = RpcResponse(call.number, error="the call took too long")
         except Exception as error:
-            self.local.log.error(
+            self.context.log.error(
                 "call of remote peer failed",
                 remote_peer_id=f"{self.member:x}",
                 method=call.method,
                 error=error,
             )
-            answer = Answer(call.number, error="internal error")
-        self._send(answer)
+            response = RpcResponse(call.number, error="internal error")
+        self._send(response)
         self.connection.flush()
 
-    def _send(self, answer: Answer) -> None:
-        frame = encode_answer(answer)
-        if len(frame) > self.local.limits.max_control_frame_bytes:
-            frame = encode_answer(Answer(answer.number, error="the response is too large"))
-        self.connection.put(frame)
+    def _send(self, response: RpcResponse) -> None:
+        frame = encode_rpc_response(response)
+        if len(frame) > self.context.limits.max_control_frame_bytes:
+            frame = encode_rpc_response(
+                RpcResponse(response.number, error="the response is too large")
+            )
+        self.connection.enqueue(frame)
 
     def cancel(self) -> None:
         """Cancels all running and queued calls after the connection has closed."""
-        self._waiting.clear()
+        self._queue.clear()
         for task in self.tasks:
             task.cancel()

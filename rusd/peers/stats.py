@@ -5,19 +5,19 @@ from typing import Final
 
 from rusd.runtime.histogram import Histogram, exponential
 
-_ROUND_TRIPS: Final = exponential(0.0001, 2, 16)
+_RTT_BUCKETS_S: Final = exponential(0.0001, 2, 16)
 
 
 @dataclass(slots=True)
-class Traffic:
+class PeerStats:
     """Cumulative counters for all current and past connections with one member."""
 
-    sent: int = 0
+    sent_bytes: int = 0
     """Bytes sent to the member, excluding snapshots."""
-    received: int = 0
-    dropped: int = 0
+    received_bytes: int = 0
+    dropped_messages: int = 0
     """Raft messages to the member that were dropped because they could not be sent."""
-    losses: int = 0
+    disconnects: int = 0
     """Number of times that the connection to the member was lost."""
-    round_trips: Histogram = field(default_factory=lambda: Histogram(_ROUND_TRIPS))
+    round_trips: Histogram = field(default_factory=lambda: Histogram(_RTT_BUCKETS_S))
     """Histogram of ping round-trip times, in seconds."""

@@ -19,14 +19,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from math import inf
 
 import rusd
-from rusd.peers.connection import Connection, Local, Secure
+from rusd.peers.connection import PeerConnection, SecureDialer, TransportContext
 from rusd.peers.errors import PeerUnreachableError
-from rusd.peers.inbound import Acceptor, StreamHandler
+from rusd.peers.inbound import PeerAcceptor, PeerStreamHandler
 from rusd.peers.limits import PeerLimits
-from rusd.peers.outbound import Peer
+from rusd.peers.outbound import RemotePeer
 from rusd.peers.protocol import BULK_KINDS, CommittedHistory, encode_message
-from rusd.peers.rpc_server import Handler
-from rusd.peers.stats import Traffic
+from rusd.peers.rpc_server import RpcHandler
+from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
@@ -35,7 +35,7 @@ from rusd.wire.address import host_port
 from rusd.wire.listener import Listener, Share, Wrap, accepting
 
 
-class Peers:
+class PeerTransport:
     """Exchanges Raft messages, RPCs and streams with the other members. Create and use it on the
     event loop.
     """
@@ -53,7 +53,7 @@ class Peers:
         on_end: Callable[[int], None] = lambda _: None,
         peer_urls: Sequence[str] = (),
         limits: PeerLimits | None = None,
-        secure: Secure | None = None,
+        secure: SecureDialer | None = None,
         source: str = "",
         level: int = LEVEL,
         history: CommittedHistory | None = None,
@@ -75,11 +75,11 @@ class Peers:
         * `history` is the committed log with which the handshake compares other members' positions.
         * `on_contact` is called with the peer URLs of each member whose hello is rejected.
         """
-        self._unreachable = unreachable
+        self._on_unreachable = unreachable
         self._on_removed = on_removed
         self._loop = asyncio.get_running_loop()
         self._limits = limits or PeerLimits()
-        self._local = Local(
+        self._context = TransportContext(
             cluster_id,
             local_id,
             rusd.__version__,
@@ -96,23 +96,27 @@ class Peers:
             history,
             on_contact,
         )
-        self._acceptor = Acceptor(self._local, receive, self._arrived, self._left)
-        self._peers: dict[int, Peer] = {}
-        self._visitors: set[int] = set()
+        self._acceptor = PeerAcceptor(
+            self._context, receive, self._on_inbound_connected, self._on_inbound_lost
+        )
+        self._peers: dict[int, RemotePeer] = {}
+        self._unknown_members: set[int] = set()
         """Connected members that are not in the local membership yet. Messages are sent to them as
         to any other member.
         """
-        self._leaving = Tasks()
+        self._closing_tasks = Tasks()
         self._listeners: list[Listener] = []
-        self._unreported: dict[int, None] = {}
-        self.is_undialed = False
+        self._pending_unreachable: dict[int, None] = {}
+        self.is_undialable = False
         """Whether members that this one can reach have been unable to dial it for over
         `read_timeout`.
         """
-        self._undialed_since = inf
+        self._undialable_since = inf
         self._stopped = False
-        self._checked = self._loop.time()
-        self._timer = self._loop.call_later(self._limits.ping_interval, self._check)
+        self._last_check_at = self._loop.time()
+        self._check_timer = self._loop.call_later(
+            self._limits.ping_interval, self._check_connections
+        )
 
     async def listen(
         self,
@@ -121,15 +125,17 @@ class Peers:
         secure: Wrap | None = None,
         *,
         plain: bool = False,
-        share: Share | None = None,
+        fd_quota: Share | None = None,
     ) -> None:
         """Starts accepting peer connections on an address. Port 0 picks a free port.
 
         With `secure`, connections must use TLS, unless `plain` also allows plaintext. Raises
         OSError if the address cannot be bound.
         """
-        make = accepting(self._acceptor.make, secure, plain, self._limits.hello_timeout)
-        listener = Listener(host, port, make, share)
+        protocol_factory = accepting(
+            self._acceptor.create_connection, secure, plain, self._limits.hello_timeout
+        )
+        listener = Listener(host, port, protocol_factory, fd_quota)
         await listener.start()
         self._listeners.append(listener)
 
@@ -138,74 +144,80 @@ class Peers:
         """Host and port of every listening socket."""
         return [listener.address for listener in self._listeners]
 
-    def update(self, members: Mapping[int, Sequence[str]], removed: Collection[int]) -> None:
+    def update_members(
+        self, members: Mapping[int, Sequence[str]], removed: Collection[int]
+    ) -> None:
         """Sets the other members' peer URLs, by member ID, and the IDs of removed members.
 
         Connects to new members and disconnects from those that have left. A connection to a member
         whose URLs changed stays open, because the member may not have moved yet.
         """
-        stay = self._visitors.difference(removed)
-        for member in [m for m in self._peers if m not in members and m not in stay]:
-            self._close(self._peers.pop(member), "no longer a cluster member")
+        still_unknown = self._unknown_members.difference(removed)
+        for member in [m for m in self._peers if m not in members and m not in still_unknown]:
+            self._close_peer(self._peers.pop(member), "no longer a cluster member")
         for member, urls in members.items():
             if member in self._peers:
-                self._peers[member].move(urls)
+                self._peers[member].set_urls(urls)
             else:
-                self._peers[member] = Peer(self._local, self._acceptor, member, urls)
-        self._visitors = stay.difference(members)
+                self._peers[member] = RemotePeer(self._context, self._acceptor, member, urls)
+        self._unknown_members = still_unknown.difference(members)
         for member in removed:
-            self._forget(member)
-        self._acceptor.update(frozenset(members), frozenset(removed))
+            self._drop_member_state(member)
+        self._acceptor.update_members(frozenset(members), frozenset(removed))
 
     def disconnect(self, member: int, reason: str) -> None:
         """Closes all connections with a member. Both sides reconnect, and repeat the handshake."""
         self._acceptor.disconnect(member, reason)
         peer = self._peers.get(member)
         if peer is not None:
-            for lane in (peer.control, peer.bulk):
-                if lane.connection is not None:
-                    lane.connection.abort(reason)
+            for link in (peer.control, peer.bulk):
+                if link.connection is not None:
+                    link.connection.abort(reason)
 
-    def need(self, level: int) -> None:
+    def set_cluster_level(self, level: int) -> None:
         """Sets the cluster's feature level. Members that do not support it are rejected."""
-        self._local.needed = level
+        self._context.cluster_level = level
 
-    def level_of(self, member: int) -> int | None:
+    def supported_level(self, member: int) -> int | None:
         """Returns the highest feature level that a member supports, or None if it is not
         connected.
         """
-        return self._local.levels.get(member) if self.active_since(member) is not None else None
+        return (
+            self._context.peer_levels.get(member) if self.active_since(member) is not None else None
+        )
 
-    def advertise(self, peer_urls: Sequence[str]) -> None:
+    def set_advertised_urls(self, peer_urls: Sequence[str]) -> None:
         """Sets the peer URLs that this member advertises in its handshakes."""
-        self._local.peer_urls = tuple(peer_urls)
+        self._context.peer_urls = tuple(peer_urls)
 
     def send(self, messages: Iterable[Message]) -> None:
         """Sends Raft messages without blocking. A message that cannot be queued is dropped."""
-        touched: dict[Connection, None] = {}
+        touched: dict[PeerConnection, None] = {}
         for message in messages:
             peer = self._peers.get(message.to)
             if peer is None:
                 continue
             bulk = message.kind in BULK_KINDS
             connection = (peer.bulk if bulk else peer.control).connection
-            if connection is None or not connection.put(*encode_message(message)):
-                self._local.traffic[message.to].dropped += 1
+            if connection is None or not connection.enqueue(*encode_message(message)):
+                self._context.peer_stats[message.to].dropped_messages += 1
                 self._report_unreachable(message.to)
             else:
                 touched[connection] = None
         for connection in touched:
             connection.flush()
 
-    def serve(self, method: int, handler: Handler, *, public: bool = False) -> None:
+    def register_rpc_handler(
+        self, method: int, handler: RpcHandler, *, public: bool = False
+    ) -> None:
         """Registers the handler of an RPC method.
 
         `handler(member, body)` returns the response body or raises PeerCallError. A public method
         can also be called by non-members, which appear as member 0.
         """
-        self._acceptor.methods[method] = handler
+        self._acceptor.rpc_handlers[method] = handler
         if public:
-            self._acceptor.public.add(method)
+            self._acceptor.public_methods.add(method)
 
     async def call(self, member: int, method: int, body: bytes, timeout: float) -> bytes:
         """Calls an RPC method on a member, and returns the response body.
@@ -219,15 +231,15 @@ class Peers:
             raise PeerUnreachableError(f"member {member:x} is not known")
         return await peer.call(method, body, timeout)
 
-    def accept(self, purpose: int, handler: StreamHandler) -> None:
+    def register_stream_handler(self, purpose: int, handler: PeerStreamHandler) -> None:
         """Registers the handler for inbound byte streams of a connection type.
 
         Each stream runs `handler(member, reader, writer)`, and is closed when that returns. The
         handler is cancelled if the member leaves the cluster or the transport stops.
         """
-        self._acceptor.streams[purpose] = handler
+        self._acceptor.stream_handlers[purpose] = handler
 
-    async def open(
+    async def open_stream(
         self, member: int, purpose: int
     ) -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
         """Opens a byte stream to a member. The caller must apply its own timeouts to the stream.
@@ -237,24 +249,24 @@ class Peers:
         peer = self._peers.get(member)
         if peer is None:
             raise PeerUnreachableError(f"member {member:x} is not known")
-        return await peer.open(purpose)
+        return await peer.open_stream(purpose)
 
     @property
     def urls(self) -> list[str]:
         """The peer URLs of the other members, including URLs learned only from their handshakes."""
-        places = [place for peer in self._peers.values() for place in peer.places]
-        return list(dict.fromkeys(url for url, _ in places))
+        targets = [target for peer in self._peers.values() for target in peer.dial_targets]
+        return list(dict.fromkeys(url for url, _ in targets))
 
     @property
-    def traffic(self) -> dict[int, Traffic]:
+    def stats(self) -> dict[int, PeerStats]:
         """Traffic counters for each other member, by member ID."""
-        return {member: self._local.traffic[member] for member in self._peers}
+        return {member: self._context.peer_stats[member] for member in self._peers}
 
-    def unsent(self, member: int) -> int:
+    def unsent_bytes(self, member: int) -> int:
         """Returns the number of bytes queued for sending to a member."""
         peer = self._peers[member]
         connections = (peer.control.connection, peer.bulk.connection)
-        return sum(connection.unsent for connection in connections if connection is not None)
+        return sum(connection.unsent_bytes for connection in connections if connection is not None)
 
     def active_since(self, member: int) -> float | None:
         """Returns the event loop time since which a member has been connected in both directions,
@@ -263,98 +275,108 @@ class Peers:
         peer = self._peers.get(member)
         if peer is None:
             return None
-        ways = (peer.control.since, peer.bulk.since, self._acceptor.since(member))
-        return None if None in ways else max(since for since in ways if since is not None)
+        connected_times = (
+            peer.control.connected_at,
+            peer.bulk.connected_at,
+            self._acceptor.connected_since(member),
+        )
+        return (
+            None
+            if None in connected_times
+            else max(since for since in connected_times if since is not None)
+        )
 
     async def stop(self) -> None:
         """Closes all connections, allowing one second for queued messages to be sent."""
         if self._stopped:
             return
         self._stopped = True
-        self._timer.cancel()
+        self._check_timer.cancel()
         for listener in self._listeners:
             listener.close()
         for peer in self._peers.values():
-            self._close(peer, "this member is shutting down")
+            self._close_peer(peer, "this member is shutting down")
         self._peers.clear()
-        self._visitors.clear()
+        self._unknown_members.clear()
         await self._acceptor.stop()
-        await asyncio.gather(*self._leaving)
+        await asyncio.gather(*self._closing_tasks)
         # More connections may have been accepted meanwhile.
-        while connections := list(self._local.connections):
+        while connections := list(self._context.connections):
             for connection in connections:
                 connection.close("this member is shutting down")
-            await asyncio.gather(*[connection.gone.wait() for connection in connections])
+            await asyncio.gather(*[connection.closed.wait() for connection in connections])
 
     # -----------------------------------------------------------------------------------------
 
-    def _close(self, peer: Peer, reason: str) -> None:
+    def _close_peer(self, peer: RemotePeer, reason: str) -> None:
         peer.close(reason)
-        self._leaving.start(peer.closed())
+        self._closing_tasks.start(peer.wait_closed())
 
-    def _arrived(self, member: int, urls: Sequence[str], host: str) -> None:
+    def _on_inbound_connected(self, member: int, urls: Sequence[str], host: str) -> None:
         if member not in self._peers:
-            self._visitors.add(member)
-            self._peers[member] = Peer(self._local, self._acceptor, member, ())
-        self._peers[member].arrived(urls, host)
+            self._unknown_members.add(member)
+            self._peers[member] = RemotePeer(self._context, self._acceptor, member, ())
+        self._peers[member].on_inbound_connected(urls, host)
 
-    def _left(self, member: int) -> None:
-        if member in self._visitors:
-            self._visitors.discard(member)
-            self._forget(member)
-            self._close(
+    def _on_inbound_lost(self, member: int) -> None:
+        if member in self._unknown_members:
+            self._unknown_members.discard(member)
+            self._drop_member_state(member)
+            self._close_peer(
                 self._peers.pop(member), "lost the inbound connection of this unknown member"
             )
         elif member in self._peers:
-            self._peers[member].left()
+            self._peers[member].on_inbound_lost()
 
-    def _forget(self, member: int) -> None:
-        self._local.traffic.pop(member, None)
-        self._local.levels.pop(member, None)
+    def _drop_member_state(self, member: int) -> None:
+        self._context.peer_stats.pop(member, None)
+        self._context.peer_levels.pop(member, None)
 
     def _report_unreachable(self, member: int) -> None:
-        if not self._unreported:
-            self._loop.call_soon(self._tell_unreachable)
-        self._unreported[member] = None
+        if not self._pending_unreachable:
+            self._loop.call_soon(self._notify_unreachable)
+        self._pending_unreachable[member] = None
 
-    def _tell_unreachable(self) -> None:
-        members, self._unreported = self._unreported, {}
+    def _notify_unreachable(self) -> None:
+        members, self._pending_unreachable = self._pending_unreachable, {}
         for member in members:
-            if member in self._peers and member not in self._visitors:
-                self._unreachable(member)
+            if member in self._peers and member not in self._unknown_members:
+                self._on_unreachable(member)
 
     def _report_removed(self, member: int) -> None:
         self._loop.call_soon(self._on_removed, member)
 
-    def _check(self) -> None:
+    def _check_connections(self) -> None:
         interval = self._limits.ping_interval
         now = self._loop.time()
         # If this process was paused, the silence on its connections is not the peers' fault.
-        late = now - self._checked > 3 * interval
-        self._checked = now
-        for connection in list(self._local.connections):
+        late = now - self._last_check_at > 3 * interval
+        self._last_check_at = now
+        for connection in list(self._context.connections):
             if late:
-                connection.touch(now)
-            connection.check(now)
-        self._look_whether_dialed(now)
-        self._timer = self._loop.call_later(interval, self._check)
+                connection.reset_timeouts(now)
+            connection.check_liveness(now)
+        self._check_dialable(now)
+        self._check_timer = self._loop.call_later(interval, self._check_connections)
 
-    def _look_whether_dialed(self, now: float) -> None:
+    def _check_dialable(self, now: float) -> None:
         """Updates `is_undialable`, and logs a warning when reachable members cannot dial
         this one.
         """
-        reached = [member for member, peer in self._peers.items() if peer.control.since is not None]
+        reached = [
+            member for member, peer in self._peers.items() if peer.control.connected_at is not None
+        ]
         if all(map(self._acceptor.is_dialed_by, reached)):
-            self._undialed_since = inf
-            self.is_undialed = False
-        elif self._undialed_since == inf:
-            self._undialed_since = now
-        elif now - self._undialed_since > self._limits.read_timeout and not self.is_undialed:
-            self.is_undialed = True
-            self._local.log.warn(
+            self._undialable_since = inf
+            self.is_undialable = False
+        elif self._undialable_since == inf:
+            self._undialable_since = now
+        elif now - self._undialable_since > self._limits.read_timeout and not self.is_undialable:
+            self.is_undialable = True
+            self._context.log.warn(
                 "other members cannot dial this one; check that its peer URLs reach its listeners",
                 **{
-                    "initial-advertise-peer-urls": list(self._local.peer_urls),
+                    "initial-advertise-peer-urls": list(self._context.peer_urls),
                     "listens-at": [host_port(*address) for address in self.addresses],
                 },
             )

@@ -19,8 +19,8 @@ from rusd.config import Config, ConfigError
 from rusd.config.listen_addresses import ListenAddress, resolve_listen_addresses
 from rusd.maintenance.member_checks import check_certificates
 from rusd.membership.decision import Wait
-from rusd.peers.protocol import NOT_ACCEPTED
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
 from rusd.server.member import GRPC_OVERHEAD, Member
@@ -215,12 +215,12 @@ class Ports:
 
 
 async def listen_to_members(
-    config: Config, tls: Tls, peers: Peers, share: Share | None = None
+    config: Config, tls: Tls, peers: PeerTransport, share: Share | None = None
 ) -> None:
     """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
     for place in resolve_listen_addresses(config.listen_peer_urls):
-        secure, plain = tls.for_peers(place, NOT_ACCEPTED), place.is_plain
-        await peers.listen(place.host, place.port, secure, plain=plain, share=share)
+        secure, plain = tls.for_peers(place, BAD_CERTIFICATE_FRAME), place.is_plain
+        await peers.listen(place.host, place.port, secure, plain=plain, fd_quota=share)
 
 
 class StartupPorts:

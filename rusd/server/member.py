@@ -83,8 +83,8 @@ from rusd.node.response_header import ResponseHeaderCache
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.sender import SnapshotSender
 from rusd.peers.limits import PeerLimits
-from rusd.peers.protocol import Purpose
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import ConnectionType
+from rusd.peers.transport import PeerTransport
 from rusd.raft.history import EPOCH_ID_BYTES
 from rusd.raft.message import Config as RaftConfig
 from rusd.raft.raw_node import RawNode
@@ -293,7 +293,7 @@ class Member:
             log,
             environment=environment,
         )
-        peers.accept(Purpose.SNAPSHOT, self.snapshot_receiver.receive)
+        peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
         self.reads = reads = ReadIndexBatcher(replica, timeout, environment)
         self.transfer = LeaderTransfer(replica, membership, timeout, self.connections.is_reachable)
         self.reconfiguration = MembershipChanger(
@@ -682,7 +682,7 @@ class Member:
             random_ticks=self._environment.random.randrange,
         )
 
-    def _reach_others(self, replica: Replica) -> tuple[Peers, SnapshotSender]:
+    def _reach_others(self, replica: Replica) -> tuple[PeerTransport, SnapshotSender]:
         """Creates the peer transport and the snapshot sender for a replica."""
         config, membership = self._config, self.membership
         peers = self._environment.create_peer_transport(
@@ -700,12 +700,12 @@ class Member:
             history=replica.raw,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
-            ).within(syscalls.memory()),
+            ).for_memory(syscalls.memory()),
         )
         sender = SnapshotSender(
             self.keyspace,
             self.engine,
-            partial(peers.open, purpose=Purpose.SNAPSHOT),
+            partial(peers.open_stream, purpose=ConnectionType.SNAPSHOT),
             lambda message: not self.damage.found and replica.wants_snapshot(message),
             replica.report_snapshot,
             self._log,
@@ -732,13 +732,13 @@ class Member:
             for member in membership.members.values()
             if membership.local_id != member.ID
         }
-        self.peers.update(others, membership.removed)
+        self.peers.update_members(others, membership.removed)
         self._look_whether_removed()
 
     def _follow_level(self) -> None:
         """Enables what the cluster's feature level permits, and requires that level of peers."""
         level = self.level.number
-        self.peers.need(level)
+        self.peers.set_cluster_level(level)
         if self.level.has("row logged"):
             self.raw.apply_unwritten()
         if self.level.has("raft entry EPOCH"):

@@ -18,7 +18,7 @@ import grpc
 from rusd.pb import rpc_pb2 as rpc
 from rusd.peers import bootstrap_client
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
+from rusd.peers.protocol import PeerMethod
 from tests.cluster.calls import ask, ask_until, await_agreement, status
 from tests.members import Cluster, Member, free_ports, running_cluster, rusd_command, wait_for
 
@@ -136,7 +136,9 @@ def assert_not_bootstrapped(*members: Member) -> None:
     for member in members:
         with suppress(PeerCallError, PeerUnreachableError):
             response = asyncio.run(
-                bootstrap_client.ask([member.peer_url], Method.MEMBERS, b"", TIMEOUT_S)
+                bootstrap_client.call_as_non_member(
+                    [member.peer_url], PeerMethod.MEMBERS, b"", TIMEOUT_S
+                )
             )
             raise AssertionError(f"{member.name} is a member of a cluster: {response!r}")
     assert_not_serving(*members)

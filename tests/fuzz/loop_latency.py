@@ -25,15 +25,15 @@ from rusd.auth.token_provider import parse_auth_token_flag
 from rusd.config import load
 from rusd.mvcc.encoding import varint
 from rusd.peers.protocol import (
-    PING,
-    Call,
+    PING_FRAME,
+    ConnectionType,
     Hello,
-    Purpose,
-    encode_call,
+    RpcRequest,
     encode_hello,
     encode_message,
+    encode_rpc_request,
 )
-from rusd.peers.protocol import Method as PeerMethod
+from rusd.peers.protocol import PeerMethod as PeerMethod
 from rusd.raft.message import Message as RaftMessage
 from rusd.raft.message import MessageKind
 from rusd.runtime.log import Logger
@@ -296,21 +296,21 @@ def to_members(cluster: int, member: int, sender: int) -> Attacks:
     """
     urls = ("http://127.0.0.1:1",)
 
-    def of_sender(purpose: Purpose) -> bytes:
+    def of_sender(purpose: ConnectionType) -> bytes:
         return encode_hello(Hello(purpose, cluster, sender, member, peer_urls=urls))
 
-    asks = encode_hello(Hello(Purpose.ASK))
+    asks = encode_hello(Hello(ConnectionType.ASK))
     yield "HTTP requests", [_request("GET", "/members")] * _CALLS
     yield "hellos from an unidentified client", [asks] * _CALLS
     for method in PeerMethod:
-        call = encode_call(Call(1, method, 1.0, b""))
+        call = encode_rpc_request(RpcRequest(1, method, 1.0, b""))
         yield f"unidentified calls of {method.name}", [asks, *[call] * _FRAMES]
-        yield f"calls of {method.name}", [of_sender(Purpose.CONTROL), *[call] * _FRAMES]
-    for purpose in (Purpose.CONTROL, Purpose.BULK):
-        yield f"pings on {purpose.name}", [of_sender(purpose), *[PING] * _FRAMES]
+        yield f"calls of {method.name}", [of_sender(ConnectionType.CONTROL), *[call] * _FRAMES]
+    for purpose in (ConnectionType.CONTROL, ConnectionType.BULK):
+        yield f"pings on {purpose.name}", [of_sender(purpose), *[PING_FRAME] * _FRAMES]
     for kind in MessageKind:
         message = encode_message(RaftMessage(kind, member, sender, term=1))
-        yield f"messages of kind {kind.name}", [of_sender(Purpose.BULK), *message * _FRAMES]
+        yield f"messages of kind {kind.name}", [of_sender(ConnectionType.BULK), *message * _FRAMES]
 
 
 _HELLO: Final = b"".join(

@@ -21,7 +21,7 @@ from rusd.mvcc.hashing import hash_history
 from rusd.node.environment import Environment
 from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import AlarmResponse
-from rusd.peers.transport import Peers
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.runtime.tasks import PeriodicTask
@@ -79,10 +79,10 @@ class ErrorLog(Logger):
         self.lines.append(f"{level} {filename}:{line_number} {msg}{shown}")
 
 
-class _NoOthers(Peers):
+class _NoOthers(PeerTransport):
     """A peer transport that never connects. Added members exist only in the log."""
 
-    def update(self, *_: object) -> None:
+    def update_members(self, *_: object) -> None:
         pass
 
 

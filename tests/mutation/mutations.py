@@ -655,8 +655,8 @@ MUTATIONS: Final = {
     ),
     "finalize-with-member-down": Mutation(
         "membership/upgrade_finalizer.py",
-        "self._peers.level_of(member) or 0",
-        "self._peers.level_of(member) or self.supported_level",
+        "self._peers.supported_level(member) or 0",
+        "self._peers.supported_level(member) or self.supported_level",
         (f"{_FINALIZATION}::test_upgrade_is_not_finalized_while_a_member_is_down",),
     ),
     "finalize-with-old-member": Mutation(

@@ -14,7 +14,7 @@ from typing import Any, Final
 
 from greenlet import getcurrent
 
-from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
+from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import (
     BULK_KINDS,
     CommittedHistory,
@@ -22,7 +22,7 @@ from rusd.peers.protocol import (
     decode_message,
     encode_message,
 )
-from rusd.peers.stats import Traffic
+from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message, MessageKind
 from rusd.runtime.feature_levels import LEVEL
 from rusd.runtime.log import Logger
@@ -92,7 +92,7 @@ class Network:
         try:
             check_history(one.history, other.history.position())
             check_history(other.history, one.history.position())
-        except RefusedError:
+        except HandshakeRejectedError:
             return False
         self.shaken.add(pair)
         return True
@@ -234,7 +234,7 @@ class SimulatedPeers:
         """The other members' peer URLs."""
         self.refused: set[int] = set()
         self._since: dict[int, float] = {}
-        self.traffic: dict[int, Traffic] = {}
+        self.traffic: dict[int, PeerStats] = {}
         network.members[local_id] = self
         network.hosts.update(dict.fromkeys(peer_urls, local_id))
         self._look()
@@ -272,7 +272,7 @@ class SimulatedPeers:
         self._others, self.refused = set(members), set(removed)
         self.urls = [url for urls in members.values() for url in urls]
         for member, urls in members.items():
-            self.traffic.setdefault(member, Traffic())
+            self.traffic.setdefault(member, PeerStats())
             for url in urls:
                 self.network.hosts.setdefault(url, member)
 

@@ -25,7 +25,7 @@ from rusd.node.proposer import ProposalLimits
 from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeResponse
 from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError
-from rusd.peers.transport import Peers
+from rusd.peers.transport import PeerTransport
 from rusd.raft.message import NOBODY, Message
 from rusd.runtime.feature_levels import LEVEL
 from rusd.statemachine.entry import Kind
@@ -72,7 +72,7 @@ class Disk:
         self._gate.set()
 
 
-class Link(Peers):
+class Link(PeerTransport):
     """The real peer transport, with the test's partitions and message drops applied."""
 
     def __init__(
@@ -232,7 +232,7 @@ class Trio:
         )
         port = int(url.rpartition(":")[2])
 
-        async def listen(peers: Peers) -> None:
+        async def listen(peers: PeerTransport) -> None:
             await peers.listen("127.0.0.1", port)
 
         environment = Environment(

@@ -9,23 +9,23 @@ from collections.abc import Iterator
 from dataclasses import fields
 from typing import Any
 
-from rusd.peers.errors import RefusedError
+from rusd.peers.errors import HandshakeRejectedError
 from rusd.peers.protocol import (
-    PING,
-    PONG,
-    Answer,
-    Call,
+    PING_FRAME,
+    PONG_FRAME,
+    ConnectionType,
     Hello,
-    Method,
-    Purpose,
-    Reason,
-    Welcome,
-    encode_answer,
-    encode_call,
+    HelloResponse,
+    PeerMethod,
+    RejectReason,
+    RpcRequest,
+    RpcResponse,
     encode_hello,
+    encode_hello_response,
     encode_message,
-    encode_refusal,
-    encode_welcome,
+    encode_rejection,
+    encode_rpc_request,
+    encode_rpc_response,
 )
 from rusd.raft.message import ConfState, Entry, EntryKind, Message, MessageKind, Snapshot
 
@@ -34,21 +34,25 @@ def frames(level: int | None = None) -> Iterator[tuple[str, Any, bytes]]:
     """Yields the name, value and encoding of each sample. `level` overrides the release's feature
     level.
     """
-    yield "PING", None, PING
-    yield "PONG", None, PONG
-    for purpose in Purpose:
+    yield "PING", None, PING_FRAME
+    yield "PONG", None, PONG_FRAME
+    for purpose in ConnectionType:
         hello = Hello(purpose, 2**63 + 1, 2**63 + 2, 3, "0.0.9", ("http://a:1", "http://b:2"))
         hello = _at(level, hello)
         yield f"Hello {purpose.name}", hello, encode_hello(hello)
-    welcome = _at(level, Welcome(2**63 + 1, 2**63 + 2, "0.0.9"))
-    yield "Welcome", welcome, encode_welcome(welcome)
-    for reason in Reason:
-        yield f"Refusal {reason.name}", reason, encode_refusal(RefusedError(reason, "a reason"))
-    for method in Method:
-        call = Call(2**40, method, 1.5, b"body")
-        yield f"Call {method.name}", call, encode_call(call)
-    for answer in (Answer(2**40, b"body"), Answer(2**40, b"", "an error")):
-        yield f"Answer {answer.error}", answer, encode_answer(answer)
+    welcome = _at(level, HelloResponse(2**63 + 1, 2**63 + 2, "0.0.9"))
+    yield "Welcome", welcome, encode_hello_response(welcome)
+    for reason in RejectReason:
+        yield (
+            f"Refusal {reason.name}",
+            reason,
+            encode_rejection(HandshakeRejectedError(reason, "a reason")),
+        )
+    for method in PeerMethod:
+        call = RpcRequest(2**40, method, 1.5, b"body")
+        yield f"Call {method.name}", call, encode_rpc_request(call)
+    for answer in (RpcResponse(2**40, b"body"), RpcResponse(2**40, b"", "an error")):
+        yield f"Answer {answer.error}", answer, encode_rpc_response(answer)
     kinds = EntryKind.NORMAL, EntryKind.CONF_CHANGE  # those that every release knows
     entries = tuple(Entry(6, 7 + kind, b"data %d" % kind, kind) for kind in kinds)
     snapshot = Snapshot(8, 5, ConfState((1, 2), (3,), (1, 4), (4,), True))

@@ -129,11 +129,11 @@ def test_the_log_gives_the_same_rows_again(
 
 DECODERS: Final[dict[int, Callable[[memoryview], Any]]] = {
     FrameKind.HELLO: partial(protocol.decode_hello, FrameKind.HELLO),
-    FrameKind.WELCOME: partial(protocol.decode_welcome, FrameKind.WELCOME),
-    FrameKind.REFUSED: lambda payload: protocol.decode_refusal(payload).reason,
+    FrameKind.WELCOME: partial(protocol.decode_hello_response, FrameKind.WELCOME),
+    FrameKind.REFUSED: lambda payload: protocol.decode_rejection(payload).reason,
     FrameKind.MESSAGE: protocol.decode_message,
-    FrameKind.CALL: protocol.decode_call,
-    FrameKind.ANSWER: protocol.decode_answer,
+    FrameKind.CALL: protocol.decode_rpc_request,
+    FrameKind.ANSWER: protocol.decode_rpc_response,
 }
 
 
@@ -151,7 +151,7 @@ def test_messages_between_members_are_the_same(release: Release) -> None:
         if name in kept and meant is not None:
             ((kind, payload),) = _cut(kept[name])
             read = DECODERS[kind](payload)
-            if isinstance(read, protocol.Call):
+            if isinstance(read, protocol.RpcRequest):
                 read = replace(read, timeout=meant.timeout)  # it is rounded up
             assert read == meant, name
 

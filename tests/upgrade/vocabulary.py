@@ -20,7 +20,7 @@ from rusd.mvcc.metadata import (
 )
 from rusd.node.snapshot.protocol import RefusalCode, SnapshotFrame
 from rusd.pb import auth_pb2, kv_pb2, peer_pb2, rpc_pb2
-from rusd.peers.protocol import FrameKind, Method, Purpose, Reason
+from rusd.peers.protocol import ConnectionType, FrameKind, PeerMethod, RejectReason
 from rusd.raft.message import EntryKind, MessageKind
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
@@ -34,9 +34,9 @@ NUMBERED: Final = {
     "raft entry": EntryKind,
     "change": Action,
     "message": MessageKind,
-    "call": Method,
-    "purpose": Purpose,
-    "refusal": Reason,
+    "call": PeerMethod,
+    "purpose": ConnectionType,
+    "refusal": RejectReason,
     "frame": FrameKind,
     "snapshot frame": SnapshotFrame,
     "snapshot refusal": RefusalCode,

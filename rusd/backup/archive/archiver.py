@@ -27,8 +27,8 @@ from rusd.node.linearizable_read import UNCONFIRMED_READ_ERRORS
 from rusd.pb import archive_pb2 as pb
 from rusd.pb.overview_pb2 import Archive
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.tasks import Tasks
 from rusd.runtime.version_guard import VersionMismatchError, import_same_version
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
@@ -104,7 +104,7 @@ class Archiver:
         config: Config,
         keyring: "Keyring | None",
         context: ArchiveContext,
-        peers: Peers,
+        peers: PeerTransport,
         transfer: LeaderTransfer,
     ) -> None:
         """`keyring` comes from `load_keyring`."""
@@ -133,8 +133,8 @@ class Archiver:
         self._is_started = False
         self._changed = asyncio.Event()
         """Set when the leader or the replicated state has changed."""
-        peers.serve(Method.ARCHIVE_FLAGS, self._serve_flags)
-        peers.serve(Method.ARCHIVE_STATUS, self._serve_status)
+        peers.register_rpc_handler(PeerMethod.ARCHIVE_FLAGS, self._serve_flags)
+        peers.register_rpc_handler(PeerMethod.ARCHIVE_STATUS, self._serve_status)
         context.rows.on_change.append(self._on_change)
         self._replica.on_leader_change.append(self._changed.set)
         self._replica.on_ready_leader.append(self._on_lead)
@@ -284,7 +284,7 @@ class Archiver:
         if member == self._replica.id:
             return self._flags
         try:
-            body = await self._peers.call(member, Method.ARCHIVE_FLAGS, b"", _CALL_TIMEOUT_S)
+            body = await self._peers.call(member, PeerMethod.ARCHIVE_FLAGS, b"", _CALL_TIMEOUT_S)
         except _CALL_ERRORS:
             return None
         return pb.Settings.FromString(body)
@@ -475,7 +475,7 @@ class Archiver:
         request = pb.StatusRequest(can_archive=can_archive, stopping_at_index=stopping_at_index)
         try:
             body = await self._peers.call(
-                leader, Method.ARCHIVE_STATUS, request.SerializeToString(), _CALL_TIMEOUT_S
+                leader, PeerMethod.ARCHIVE_STATUS, request.SerializeToString(), _CALL_TIMEOUT_S
             )
         except _CALL_ERRORS:
             return False

@@ -18,7 +18,7 @@ from typing import Final, NamedTuple
 from zlib import crc32
 
 from rusd.peers.errors import PeerProtocolError
-from rusd.peers.protocol import HEAD_BYTES, decode_message, encode_message
+from rusd.peers.protocol import PEER_FRAME_HEADER_BYTES, decode_message, encode_message
 from rusd.raft.message import Message
 
 CHUNK_BYTES: Final = 1 << 20
@@ -123,7 +123,7 @@ async def read_frame(reader: asyncio.StreamReader) -> tuple[int, bytes]:
 
 def encode_manifest(manifest: SnapshotManifest) -> bytes:
     """Returns the payload of an OFFER frame."""
-    message = b"".join(encode_message(manifest.message))[HEAD_BYTES:]
+    message = b"".join(encode_message(manifest.message))[PEER_FRAME_HEADER_BYTES:]
     parts: list[bytes] = [_LENGTH_STRUCT.pack(len(message)), message]
     for file in manifest.files:
         name = file.name.encode()

@@ -11,8 +11,8 @@ from typing import Final
 from urllib.parse import parse_qs
 
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.runtime.histogram import Histogram
 from rusd.runtime.tasks import PeriodicTask, Tasks
 from rusd.server.metrics.family import Family, Kind, counter, histogram
@@ -152,11 +152,11 @@ class EachRecent:
     reaches only one member.
     """
 
-    def __init__(self, recent: Recent, peers: Peers, local_id: int) -> None:
+    def __init__(self, recent: Recent, peers: PeerTransport, local_id: int) -> None:
         """Registers the RECENT peer RPC."""
         self._recent, self._peers, self._local_id = recent, peers, local_id
         self._tasks = Tasks()
-        peers.serve(Method.RECENT, self._serve)
+        peers.register_rpc_handler(PeerMethod.RECENT, self._serve)
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Responds with the local history, or fetches that of the requested member first."""
@@ -169,7 +169,7 @@ class EachRecent:
 
     async def _ask(self, member: int, exchange: HttpExchange) -> None:
         try:
-            body = await self._peers.call(member, Method.RECENT, b"", _PATIENCE)
+            body = await self._peers.call(member, PeerMethod.RECENT, b"", _PATIENCE)
         except (PeerCallError, PeerUnreachableError, TimeoutError):
             exchange.respond(HttpResponse(503, b"this member does not respond\n"))
         else:

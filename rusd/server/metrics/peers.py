@@ -3,23 +3,23 @@
 from collections.abc import Callable, Mapping
 
 from rusd.node.snapshot.stats import SnapshotTransferStats
-from rusd.peers.stats import Traffic
-from rusd.peers.transport import Peers
+from rusd.peers.stats import PeerStats
+from rusd.peers.transport import PeerTransport
 from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
 
 
-def peer_families(peers: Peers, local: int) -> list[Family]:
+def peer_families(peers: PeerTransport, local: int) -> list[Family]:
     """Returns the metrics of the connections to other members. `local_id` is this member's ID."""
 
-    def of_peers(read: Callable[[int, Traffic], Value]) -> Callable[[], Reading]:
+    def of_peers(read: Callable[[int, PeerStats], Value]) -> Callable[[], Reading]:
         return lambda: {
-            (f"{member:x}",): read(member, traffic) for member, traffic in peers.traffic.items()
+            (f"{member:x}",): read(member, traffic) for member, traffic in peers.stats.items()
         }
 
-    def of_pairs(read: Callable[[int, Traffic], Value]) -> Callable[[], Reading]:
+    def of_pairs(read: Callable[[int, PeerStats], Value]) -> Callable[[], Reading]:
         return lambda: {
             (f"{local:x}", f"{member:x}"): read(member, traffic)
-            for member, traffic in peers.traffic.items()
+            for member, traffic in peers.stats.items()
         }
 
     pair, to, sender = ("Local", "Remote"), ("To",), ("From",)
@@ -39,25 +39,25 @@ def peer_families(peers: Peers, local: int) -> list[Family]:
         counter(
             "etcd_network_disconnected_peers_total",
             "Total number of times that the connection to a peer was lost.",
-            of_pairs(lambda _, traffic: traffic.losses),
+            of_pairs(lambda _, traffic: traffic.disconnects),
             pair,
         ),
         counter(
             "etcd_network_peer_sent_bytes_total",
             "Total bytes sent to a peer, excluding snapshots.",
-            of_peers(lambda _, traffic: traffic.sent),
+            of_peers(lambda _, traffic: traffic.sent_bytes),
             to,
         ),
         counter(
             "etcd_network_peer_received_bytes_total",
             "Total bytes received from a peer, excluding snapshots.",
-            of_peers(lambda _, traffic: traffic.received),
+            of_peers(lambda _, traffic: traffic.received_bytes),
             sender,
         ),
         counter(
             "etcd_network_peer_sent_failures_total",
             "Total number of messages that could not be sent to a peer.",
-            of_peers(lambda _, traffic: traffic.dropped),
+            of_peers(lambda _, traffic: traffic.dropped_messages),
             to,
         ),
         histogram(
@@ -69,7 +69,7 @@ def peer_families(peers: Peers, local: int) -> list[Family]:
         gauge(
             "rusd_peer_waiting_bytes",
             "Bytes queued for sending to a peer.",
-            of_peers(lambda member, _: peers.unsent(member)),
+            of_peers(lambda member, _: peers.unsent_bytes(member)),
             to,
         ),
     ]

@@ -11,7 +11,7 @@ import pytest
 from rusd.membership.upgrade_finalizer import FinalizationError
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers.errors import PeerCallError
-from rusd.peers.protocol import Method
+from rusd.peers.protocol import PeerMethod
 from rusd.runtime.feature_levels import LEVEL
 from rusd.storage.format_version import claim
 from tests.unit.running import Running, running, until
@@ -35,7 +35,7 @@ async def upgraded(root: Path, *ids: int) -> AsyncIterator[Trio]:
             await trio.restart(id_, root / str(id_), NEXT)
         await until(
             lambda: all(
-                member.peers.level_of(other) == (NEXT if other in ids else LEVEL)
+                member.peers.supported_level(other) == (NEXT if other in ids else LEVEL)
                 for member in trio
                 for other in set(IDS) - {member.id}
             ),
@@ -72,7 +72,7 @@ async def test_upgrade_is_not_finalized_while_a_member_runs_the_previous_version
         with pytest.raises(FinalizationError):
             await trio[1].finalization.finalize()
         with pytest.raises(PeerCallError):
-            await trio[1].peers.call(3, Method.PREPARE, bytes((NEXT,)), 10)
+            await trio[1].peers.call(3, PeerMethod.PREPARE, bytes((NEXT,)), 10)
         assert_can_roll_back(*trio)
 
 

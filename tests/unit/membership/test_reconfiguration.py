@@ -24,8 +24,8 @@ from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import Member
 from rusd.peers.errors import PeerCallError
-from rusd.peers.protocol import Method
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import PeerMethod
+from rusd.peers.transport import PeerTransport
 from rusd.statemachine.membership import MemberChange, Membership, TooManyLearnersError
 
 URL = ["http://new:2380"]
@@ -65,7 +65,7 @@ class Cluster:
             cast(Proposer, SimpleNamespace(change=self._change)),
             cast(Replica, self.replica),
             self.membership,
-            cast(Peers, self),
+            cast(PeerTransport, self),
             timeout,
             strict,
             max_learners,
@@ -86,7 +86,7 @@ class Cluster:
 
     def serve(self, method: int, handler: Any, *, public: bool = False) -> None:
         self.handlers[method] = handler
-        assert public == (method == Method.MEMBERS)
+        assert public == (method == PeerMethod.MEMBERS)
 
 
 def refused(error: type[Exception] | None) -> AbstractContextManager[object]:
@@ -192,7 +192,7 @@ async def test_a_learner_is_promoted_when_it_has_nine_tenths_of_the_log() -> Non
 
 async def test_only_a_leader_promotes_and_only_ids() -> None:
     cluster = Cluster(member(1), member(4, learner=True), timeout=0.2)
-    promote = cluster.handlers[Method.PROMOTE]
+    promote = cluster.handlers[PeerMethod.PROMOTE]
     for nonsense in (b"", b"1234567", b"123456789"):
         with pytest.raises(PeerCallError, match="not the id"):
             await promote(2, nonsense)

@@ -9,8 +9,8 @@ import pytest
 from rusd.membership import reconfiguration, rejoin
 from rusd.pb import membership_pb2 as pb
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE, AlarmRequest
-from rusd.peers.bootstrap_client import ask
-from rusd.peers.protocol import Method
+from rusd.peers.bootstrap_client import call_as_non_member
+from rusd.peers.protocol import PeerMethod
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.membership import TooManyLearnersError
 from tests.unit.running import Recorder, until
@@ -22,7 +22,9 @@ async def rejection(trio: Trio, id_: int, **fields: Any) -> int:
     response code.
     """
     request = pb.RejoinRequest(token=b"a guess", peer_urls=trio.rows[id_].peerURLs, **fields)
-    body = await ask(trio.rows[2].peerURLs, Method.REJOIN, request.SerializeToString(), 10)
+    body = await call_as_non_member(
+        trio.rows[2].peerURLs, PeerMethod.REJOIN, request.SerializeToString(), 10
+    )
     return pb.RejoinResponse.FromString(body).code
 
 

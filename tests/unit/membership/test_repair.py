@@ -7,7 +7,7 @@ import pytest
 from rusd.membership import repair
 from rusd.mvcc.backend import CorruptBackendError
 from rusd.pb import membership_pb2 as pb
-from rusd.peers.protocol import Method
+from rusd.peers.protocol import PeerMethod
 from tests.unit.running import SECONDS, until
 from tests.unit.trio import Trio, stop, three
 
@@ -19,7 +19,7 @@ def _without_waiting_period(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def request_replacement(trio: Trio, id_: int) -> str:
     """Returns why the leader does not replace a member; empty if it has."""
-    body = await trio[id_].peers.call(1, Method.REPLACE, b"", SECONDS)
+    body = await trio[id_].peers.call(1, PeerMethod.REPLACE, b"", SECONDS)
     return pb.RejoinResponse.FromString(body).detail
 
 

@@ -11,8 +11,8 @@ from pathlib import Path
 from typing import Any, Self
 
 from rusd.peers.limits import PeerLimits
-from rusd.peers.protocol import NOT_ACCEPTED
-from rusd.peers.transport import Peers
+from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
+from rusd.peers.transport import PeerTransport
 from rusd.raft.message import Message
 from rusd.runtime.log import Logger
 from rusd.tls.acceptor import HandshakeLimits, Handshakes
@@ -74,7 +74,7 @@ class Node:
         self._logged = tempfile.NamedTemporaryFile()  # noqa: SIM115
         self._log = Logger(outputs=[self._logged.name])
         self._handshakes, dialing = secured(tls or default_tls, self._log)
-        self.peers = Peers(
+        self.peers = PeerTransport(
             cluster,
             member,
             self._receive,
@@ -97,7 +97,7 @@ class Node:
 
     async def listen(self, port: int = 0) -> None:
         shakes = self._handshakes
-        wrap = partial(shakes.wrap, refusal=NOT_ACCEPTED) if shakes is not None else None
+        wrap = partial(shakes.wrap, refusal=BAD_CERTIFICATE_FRAME) if shakes is not None else None
         await self.peers.listen("127.0.0.1", port, wrap)
 
     @property
@@ -230,7 +230,7 @@ class Hanging:
 
 def connect(nodes: Sequence[Node]) -> None:
     for node in nodes:
-        node.peers.update({o.member: [o.url] for o in nodes if o is not node}, ())
+        node.peers.update_members({o.member: [o.url] for o in nodes if o is not node}, ())
 
 
 @asynccontextmanager
@@ -242,7 +242,7 @@ async def expecting(
     async with members(one, *others):
         connect([one, *others])
         urls = {other.member: [other.url] for other in others}
-        one.peers.update(urls | {member: [NOWHERE] for member in absent}, ())
+        one.peers.update_members(urls | {member: [NOWHERE] for member in absent}, ())
         await eventually(lambda: one.active(*others))
         yield one
 
@@ -253,8 +253,8 @@ async def relayed(
 ) -> "AsyncIterator[tuple[Node, Node, Relay]]":
     """Yields members 1 and 2, and the relay through which member 1 dials member 2."""
     async with network(2, limits) as (one, two), Relay(two.port, rate) as relay:
-        one.peers.update({}, ())
-        one.peers.update({2: [relay.url]}, ())
+        one.peers.update_members({}, ())
+        one.peers.update_members({2: [relay.url]}, ())
         await eventually(lambda: relay.accepted == 2 and one.active(two))
         yield one, two, relay
 

@@ -8,20 +8,20 @@ from dataclasses import replace
 import pytest
 
 from rusd.pb import peer_pb2 as pb
-from rusd.peers.bootstrap_client import ask
+from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.protocol import (
-    PING,
-    Call,
+    PING_FRAME,
+    ConnectionType,
     FrameKind,
     FrameReader,
     Hello,
-    Method,
-    Purpose,
-    decode_answer,
-    encode_call,
+    PeerMethod,
+    RpcRequest,
+    decode_rpc_response,
     encode_hello,
     encode_message,
-    frame,
+    encode_peer_frame,
+    encode_rpc_request,
 )
 from rusd.raft.message import Message, MessageKind
 from tests.unit.peers.harness import (
@@ -42,7 +42,7 @@ from tests.unit.peers.harness import (
 HEARTBEAT = b"".join(encode_message(Message(MessageKind.HEARTBEAT, 1, 2, term=7)))
 
 
-def hello(purpose: int = Purpose.CONTROL) -> bytes:
+def hello(purpose: int = ConnectionType.CONTROL) -> bytes:
     """Returns the encoded hello from member 2 to member 1."""
     return encode_hello(Hello(purpose, CLUSTER, 2, 1))
 
@@ -50,31 +50,34 @@ def hello(purpose: int = Purpose.CONTROL) -> bytes:
 def raft_message(encoded: pb.Message) -> bytes:
     """Returns a MESSAGE frame for a message that the encoder would never produce."""
     head = encoded.SerializeToString()
-    return frame(FrameKind.MESSAGE, len(head).to_bytes(4, "big") + head)
+    return encode_peer_frame(FrameKind.MESSAGE, len(head).to_bytes(4, "big") + head)
 
 
 GARBAGE: dict[str, list[bytes]] = {
     "HTTP from an etcd member": [b"GET /raft/stream/message/1 HTTP/1.1\r\nHost: x\r\n\r\n"],
     "TLS": [bytes.fromhex("16030100c8010000c40303") + bytes(200)],
     "a huge length": [b"\xff\xff\xff\xff\x01"],
-    "a hello that is too long": [frame(FrameKind.HELLO, bytes(20_000))],
-    "no hello first": [PING],
-    "wrong magic": [frame(FrameKind.HELLO, pb.Hello(magic=7).SerializeToString())],
-    "not UTF-8": [frame(FrameKind.HELLO, b"\x1a\x02\xff\xfe")],
+    "a hello that is too long": [encode_peer_frame(FrameKind.HELLO, bytes(20_000))],
+    "no hello first": [PING_FRAME],
+    "wrong magic": [encode_peer_frame(FrameKind.HELLO, pb.Hello(magic=7).SerializeToString())],
+    "not UTF-8": [encode_peer_frame(FrameKind.HELLO, b"\x1a\x02\xff\xfe")],
     "hello twice": [hello(), hello()],
     "a huge length after the hello": [hello(), b"\xff\xff\xff\xff\x06"],
-    "an unknown frame": [hello(), frame(99)],
-    "a broken message": [hello(), frame(FrameKind.MESSAGE, b"\xff\xff")],
+    "an unknown frame": [hello(), encode_peer_frame(99)],
+    "a broken message": [hello(), encode_peer_frame(FrameKind.MESSAGE, b"\xff\xff")],
     "a message of an unknown kind": [
         hello(),
         raft_message(pb.Message(kind=99, to=1, sender=2)),
     ],
     "an index out of range": [
-        hello(Purpose.BULK),
+        hello(ConnectionType.BULK),
         raft_message(pb.Message(kind=1, index=1 << 63)),
     ],
-    "an RPC on a BULK connection": [hello(Purpose.BULK), encode_call(Call(1, 1, 1.0, b""))],
-    "a Raft message from a non-member": [encode_hello(Hello(Purpose.ASK)), HEARTBEAT],
+    "an RPC on a BULK connection": [
+        hello(ConnectionType.BULK),
+        encode_rpc_request(RpcRequest(1, 1, 1.0, b"")),
+    ],
+    "a Raft message from a non-member": [encode_hello(Hello(ConnectionType.ASK)), HEARTBEAT],
     "an unknown purpose": [hello(77)],
 }
 
@@ -95,7 +98,7 @@ async def test_bad_input_closes_its_connection_only() -> None:
 
 async def test_what_came_before_the_garbage_is_heard() -> None:
     async with expecting(2) as one:
-        await say(one, hello() + HEARTBEAT + HEARTBEAT + frame(99) + HEARTBEAT)
+        await say(one, hello() + HEARTBEAT + HEARTBEAT + encode_peer_frame(99) + HEARTBEAT)
         assert len(one.received) == 2
 
 
@@ -104,14 +107,14 @@ async def test_any_bytes_leave_the_others_alone() -> None:
     print(f"seed {seed}")
     chance = random.Random(seed)
     async with network(2) as (one, two):
-        one.peers.update({2: [two.url], 5: [NOWHERE]}, ())
+        one.peers.update_members({2: [two.url], 5: [NOWHERE]}, ())
         since = one.peers.active_since(2)
         for _ in range(100):
             stream = [chance.randbytes(chance.randrange(200)) for _ in range(chance.randrange(5))]
             if chance.random() < 0.5:
-                stream = [frame(FrameKind.MESSAGE, piece) for piece in stream]
+                stream = [encode_peer_frame(FrameKind.MESSAGE, piece) for piece in stream]
             if chance.random() < 0.5:
-                stream.insert(0, encode_hello(Hello(Purpose.BULK, CLUSTER, 5, 1)))
+                stream.insert(0, encode_hello(Hello(ConnectionType.BULK, CLUSTER, 5, 1)))
             await say(one, *stream, b"\xff" * 20)
         assert one.received == []
         assert one.peers.active_since(2) == since
@@ -156,12 +159,12 @@ async def test_who_says_no_hello_is_sent_away() -> None:
 
 
 async def test_who_says_no_hello_does_not_keep_members_out() -> None:
-    limits = replace(QUICK, hello_timeout=2 * DEADLINE, max_pending=3)
+    limits = replace(QUICK, hello_timeout=2 * DEADLINE, max_pending_handshakes=3)
     one, two = Node(1, limits=limits), Node(2)
     async with members(one, two):
         silent = [await asyncio.open_connection("127.0.0.1", one.port) for _ in range(10)]
-        one.peers.update({2: [two.url]}, ())
-        two.peers.update({1: [one.url]}, ())
+        one.peers.update_members({2: [two.url]}, ())
+        two.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.active(two))
         for reader, writer in silent[:7]:
             async with asyncio.timeout(DEADLINE):
@@ -172,9 +175,9 @@ async def test_who_says_no_hello_does_not_keep_members_out() -> None:
 
 
 async def test_the_next_asker_takes_the_place_of_the_oldest() -> None:
-    one = Node(1, limits=replace(QUICK, max_askers=2))
-    one.peers.serve(Method.MEMBERS, echo, public=True)
-    greeting = encode_hello(Hello(Purpose.ASK))
+    one = Node(1, limits=replace(QUICK, max_non_member_connections=2))
+    one.peers.register_rpc_handler(PeerMethod.MEMBERS, echo, public=True)
+    greeting = encode_hello(Hello(ConnectionType.ASK))
     async with members(one):
         opened = []
         for _ in range(5):
@@ -184,25 +187,28 @@ async def test_the_next_asker_takes_the_place_of_the_oldest() -> None:
         async with asyncio.timeout(DEADLINE):
             for reader, _ in opened[:3]:
                 assert await reader.read() != b""  # the rest of the WELCOME frame, then EOF
-        assert await ask([one.url], Method.MEMBERS, b"x", DEADLINE) == b"x"
+        assert await call_as_non_member([one.url], PeerMethod.MEMBERS, b"x", DEADLINE) == b"x"
         for _, writer in opened:
             writer.close()
 
 
 async def test_an_asker_has_one_call_under_way() -> None:
     one = Node(1)
-    one.peers.serve(Method.MEMBERS, slow := Slow(), public=True)
+    one.peers.register_rpc_handler(PeerMethod.MEMBERS, slow := Slow(), public=True)
     async with members(one):
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
-        calls = [encode_call(Call(number, Method.MEMBERS, 60.0, b"")) for number in range(20)]
-        writer.write(encode_hello(Hello(Purpose.ASK)) + b"".join(calls))
+        calls = [
+            encode_rpc_request(RpcRequest(number, PeerMethod.MEMBERS, 60.0, b""))
+            for number in range(20)
+        ]
+        writer.write(encode_hello(Hello(ConnectionType.ASK)) + b"".join(calls))
         frames = FrameReader(1 << 20)
         answered: list[int] = []
         async with asyncio.timeout(DEADLINE):
             while len(answered) < len(calls):
                 frames.feed(await reader.read(65536))
                 answered += [
-                    decode_answer(payload).number
+                    decode_rpc_response(payload).number
                     for kind, payload in frames.frames()
                     if kind == FrameKind.ANSWER
                 ]
@@ -212,7 +218,7 @@ async def test_an_asker_has_one_call_under_way() -> None:
 
 
 async def test_a_flood_from_one_address_takes_no_place_of_another() -> None:
-    limits = replace(QUICK, hello_timeout=2 * DEADLINE, max_pending=5)
+    limits = replace(QUICK, hello_timeout=2 * DEADLINE, max_pending_handshakes=5)
     async with expecting(2, limits=limits) as one:
         # A legitimate peer whose hello is delayed by a slow network.
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
@@ -235,16 +241,18 @@ async def test_hellos_of_many_ids_leave_a_line_and_nothing_else() -> None:
             await say(one, encode_hello(Hello(2, CLUSTER, sender, 1, peer_urls=urls)), b"\xff" * 9)
         # Two lines if the test crosses a minute boundary.
         assert len(one.logged("mismatch")) in (1, 2)
-        await eventually(lambda: not set(one.peers._local.traffic) - {2})
+        await eventually(lambda: not set(one.peers._context.peer_stats) - {2})
 
 
 async def test_not_every_visitor_is_dialed_when_many_come() -> None:
-    one = Node(1, limits=replace(QUICK, max_visitors=4))
+    one = Node(1, limits=replace(QUICK, max_unknown_members=4))
     accepted = 0
     async with members(one):
         began = asyncio.get_running_loop().time()
         for sender in range(100, 150):
             visitor = Hello(1, CLUSTER, sender, 1, peer_urls=(NOWHERE,))
-            accepted += b"too many" not in await say(one, encode_hello(visitor), frame(99))
+            accepted += b"too many" not in await say(
+                one, encode_hello(visitor), encode_peer_frame(99)
+            )
         took = asyncio.get_running_loop().time() - began
         assert 4 <= accepted <= 5 + 10 * took

@@ -9,17 +9,17 @@ from hypothesis import strategies as st
 
 from rusd.pb import peer_pb2 as pb
 from rusd.peers import protocol
-from rusd.peers.errors import PeerProtocolError, RefusedError
+from rusd.peers.errors import HandshakeRejectedError, PeerProtocolError
 from rusd.peers.protocol import (
-    HEAD_BYTES,
-    MAX_NUMBER,
-    Answer,
-    Call,
+    MAX_TERM_OR_INDEX,
+    PEER_FRAME_HEADER_BYTES,
     FrameKind,
     FrameReader,
     Hello,
-    Reason,
-    Welcome,
+    HelloResponse,
+    RejectReason,
+    RpcRequest,
+    RpcResponse,
 )
 from rusd.raft.message import (
     MAX_MESSAGE_ENTRIES,
@@ -32,7 +32,7 @@ from rusd.raft.message import (
 )
 
 ids = st.integers(0, (1 << 64) - 1)
-numbers = st.integers(0, MAX_NUMBER)
+numbers = st.integers(0, MAX_TERM_OR_INDEX)
 id_tuples = st.lists(ids, max_size=5).map(tuple)
 entries = st.builds(Entry, numbers, numbers, st.binary(max_size=50), st.sampled_from(EntryKind))
 snapshots = st.builds(
@@ -74,7 +74,7 @@ def only(data: bytes) -> tuple[int, memoryview]:
     reader = FrameReader(1 << 20)
     reader.feed(data)
     (frame,) = reader.frames()
-    assert reader.rest() == b""
+    assert reader.take_remaining() == b""
     return frame
 
 
@@ -96,29 +96,33 @@ def test_a_hello_is_read_as_it_was_written(hello: Hello) -> None:
 
 @given(ids, ids, st.text())
 def test_a_welcome_and_a_refusal_are_read_as_they_were_written(a: int, b: int, text: str) -> None:
-    welcome = Welcome(a, b, text)
-    assert protocol.decode_welcome(*only(protocol.encode_welcome(welcome))) == welcome
-    with pytest.raises(RefusedError) as refused:
-        protocol.decode_welcome(*only(protocol.encode_refusal(RefusedError(Reason.REMOVED, text))))
-    assert (refused.value.reason, str(refused.value)) == (Reason.REMOVED, text)
+    welcome = HelloResponse(a, b, text)
+    assert protocol.decode_hello_response(*only(protocol.encode_hello_response(welcome))) == welcome
+    with pytest.raises(HandshakeRejectedError) as refused:
+        protocol.decode_hello_response(
+            *only(protocol.encode_rejection(HandshakeRejectedError(RejectReason.REMOVED, text)))
+        )
+    assert (refused.value.reason, str(refused.value)) == (RejectReason.REMOVED, text)
 
 
 @given(ids, st.integers(0, 99), st.binary(), st.floats(0, 1000), st.none() | st.text())
 def test_calls_and_answers_are_read_as_they_were_written(
     number: int, method: int, body: bytes, timeout: float, error: str | None
 ) -> None:
-    call = protocol.decode_call(only(protocol.encode_call(Call(number, method, timeout, body)))[1])
+    call = protocol.decode_rpc_request(
+        only(protocol.encode_rpc_request(RpcRequest(number, method, timeout, body)))[1]
+    )
     assert (call.number, call.method, call.body) == (number, method, body)
     assert timeout <= call.timeout <= timeout + 0.002
-    answer = Answer(number, body, error)
-    assert protocol.decode_answer(only(protocol.encode_answer(answer))[1]) == answer
+    answer = RpcResponse(number, body, error)
+    assert protocol.decode_rpc_response(only(protocol.encode_rpc_response(answer))[1]) == answer
 
 
 @given(st.lists(st.tuples(st.integers(0, 255), st.binary(max_size=40))), st.data())
 def test_frames_are_found_however_the_bytes_are_cut(
     frames: list[tuple[int, bytes]], data: st.DataObject
 ) -> None:
-    stream = b"".join(protocol.frame(kind, payload) for kind, payload in frames)
+    stream = b"".join(protocol.encode_peer_frame(kind, payload) for kind, payload in frames)
     reader = FrameReader(40)
     found: list[tuple[int, memoryview]] = []
     while stream:
@@ -128,27 +132,27 @@ def test_frames_are_found_however_the_bytes_are_cut(
         found += islice(reader.frames(), data.draw(st.none() | st.integers(0, 2)))
     found += reader.frames()
     assert [(kind, bytes(payload)) for kind, payload in found] == frames
-    assert reader.rest() == b""
+    assert reader.take_remaining() == b""
 
 
 @given(st.binary(max_size=30), st.binary(max_size=30), st.integers(0, 60))
 def test_what_follows_a_frame_can_be_taken_out(payload: bytes, rest: bytes, cut: int) -> None:
-    stream = protocol.frame(1, payload) + rest
+    stream = protocol.encode_peer_frame(1, payload) + rest
     reader = FrameReader(30)
     reader.feed(stream[:cut])
     if stream[cut:]:
         reader.feed(stream[cut:])
     kind, found = next(reader.frames())
     assert (kind, bytes(found)) == (1, payload)
-    assert reader.rest() == rest
-    assert reader.rest() == b""
+    assert reader.take_remaining() == rest
+    assert reader.take_remaining() == b""
 
 
 def test_a_frame_over_the_limit_is_refused_when_its_head_is_there() -> None:
     reader = FrameReader(1000)
-    reader.feed(protocol.frame(1, bytes(1000)))
+    reader.feed(protocol.encode_peer_frame(1, bytes(1000)))
     assert [len(payload) for _, payload in reader.frames()] == [1000]
-    reader.feed(protocol.frame(1, bytes(1001))[:HEAD_BYTES])
+    reader.feed(protocol.encode_peer_frame(1, bytes(1001))[:PEER_FRAME_HEADER_BYTES])
     with pytest.raises(PeerProtocolError, match="1001 bytes"):
         list(reader.frames())
 
@@ -157,7 +161,7 @@ def test_a_large_frame_that_comes_in_small_pieces_costs_time_in_proportion() -> 
     # Joining after every chunk would copy 128 GiB, and the test would time out.
     size, piece = 64 << 20, 16 << 10
     reader = FrameReader(size)
-    reader.feed(protocol.frame(1, bytes(size))[:HEAD_BYTES])
+    reader.feed(protocol.encode_peer_frame(1, bytes(size))[:PEER_FRAME_HEADER_BYTES])
     for _ in range(size // piece):
         assert list(reader.frames()) == []
         reader.feed(bytes(piece))
@@ -167,7 +171,7 @@ def test_a_large_frame_that_comes_in_small_pieces_costs_time_in_proportion() -> 
 def test_a_frame_that_comes_byte_by_byte_takes_no_more_memory_than_it_has() -> None:
     payload = bytes(range(256)) * 400
     reader = protocol.FrameReader(len(payload))
-    sent = protocol.frame(7, payload)
+    sent = protocol.encode_peer_frame(7, payload)
     for position in range(len(sent) - 1):
         reader.feed(sent[position : position + 1])
         assert list(reader.frames()) == []
@@ -180,16 +184,16 @@ def test_a_frame_that_comes_byte_by_byte_takes_no_more_memory_than_it_has() -> N
 def test_any_bytes_are_read_or_refused(sent: bytes) -> None:
     payload = memoryview(sent)
     for kind in FrameKind:
-        for decode in (protocol.decode_hello, protocol.decode_welcome):
+        for decode in (protocol.decode_hello, protocol.decode_hello_response):
             try:
                 decode(kind, payload)
-            except (PeerProtocolError, RefusedError):
+            except (PeerProtocolError, HandshakeRejectedError):
                 continue
     for read in (
         protocol.decode_message,
-        protocol.decode_call,
-        protocol.decode_answer,
-        protocol.decode_refusal,
+        protocol.decode_rpc_request,
+        protocol.decode_rpc_response,
+        protocol.decode_rejection,
     ):
         try:
             read(payload)
@@ -199,7 +203,7 @@ def test_any_bytes_are_read_or_refused(sent: bytes) -> None:
 
 @given(st.data())
 def test_a_damaged_message_is_read_or_refused(data: st.DataObject) -> None:
-    payload = memoryview(bytearray(TYPICAL[HEAD_BYTES:]))
+    payload = memoryview(bytearray(TYPICAL[PEER_FRAME_HEADER_BYTES:]))
     for _ in range(data.draw(st.integers(1, 4))):
         payload[data.draw(st.integers(0, len(payload) - 1))] = data.draw(st.integers(0, 255))
     try:
@@ -208,7 +212,7 @@ def test_a_damaged_message_is_read_or_refused(data: st.DataObject) -> None:
         return
     assert message.kind in set(MessageKind)
     assert all(entry.kind in set(EntryKind) for entry in message.entries)
-    assert max(message.term, message.index, message.log_term, message.commit) <= MAX_NUMBER
+    assert max(message.term, message.index, message.log_term, message.commit) <= MAX_TERM_OR_INDEX
 
 
 @pytest.mark.parametrize(
@@ -257,7 +261,7 @@ def test_a_message_whose_sizes_do_not_agree_is_refused(payload: memoryview) -> N
 
 
 def test_a_message_of_too_many_entries_is_refused() -> None:
-    largest = pb.Entry(term=protocol.MAX_NUMBER, index=protocol.MAX_NUMBER, kind=1)
+    largest = pb.Entry(term=protocol.MAX_TERM_OR_INDEX, index=protocol.MAX_TERM_OR_INDEX, kind=1)
     for count, error in (
         (MAX_MESSAGE_ENTRIES, "unknown kind 0"),
         (MAX_MESSAGE_ENTRIES + 1, "entries"),
@@ -269,7 +273,7 @@ def test_a_message_of_too_many_entries_is_refused() -> None:
 
 
 def test_what_is_no_hello_of_this_protocol_is_refused() -> None:
-    magic = pb.Hello(magic=protocol.MAGIC, purpose=1).SerializeToString()
+    magic = pb.Hello(magic=protocol.HELLO_MAGIC, purpose=1).SerializeToString()
     assert protocol.decode_hello(FrameKind.HELLO, memoryview(magic)).purpose == 1
     for kind, payload in (
         (FrameKind.HELLO, pb.Hello(magic=1, purpose=1).SerializeToString()),

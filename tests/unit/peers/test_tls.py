@@ -11,10 +11,10 @@ from typing import Any
 import pytest
 
 from cluster.tls.authority import LOCAL_HOSTS, CertificateAuthority
-from rusd.peers.bootstrap_client import ask
+from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.limits import PeerLimits
-from rusd.peers.protocol import Method
+from rusd.peers.protocol import PeerMethod
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.tls.config import Settings
 from tests.unit.gc_cycles import uncollected
@@ -122,12 +122,15 @@ async def test_who_has_not_the_right_certificate_is_not_heard(certs: Site) -> No
 async def test_one_who_has_no_certificate_cannot_even_ask(certs: Site) -> None:
     member = settings(certs)
     one = Node(1, tls=member)
-    one.peers.serve(Method.MEMBERS, echo, public=True)
+    one.peers.register_rpc_handler(PeerMethod.MEMBERS, echo, public=True)
     async with members(one):
         nobody = dialing(replace(member, cert_file="", key_file=""))
         with pytest.raises(PeerUnreachableError):
-            await ask([one.url], Method.MEMBERS, b"", SECONDS, nobody)
-        assert await ask([one.url], Method.MEMBERS, b"x", SECONDS, dialing(member)) == b"x"
+            await call_as_non_member([one.url], PeerMethod.MEMBERS, b"", SECONDS, nobody)
+        assert (
+            await call_as_non_member([one.url], PeerMethod.MEMBERS, b"x", SECONDS, dialing(member))
+            == b"x"
+        )
 
 
 @pytest.mark.parametrize("asks", [True, False])
@@ -135,11 +138,11 @@ async def test_a_certificate_lets_a_visitor_send_large_messages(asks: bool, cert
     tls = settings(certs)
     if not asks:
         tls = replace(tls, client_cert_auth=False, trusted_ca_file="", self_signed=True)
-    limits = PeerLimits(max_control_frame_bytes=10_000, max_visitor_frame_bytes=30_000)
+    limits = PeerLimits(max_control_frame_bytes=10_000, max_unknown_member_frame_bytes=30_000)
     one, two = Node(1, limits=limits, tls=tls), Node(2, limits=limits, tls=tls)
     async with members(one, two):
-        two.peers.advertise([two.url])
-        two.peers.update({1: [one.url]}, ())
+        two.peers.set_advertised_urls([two.url])
+        two.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.active(two))
         entries = (Entry(1, 1, bytes(5 << 20)),)
         two.peers.send([Message(MessageKind.APPEND, 1, 2, entries=entries)])
@@ -166,7 +169,7 @@ async def test_a_handshake_that_fails_leaves_nothing(certs: Site) -> None:
                 await reader.read()
                 writer.close()
             with suppress(PeerUnreachableError):
-                await ask([one.url], Method.MEMBERS, b"", SECONDS, stranger)
+                await call_as_non_member([one.url], PeerMethod.MEMBERS, b"", SECONDS, stranger)
             await eventually(lambda: len(rejected(one)) == 3)
             await asyncio.sleep(0)
         assert found == {}

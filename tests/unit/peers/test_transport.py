@@ -7,22 +7,22 @@ from dataclasses import replace
 
 import pytest
 
-from rusd.peers.bootstrap_client import ask
-from rusd.peers.errors import PeerCallError, PeerUnreachableError, RefusedError
+from rusd.peers.bootstrap_client import call_as_non_member
+from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreachableError
 from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import (
-    LEND,
-    PING,
-    PONG,
+    PING_FRAME,
+    PONG_FRAME,
+    REVERSE_REQUEST_FRAME,
+    ConnectionType,
     FrameKind,
     Hello,
-    Method,
-    Purpose,
-    Welcome,
+    HelloResponse,
+    PeerMethod,
     encode_hello,
+    encode_hello_response,
     encode_message,
-    encode_welcome,
-    frame,
+    encode_peer_frame,
 )
 from rusd.raft.message import Entry, Message, MessageKind
 from rusd.runtime.feature_levels import LEVEL, release_for
@@ -82,7 +82,7 @@ async def test_a_message_for_or_from_another_than_the_hello_said_is_dropped() ->
         lane = one.peers._peers[2].control.connection
         assert lane is not None
         for wrong in (heartbeat(2, 3), heartbeat(3, 1), heartbeat(2, 2)):
-            lane.put(*encode_message(wrong))
+            lane.enqueue(*encode_message(wrong))
         one.peers.send([heartbeat(2, 1, 9)])
         await eventually(lambda: two.received)
         assert two.received == [heartbeat(2, 1, 9)]
@@ -100,43 +100,43 @@ async def test_a_call_is_answered_with_its_own_body_or_error() -> None:
         async def break_down(_member: int, _body: bytes) -> bytes:
             raise ZeroDivisionError
 
-        two.peers.serve(Method.MEMBERS, echo)
-        two.peers.serve(Method.PROMOTE, refuse)
-        two.peers.serve(Method.VERSION, break_down)
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, echo)
+        two.peers.register_rpc_handler(PeerMethod.PROMOTE, refuse)
+        two.peers.register_rpc_handler(PeerMethod.VERSION, break_down)
         bodies = [b"%d" % n for n in range(100)]
-        calls = [one.peers.call(2, Method.MEMBERS, body, DEADLINE) for body in bodies]
+        calls = [one.peers.call(2, PeerMethod.MEMBERS, body, DEADLINE) for body in bodies]
         assert await asyncio.gather(*calls) == bodies
         with pytest.raises(PeerCallError, match=r"^not for 1: x$"):
-            await one.peers.call(2, Method.PROMOTE, b"x", DEADLINE)
+            await one.peers.call(2, PeerMethod.PROMOTE, b"x", DEADLINE)
         with pytest.raises(PeerCallError, match=r"^internal error$"):
-            await one.peers.call(2, Method.VERSION, b"x", DEADLINE)
+            await one.peers.call(2, PeerMethod.VERSION, b"x", DEADLINE)
         with pytest.raises(PeerCallError, match=r"^unknown method 2$"):
-            await one.peers.call(2, Method.KEEP_ALIVE, b"x", DEADLINE)
+            await one.peers.call(2, PeerMethod.KEEP_ALIVE, b"x", DEADLINE)
         assert len(two.logged("call of remote peer failed")) == 1
 
 
 async def test_a_call_ends_in_time_whatever_the_other_side_does() -> None:
     async with network(2, limits=replace(QUICK, max_calls=1)) as (one, two):
-        two.peers.serve(Method.MEMBERS, hangs := Hanging())
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, hangs := Hanging())
         with pytest.raises((TimeoutError, PeerCallError)):
-            await one.peers.call(2, Method.MEMBERS, b"", 0.05)
+            await one.peers.call(2, PeerMethod.MEMBERS, b"", 0.05)
         async with asyncio.timeout(DEADLINE):
             await hangs.ended.wait()
-        first = asyncio.create_task(one.peers.call(2, Method.MEMBERS, b"", DEADLINE))
+        first = asyncio.create_task(one.peers.call(2, PeerMethod.MEMBERS, b"", DEADLINE))
         await asyncio.sleep(0)
         with pytest.raises(TimeoutError):  # it waits for the first one
-            await one.peers.call(2, Method.MEMBERS, b"", 0.05)
+            await one.peers.call(2, PeerMethod.MEMBERS, b"", 0.05)
         first.cancel()
         with pytest.raises(PeerUnreachableError):
-            await one.peers.call(9, Method.MEMBERS, b"", DEADLINE)
+            await one.peers.call(9, PeerMethod.MEMBERS, b"", DEADLINE)
 
 
 @pytest.mark.parametrize("stops", [1, 2])
 async def test_a_call_ends_when_either_of_its_members_does(stops: int) -> None:
     async with network(2) as nodes:
         one, two = nodes
-        two.peers.serve(Method.MEMBERS, hangs := Hanging())
-        call = asyncio.create_task(one.peers.call(2, Method.MEMBERS, b"", 2 * DEADLINE))
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, hangs := Hanging())
+        call = asyncio.create_task(one.peers.call(2, PeerMethod.MEMBERS, b"", 2 * DEADLINE))
         async with asyncio.timeout(DEADLINE):
             await hangs.begun.wait()
             await nodes[stops - 1].peers.stop()
@@ -152,38 +152,38 @@ async def test_calls_and_answers_have_a_largest_size() -> None:
         async def grow(_member: int, body: bytes) -> bytes:
             return body * 2
 
-        two.peers.serve(Method.MEMBERS, grow)
-        assert len(await one.peers.call(2, Method.MEMBERS, bytes(4000), DEADLINE)) == 8000
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, grow)
+        assert len(await one.peers.call(2, PeerMethod.MEMBERS, bytes(4000), DEADLINE)) == 8000
         with pytest.raises(PeerCallError, match="the response is too large"):
-            await one.peers.call(2, Method.MEMBERS, bytes(6000), DEADLINE)
+            await one.peers.call(2, PeerMethod.MEMBERS, bytes(6000), DEADLINE)
         with pytest.raises(PeerCallError, match="the call is too large"):
-            await one.peers.call(2, Method.MEMBERS, bytes(12_000), DEADLINE)
+            await one.peers.call(2, PeerMethod.MEMBERS, bytes(12_000), DEADLINE)
 
 
 async def test_more_calls_than_may_be_under_way_wait_for_the_others() -> None:
     async with network(2, limits=replace(QUICK, max_calls=3)) as (one, two):
-        two.peers.serve(Method.MEMBERS, slow := Slow())
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, slow := Slow())
         bodies = [bytes([number]) for number in range(50)]
-        calls = [one.peers.call(2, Method.MEMBERS, body, DEADLINE) for body in bodies]
+        calls = [one.peers.call(2, PeerMethod.MEMBERS, body, DEADLINE) for body in bodies]
         assert await asyncio.gather(*calls) == bodies
         assert slow.most == 3
 
 
 async def test_one_who_is_no_member_may_ask_what_is_public() -> None:
     node = Node(1)
-    node.peers.serve(Method.MEMBERS, echo, public=True)
-    node.peers.serve(Method.PROMOTE, echo)
+    node.peers.register_rpc_handler(PeerMethod.MEMBERS, echo, public=True)
+    node.peers.register_rpc_handler(PeerMethod.PROMOTE, echo)
     server, silent = await serve_bytes(b"")
     async with members(node):
         urls = [NOWHERE, node.url]
-        assert await ask(urls, Method.MEMBERS, b"who?", DEADLINE) == b"who?"
+        assert await call_as_non_member(urls, PeerMethod.MEMBERS, b"who?", DEADLINE) == b"who?"
         with pytest.raises(PeerCallError, match="unknown method 4"):
-            await ask(urls, Method.PROMOTE, b"me", DEADLINE)
+            await call_as_non_member(urls, PeerMethod.PROMOTE, b"me", DEADLINE)
         for nobody in ([NOWHERE], ["http://127.0.0.1:1:1", "what?"]):
             with pytest.raises(PeerUnreachableError):
-                await ask(nobody, Method.MEMBERS, b"", DEADLINE)
+                await call_as_non_member(nobody, PeerMethod.MEMBERS, b"", DEADLINE)
         with pytest.raises(TimeoutError):
-            await ask([silent], Method.MEMBERS, b"", 0.1)
+            await call_as_non_member([silent], PeerMethod.MEMBERS, b"", 0.1)
     server.close()
 
 
@@ -200,8 +200,8 @@ async def test_a_stream_carries_bytes_both_ways_from_the_first_one() -> None:
             writer.write(await reader.readexactly(1 << 20))
             await writer.drain()
 
-        two.peers.accept(Purpose.SNAPSHOT, greet)
-        reader, writer = await one.peers.open(2, Purpose.SNAPSHOT)
+        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, greet)
+        reader, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         data = bytes(range(256)) * 4096
         writer.write(data)
         async with asyncio.timeout(DEADLINE):
@@ -209,41 +209,41 @@ async def test_a_stream_carries_bytes_both_ways_from_the_first_one() -> None:
             assert await reader.read() == data
         writer.close()
         with pytest.raises(PeerUnreachableError, match="purpose"):
-            await two.peers.open(1, Purpose.SNAPSHOT)
+            await two.peers.open_stream(1, ConnectionType.SNAPSHOT)
 
 
 async def test_a_stream_ends_when_its_member_leaves_and_streams_are_few() -> None:
     async with network(2, limits=replace(QUICK, max_streams=2)) as (one, two):
-        two.peers.accept(Purpose.SNAPSHOT, holds := Holding())
-        streams = [await one.peers.open(2, Purpose.SNAPSHOT) for _ in range(2)]
+        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, holds := Holding())
+        streams = [await one.peers.open_stream(2, ConnectionType.SNAPSHOT) for _ in range(2)]
         with pytest.raises(PeerUnreachableError, match="too many connections"):
-            await one.peers.open(2, Purpose.SNAPSHOT)
+            await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         streams[0][1].close()
         await eventually(lambda: holds.ended == [1])
-        streams[0] = await one.peers.open(2, Purpose.SNAPSHOT)
-        two.peers.update({}, ())
+        streams[0] = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
+        two.peers.update_members({}, ())
         async with asyncio.timeout(DEADLINE):
             for reader, writer in streams:
                 assert await reader.read() == b""
                 writer.close()
         assert holds.ended == [1, 1, 1]
-        await eventually(lambda: one.peers._acceptor.since(2) is None)
+        await eventually(lambda: one.peers._acceptor.connected_since(2) is None)
 
 
 async def test_streams_of_visitors_are_few_together() -> None:
     one = Node(1, limits=replace(QUICK, max_streams=2))
     others = [Node(member) for member in range(2, 6)]
-    one.peers.accept(Purpose.SNAPSHOT, Holding())
+    one.peers.register_stream_handler(ConnectionType.SNAPSHOT, Holding())
     async with members(one, *others):
-        one.peers.update({5: [others[3].url]}, ())
+        one.peers.update_members({5: [others[3].url]}, ())
         for other in others:
-            other.peers.advertise([other.url])
-            other.peers.update({1: [one.url]}, ())
-        opened = [await other.peers.open(1, Purpose.SNAPSHOT) for other in others[:2]]
-        one.peers.update({5: [others[3].url], 6: [NOWHERE]}, ())  # closes no stream
+            other.peers.set_advertised_urls([other.url])
+            other.peers.update_members({1: [one.url]}, ())
+        opened = [await other.peers.open_stream(1, ConnectionType.SNAPSHOT) for other in others[:2]]
+        one.peers.update_members({5: [others[3].url], 6: [NOWHERE]}, ())  # closes no stream
         with pytest.raises(PeerUnreachableError, match="too many connections"):
-            await others[2].peers.open(1, Purpose.SNAPSHOT)
-        opened.append(await others[3].peers.open(1, Purpose.SNAPSHOT))
+            await others[2].peers.open_stream(1, ConnectionType.SNAPSHOT)
+        opened.append(await others[3].peers.open_stream(1, ConnectionType.SNAPSHOT))
         for _, writer in opened:
             writer.close()
 
@@ -258,8 +258,8 @@ async def test_a_stream_handler_that_fails_is_logged_and_ends_its_stream() -> No
             kept.append(writer)
             raise ZeroDivisionError
 
-        two.peers.accept(Purpose.SNAPSHOT, fail)
-        reader, writer = await one.peers.open(2, Purpose.SNAPSHOT)
+        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, fail)
+        reader, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         async with asyncio.timeout(DEADLINE):
             assert await reader.read() == b""
         writer.close()
@@ -268,13 +268,13 @@ async def test_a_stream_handler_that_fails_is_logged_and_ends_its_stream() -> No
 
 async def test_stop_ends_the_streams_and_calls_that_others_made() -> None:
     async with network(2) as (one, two):
-        two.peers.accept(Purpose.SNAPSHOT, holds := Holding())
-        _, writer = await one.peers.open(2, Purpose.SNAPSHOT)
+        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, holds := Holding())
+        _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         await eventually(lambda: two.peers._acceptor._open_streams)
         await asyncio.sleep(0)
         await two.peers.stop()
         assert holds.ended == [1]
-        assert two.peers._local.connections == set()
+        assert two.peers._context.connections == set()
         writer.close()
 
 
@@ -294,8 +294,8 @@ async def test_who_does_not_belong_here_is_refused_and_told_why_once(
 ) -> None:
     one, other = Node(1), Node(claims, cluster)
     async with members(one, other), Relay(one.port) as relay:
-        one.peers.update({2: [NOWHERE]}, [4])
-        other.peers.update({1: [relay.url]}, ())
+        one.peers.update_members({2: [NOWHERE]}, [4])
+        other.peers.update_members({1: [relay.url]}, ())
         await eventually(lambda: relay.accepted > 12)
         other.peers.send([heartbeat(1, claims)])
         assert one.received == []
@@ -322,11 +322,14 @@ async def serve_bytes(answer: bytes) -> tuple[asyncio.Server, str]:
 @pytest.mark.parametrize(
     ("response", "reason"),
     [
-        (encode_welcome(Welcome(CLUSTER + 1, 2)), "request cluster ID mismatch"),
-        (encode_welcome(Welcome(CLUSTER, 3)), "this is member 3, not 2"),
-        (encode_welcome(Welcome(CLUSTER, 2, protocol=2)), "peer protocol 2 instead of 1"),
+        (encode_hello_response(HelloResponse(CLUSTER + 1, 2)), "request cluster ID mismatch"),
+        (encode_hello_response(HelloResponse(CLUSTER, 3)), "this is member 3, not 2"),
+        (
+            encode_hello_response(HelloResponse(CLUSTER, 2, protocol=2)),
+            "peer protocol 2 instead of 1",
+        ),
         (b"HTTP/1.1 400 Bad Request\r\n\r\n", "received an HTTP response"),
-        (frame(FrameKind.PONG), "not a rusd peer handshake"),
+        (encode_peer_frame(FrameKind.PONG), "not a rusd peer handshake"),
     ],
 )
 async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
@@ -335,7 +338,7 @@ async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
     server, url = await serve_bytes(response)
     one = Node(1)
     async with members(one):
-        one.peers.update({2: [url]}, ())
+        one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged(reason))
         assert one.peers._peers[2].control.connection is None
         one.peers.send([heartbeat(2, 1)])
@@ -345,46 +348,50 @@ async def test_who_answers_and_is_not_the_member_that_was_dialed_gets_nothing(
 
 async def test_a_member_of_another_protocol_version_is_refused() -> None:
     async with expecting(2) as one:
-        said = await say(one, encode_hello(Hello(Purpose.CONTROL, CLUSTER, 2, 1, protocol=2)))
+        said = await say(
+            one, encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, protocol=2))
+        )
         assert b"peer protocol 2 instead of 1" in said
 
 
 async def test_members_that_do_not_know_the_clusters_level_hear_which_release_they_need() -> None:
     """Covers the hello, its response, and a joining member's call. Version 0.1.0 sends no level."""
     needed = f"need {release_for(LEVEL)}, and not rusd 0.1.0"
-    server, url = await serve_bytes(encode_welcome(Welcome(CLUSTER, 2, "0.1.0", level=0)))
+    server, url = await serve_bytes(
+        encode_hello_response(HelloResponse(CLUSTER, 2, "0.1.0", level=0))
+    )
     async with expecting(2) as one:
-        one.peers.need(LEVEL)
+        one.peers.set_cluster_level(LEVEL)
         for hello in (
-            Hello(Purpose.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0),
-            Hello(Purpose.ASK, version="0.1.0", level=0),
+            Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0),
+            Hello(ConnectionType.ASK, version="0.1.0", level=0),
         ):
             assert needed.encode() in await say(one, encode_hello(hello))
-        one.peers.update({2: [url]}, ())
+        one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged(needed))
-        assert one.peers.level_of(2) is None
-        one.peers.need(LEVEL + 1)
-        with pytest.raises(RefusedError, match="need a later rusd"):
-            await ask([one.url], Method.MEMBERS, b"", DEADLINE)
+        assert one.peers.supported_level(2) is None
+        one.peers.set_cluster_level(LEVEL + 1)
+        with pytest.raises(HandshakeRejectedError, match="need a later rusd"):
+            await call_as_non_member([one.url], PeerMethod.MEMBERS, b"", DEADLINE)
     server.close()
 
 
 async def test_a_refusal_is_logged_again_when_there_was_success_between() -> None:
     one, two = Node(1), Node(2)
     async with members(one, two):
-        one.peers.update({}, {2})
-        two.peers.update({1: [one.url]}, ())
+        one.peers.update_members({}, {2})
+        two.peers.update_members({1: [one.url]}, ())
         for times in (1, 2):
             await eventually(lambda: len(one.logged("removed from")) == times)  # noqa: B023
-            one.peers.update({2: [two.url]}, ())
+            one.peers.update_members({2: [two.url]}, ())
             await eventually(lambda: one.active(two))
-            one.peers.update({}, {2})
+            one.peers.update_members({}, {2})
         await eventually(lambda: len(one.logged("removed from")) == 3)
 
 
 async def test_a_new_connection_of_a_member_takes_the_place_of_the_old_one() -> None:
     async with expecting(2) as one:
-        greeting = encode_hello(Hello(Purpose.CONTROL, CLUSTER, 2, 1))
+        greeting = encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1))
         opened = []
         for _ in range(2):
             opened.append(await asyncio.open_connection("127.0.0.1", one.port))
@@ -393,19 +400,19 @@ async def test_a_new_connection_of_a_member_takes_the_place_of_the_old_one() -> 
         async with asyncio.timeout(DEADLINE):
             with contextlib.suppress(ConnectionResetError):
                 await opened[0][0].read()
-        since = one.peers._acceptor.since(2)
+        since = one.peers._acceptor.connected_since(2)
         assert since is not None
         opened[1][1].write(b"".join(encode_message(heartbeat(1, 2))))
         await eventually(lambda: one.received)
-        assert one.peers._acceptor.since(2) == since
+        assert one.peers._acceptor.connected_since(2) == since
         for _, writer in opened:
             writer.close()
 
 
 async def test_a_member_that_is_removed_is_told_and_can_send_nothing_more() -> None:
     async with network(3) as (one, two, three):
-        one.peers.update({2: [two.url]}, [3])
-        two.peers.update({1: [one.url]}, [3])
+        one.peers.update_members({2: [two.url]}, [3])
+        two.peers.update_members({1: [one.url]}, [3])
         await eventually(lambda: three.removed)
         three.peers.send([heartbeat(1, 3), heartbeat(2, 3)])
         one.peers.send([heartbeat(3, 1), heartbeat(2, 1)])
@@ -422,15 +429,15 @@ async def test_a_member_that_missed_how_all_others_were_replaced_is_reached_and_
 ):
     behind, new = Node(1), Node(9)
     async with members(behind, new):
-        behind.peers.update({2: [NOWHERE]}, ())
-        new.peers.advertise([new.url])
-        new.peers.update({1: [behind.url]}, ())
+        behind.peers.update_members({2: [NOWHERE]}, ())
+        new.peers.set_advertised_urls([new.url])
+        new.peers.update_members({1: [behind.url]}, ())
         await eventually(lambda: behind.active(new))
         new.peers.send([heartbeat(1, 9)])
         behind.peers.send([append(9, 1, 1)])
         await eventually(lambda: behind.received and new.received)
         since = behind.peers.active_since(9)
-        behind.peers.update({9: [new.url]}, [2])
+        behind.peers.update_members({9: [new.url]}, [2])
         assert behind.peers.active_since(9) == since
         behind.peers.send([append(9, 1, 2)])
         await eventually(lambda: len(new.received) == 2)
@@ -442,13 +449,13 @@ async def test_a_member_that_missed_how_all_others_were_replaced_is_reached_and_
 
 
 async def test_visitors_are_few_and_forgotten_when_they_leave() -> None:
-    limits = replace(QUICK, max_visitors=2)
+    limits = replace(QUICK, max_unknown_members=2)
     one = Node(1, limits=limits)
     visitors = [Node(member) for member in (7, 8, 9)]
     async with members(one, *visitors):
         for visitor in visitors:
-            visitor.peers.advertise([visitor.url])
-            visitor.peers.update({1: [one.url]}, ())
+            visitor.peers.set_advertised_urls([visitor.url])
+            visitor.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.logged("is not known"))
         await eventually(lambda: sum(one.active(v) for v in visitors) == 2)
         gone = next(v for v in visitors if one.active(v))
@@ -470,7 +477,7 @@ async def test_visitors_are_few_and_forgotten_when_they_leave() -> None:
 async def test_attempts_to_connect_back_off() -> None:
     one = Node(1, limits=replace(QUICK, max_backoff=0.2))
     async with members(one), Relay(1) as relay:
-        one.peers.update({2: [relay.url]}, ())
+        one.peers.update_members({2: [relay.url]}, ())
         # Two links, whose backoff grows to 200 ms, with jitter down to half of it. Without backoff
         # there would be thousands of attempts.
         await asyncio.sleep(1.0)
@@ -484,13 +491,13 @@ async def test_each_reason_why_a_member_cannot_be_reached_is_logged_once() -> No
     one = Node(1, limits=QUICK)
     (port,) = free_ports(1)
     async with members(one):
-        one.peers.update({2: [f"http://127.0.0.1:{port}"]}, ())
+        one.peers.update_members({2: [f"http://127.0.0.1:{port}"]}, ())
         await eventually(lambda: one.logged("Connection refused"))
         async with await asyncio.start_server(lambda _, to: to.close(), "127.0.0.1", port):
             await eventually(lambda: len(one.logged("remote peer cannot be reached")) >= 2)
             await asyncio.sleep(0.3)
         for _ in range(2):  # as a TLS alert, which is only read if it comes before the reset
-            one.peers._peers[2].lane_failed(ConnectionResetError("remote error: tls: revoked"))
+            one.peers._peers[2].on_dial_failed(ConnectionResetError("remote error: tls: revoked"))
         reasons = [line["error"] for line in one.logged("remote peer cannot be reached")]
         assert len(set(reasons)) == len(reasons)
         assert "remote error: tls: revoked" in reasons
@@ -502,11 +509,11 @@ async def test_a_member_that_connects_is_connected_to_at_once() -> None:
         await two.listen()
         port, url = two.port, two.url
         await two.stop()
-        one.peers.update({2: [url]}, ())
+        one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged("remote peer cannot be reached"))
         again = Node(2)
         await again.listen(port)
-        again.peers.update({1: [one.url]}, ())
+        again.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.active(again))
         await again.stop()
 
@@ -516,13 +523,13 @@ async def test_a_member_that_has_moved_is_dialed_where_it_comes_from() -> None:
     one, two = Node(1), Node(2)
     async with members(one, two):
         moved = two.url.replace("127.0.0.1", ELSEWHERE)
-        two.peers.advertise([moved])
-        one.peers.update({2: [moved]}, ())
+        two.peers.set_advertised_urls([moved])
+        one.peers.update_members({2: [moved]}, ())
         await eventually(lambda: one.logged("remote peer cannot be reached"))
-        two.peers.update({1: [one.url]}, ())
+        two.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.active(two))
         await two.peers.stop()
-        await eventually(lambda: one.peers._peers[2].places == [(moved, "")])
+        await eventually(lambda: one.peers._peers[2].dial_targets == [(moved, "")])
 
 
 async def test_a_member_can_be_told_from_which_address_to_dial() -> None:
@@ -530,8 +537,8 @@ async def test_a_member_can_be_told_from_which_address_to_dial() -> None:
     async with members(one, two):
         connect([one, two])
         await eventually(lambda: one.active(two))
-        assert one.peers._peers[2]._heard_from == ELSEWHERE
-        assert two.peers._peers[1]._heard_from == "127.0.0.1"
+        assert one.peers._peers[2]._inbound_address == ELSEWHERE
+        assert two.peers._peers[1]._inbound_address == "127.0.0.1"
 
 
 async def test_back_off_begins_anew_after_a_connection_that_lasted(
@@ -542,8 +549,8 @@ async def test_back_off_begins_anew_after_a_connection_that_lasted(
         server, nobody = await serve_bytes(b"")
         server.close()
         await server.wait_closed()
-        one.peers.update({}, ())
-        one.peers.update({2: [nobody]}, ())
+        one.peers.update_members({}, ())
+        one.peers.update_members({2: [nobody]}, ())
         lane, timeout = one.peers._peers[2].control, asyncio.timeout
         waits: list[float] = []
 
@@ -555,7 +562,7 @@ async def test_back_off_begins_anew_after_a_connection_that_lasted(
 
         monkeypatch.setattr(asyncio, "timeout", recorded)
         await eventually(lambda: max(waits, default=0) > limits.max_backoff / 2)
-        one.peers._peers[2].arrived([relay.url], "127.0.0.1")
+        one.peers._peers[2].on_inbound_connected([relay.url], "127.0.0.1")
         await eventually(lambda: lane.connection is not None)
         await asyncio.sleep(1.5 * limits.max_backoff)  # the connection lasts
         waits.clear()
@@ -567,7 +574,7 @@ async def test_back_off_begins_anew_after_a_connection_that_lasted(
 
 async def test_every_peer_url_of_a_member_is_tried_and_first_the_one_that_worked() -> None:
     async with network(2) as (one, two), Relay(1) as relay:
-        one.peers.update({2: ["unix://a:1", "http://256.0.0.1:1", relay.url, two.url]}, ())
+        one.peers.update_members({2: ["unix://a:1", "http://256.0.0.1:1", relay.url, two.url]}, ())
         await cut(one, two)
         before = relay.accepted
         await cut(one, two)
@@ -577,12 +584,12 @@ async def test_every_peer_url_of_a_member_is_tried_and_first_the_one_that_worked
 async def test_a_member_with_new_peer_urls_stays_connected_until_it_has_moved() -> None:
     async with network(2) as (one, two), Relay(two.port) as moved:
         since = one.peers.active_since(2)
-        one.peers.update({2: [NOWHERE]}, ())
+        one.peers.update_members({2: [NOWHERE]}, ())
         one.peers.send([heartbeat(2, 1)])
         await eventually(lambda: two.received)
         assert one.peers.active_since(2) == since
         await cut(one, two)
-        one.peers.update({2: [moved.url]}, ())
+        one.peers.update_members({2: [moved.url]}, ())
         await cut(one, two)
         assert moved.accepted == 2
 
@@ -592,7 +599,7 @@ async def test_a_link_that_goes_silent_is_noticed_and_used_again_when_it_heals()
         since = one.peers.active_since(2)
         relay.silence()
         with pytest.raises(TimeoutError):
-            await one.peers.call(2, Method.MEMBERS, b"", 0.05)
+            await one.peers.call(2, PeerMethod.MEMBERS, b"", 0.05)
         await eventually(lambda: one.peers.active_since(2) is None)
         await eventually(lambda: two.peers.active_since(1) is None)
         await eventually(lambda: bool(one.logged("nothing was received for 0.5s")))
@@ -609,13 +616,13 @@ async def test_a_member_that_reads_nothing_is_given_up() -> None:
     limits = replace(QUICK, read_timeout=2 * DEADLINE, max_control_frame_bytes=64 << 20)
     async with expecting(2, limits=limits) as one:
         _, writer = await asyncio.open_connection("127.0.0.1", one.port, limit=1)
-        writer.write(encode_hello(Hello(Purpose.CONTROL, CLUSTER, 2, 1)))
-        await eventually(lambda: one.peers._acceptor.since(2))
-        (connection,) = one.peers._local.connections
-        connection.put(bytes(32 << 20))
+        writer.write(encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1)))
+        await eventually(lambda: one.peers._acceptor.connected_since(2))
+        (connection,) = one.peers._context.connections
+        connection.enqueue(bytes(32 << 20))
         connection.flush()
-        await eventually(lambda: one.peers._acceptor.since(2) is None)
-        assert connection.gone.is_set()
+        await eventually(lambda: one.peers._acceptor.connected_since(2) is None)
+        assert connection.closed.is_set()
         writer.close()
 
 
@@ -646,7 +653,7 @@ async def test_heartbeats_pass_while_a_large_append_fills_a_slow_link() -> None:
 @pytest.mark.parametrize("kind", [MessageKind.APPEND, MessageKind.HEARTBEAT])
 async def test_what_a_member_does_not_take_is_bounded_and_dropped(kind: MessageKind) -> None:
     bound = 4 << 20
-    limits = PeerLimits(max_waiting_bytes=bound, max_waiting_control_bytes=bound)
+    limits = PeerLimits(max_queued_bulk_bytes=bound, max_queued_control_bytes=bound)
     async with relayed(limits) as (one, two, relay):
         relay.silence()
         data = bytes(100_000)
@@ -656,7 +663,7 @@ async def test_what_a_member_does_not_take_is_bounded_and_dropped(kind: MessageK
         for message in messages:
             one.peers.send([message])
             await asyncio.sleep(0)
-        waiting = sum(connection.unsent for connection in one.peers._local.connections)
+        waiting = sum(connection.unsent_bytes for connection in one.peers._context.connections)
         assert bound / 2 < waiting < 1.5 * bound
         assert one.unreachable.count(2) > 100
         relay.heal()
@@ -685,13 +692,13 @@ async def test_stop_at_any_moment_of_connecting_leaves_nothing_open() -> None:
         one, two = Node(1), Node(2)
         async with members(one, two):
             for node, other in ((one, two), (two, one)):
-                node.peers.advertise([node.url])
-                node.peers.update({other.member: [other.url]}, ())
+                node.peers.set_advertised_urls([node.url])
+                node.peers.update_members({other.member: [other.url]}, ())
             for _ in range(moment):
                 await asyncio.sleep(0)
             async with asyncio.timeout(DEADLINE):
                 await asyncio.gather(one.peers.stop(), two.peers.stop())
-            assert one.peers._local.connections == two.peers._local.connections == set()
+            assert one.peers._context.connections == two.peers._context.connections == set()
 
 
 # Reverse connections
@@ -701,33 +708,33 @@ async def test_a_member_that_cannot_be_dialed_gets_all_that_others_get() -> None
     """Messages, RPCs and streams use reverse connections until the member's URL is corrected."""
     one, two = Node(1), Node(2)
     async with members(one, two):
-        two.peers.serve(Method.MEMBERS, echo)
-        two.peers.accept(Purpose.SNAPSHOT, holds := Holding())
-        two.peers.update({1: [one.url]}, ())
-        one.peers.update({2: [NOWHERE]}, ())
+        two.peers.register_rpc_handler(PeerMethod.MEMBERS, echo)
+        two.peers.register_stream_handler(ConnectionType.SNAPSHOT, holds := Holding())
+        two.peers.update_members({1: [one.url]}, ())
+        one.peers.update_members({2: [NOWHERE]}, ())
         await eventually(lambda: one.active(two))
         sent = [append(2, 1, n, size=n * 10) for n in range(300)]
         one.peers.send([*sent, heartbeat(2, 1)])
         await eventually(lambda: len(two.received) == 301)
         assert [m for m in two.received if m.kind == MessageKind.APPEND] == sent
-        assert await one.peers.call(2, Method.MEMBERS, b"x", DEADLINE) == b"x"
-        _, writer = await one.peers.open(2, Purpose.SNAPSHOT)
+        assert await one.peers.call(2, PeerMethod.MEMBERS, b"x", DEADLINE) == b"x"
+        _, writer = await one.peers.open_stream(2, ConnectionType.SNAPSHOT)
         writer.close()
         await eventually(lambda: holds.ended == [1])
 
         (line,) = one.logged("cannot be dialed at its URLs")
         assert line["peer-urls"] == [NOWHERE]
-        await eventually(lambda: two.peers.is_undialed)
+        await eventually(lambda: two.peers.is_undialable)
         (line,) = two.logged("other members cannot dial this one")
         assert line["listens-at"] == [f"127.0.0.1:{two.port}"]
         assert one.logged("other members cannot dial this one") == []
         reasons = [line["error"] for line in one.logged("remote peer cannot be reached")]
         assert len(set(reasons)) == len(reasons)
 
-        one.peers.update({2: [two.url]}, ())
+        one.peers.update_members({2: [two.url]}, ())
         to_two = one.peers._peers[2]
-        await eventually(lambda: not to_two.control.is_lent and not to_two.bulk.is_lent)
-        await eventually(lambda: not two.peers.is_undialed and one.active(two))
+        await eventually(lambda: not to_two.control.is_reverse and not to_two.bulk.is_reverse)
+        await eventually(lambda: not two.peers.is_undialable and one.active(two))
         one.peers.send([heartbeat(2, 1, 7), append(2, 1, 300)])
         await eventually(lambda: len(two.received) == 303)
 
@@ -735,8 +742,8 @@ async def test_a_member_that_cannot_be_dialed_gets_all_that_others_get() -> None
 async def test_a_member_that_cannot_be_dialed_is_reached_again_after_a_loss() -> None:
     one, two = Node(1), Node(2)
     async with members(one, two):
-        one.peers.update({2: [NOWHERE]}, ())
-        two.peers.update({1: [one.url]}, ())
+        one.peers.update_members({2: [NOWHERE]}, ())
+        two.peers.update_members({1: [one.url]}, ())
         await eventually(lambda: one.active(two))
         await cut(one, two)
         await cut(two, one)
@@ -747,20 +754,20 @@ async def test_a_member_that_cannot_be_dialed_is_reached_again_after_a_loss() ->
 async def test_a_process_that_poses_as_a_member_cannot_take_its_messages() -> None:
     """While a member can be dialed, no reverse connection is requested from it or accepted."""
     async with network(2) as (one, two):
-        said = await say(one, encode_hello(Hello(Purpose.LENT, CLUSTER, 2, 1)))
+        said = await say(one, encode_hello(Hello(ConnectionType.LENT, CLUSTER, 2, 1)))
         assert b"has not requested a reverse connection" in said
-        assert not one.peers._peers[2].control.is_lent
+        assert not one.peers._peers[2].control.is_reverse
         assert one.active(two)
 
 
 async def test_a_member_of_a_release_that_lends_nothing_is_not_asked() -> None:
     """Version 0.1.0 does not know the LEND frame, and would close the connection."""
     async with expecting(2) as one, Relay(1) as relay:
-        one.peers.update({2: [relay.url]}, ())
+        one.peers.update_members({2: [relay.url]}, ())
         reader, writer = await asyncio.open_connection("127.0.0.1", one.port)
-        writer.write(encode_hello(Hello(Purpose.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0)))
+        writer.write(encode_hello(Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0)))
         await eventually(lambda: relay.accepted > 8)
-        writer.write(PING)
+        writer.write(PING_FRAME)
         async with asyncio.timeout(DEADLINE):
-            assert LEND not in await reader.readuntil(PONG)
+            assert REVERSE_REQUEST_FRAME not in await reader.readuntil(PONG_FRAME)
         writer.close()
