@@ -140,7 +140,7 @@ class LeaseExpirer:
         raw, previous = self._replica.raw, self._last_commit_index
         self._last_commit_index = raw.commit
         return raw.commit == previous and (
-            raw.last_index > previous or raw.silence > _MAX_SILENT_TICKS
+            raw.last_index > previous or raw.ticks_since_quorum > _MAX_SILENT_TICKS
         )
 
     def _scan_for_checkpoints(self) -> None:

@@ -13,9 +13,9 @@ from rusd.node.error_reporter import InternalErrorReporter
 from rusd.node.errors import BootstrapError, CorruptDataDirError
 from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.pb.rpc_pb2 import Member
-from rusd.raft.confchange import LEAVE_JOINT, ConfChange, changed, is_joint
+from rusd.raft.confchange import LEAVE_JOINT, ConfChange, apply_change, is_joint
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
-from rusd.raft.message import Entry, EntryKind, HardState, Persisted, Snapshot
+from rusd.raft.message import Entry, EntryKind, HardState, InitialState, Snapshot
 from rusd.runtime.feature_levels import LEVEL, SINCE
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
@@ -40,7 +40,7 @@ class RecoveredState(NamedTuple):
     """The state machine and Raft state with which a member starts."""
 
     applier: Applier
-    raft_state: Persisted
+    raft_state: InitialState
     """The initial Raft state. Its committed entries after the snapshot index are not
     applied yet.
     """
@@ -167,7 +167,7 @@ def _discard_wal(wal: Wal, keyspace: Keyspace, engine: Engine) -> None:
     wal.reset(position, term)
 
 
-def _load_raft_state(wal: Wal, applier: Applier) -> Persisted:
+def _load_raft_state(wal: Wal, applier: Applier) -> InitialState:
     """Builds the Raft core's initial state from the WAL and the backend."""
     term, position, requests = applier.keyspace.consistent_index
     state = wal.hard_state
@@ -176,7 +176,7 @@ def _load_raft_state(wal: Wal, applier: Applier) -> Persisted:
     # the log.
     is_partly_applied = requests and position < wal.last_index
     commit = max(min(state.commit, wal.last_index), position + (1 if is_partly_applied else 0))
-    return Persisted(
+    return InitialState(
         Snapshot(
             position,
             term,
@@ -263,14 +263,14 @@ def _simulate_conf_change(membership: Membership, change: ConfChange) -> None:
             membership.apply(decoded[2])
         except MembershipError:
             return
-    membership.conf_state = changed(membership.conf_state, change)
+    membership.conf_state = apply_change(membership.conf_state, change)
 
 
 def _forced_change(action: Action, member: int) -> ConfChange:
     return MemberChange(action, Member(ID=member)).conf_change(0, 0)
 
 
-def _log_recovery(applier: Applier, raft_state: Persisted, log: Logger) -> None:
+def _log_recovery(applier: Applier, raft_state: InitialState, log: Logger) -> None:
     keyspace, membership = applier.keyspace, applier.membership
     log.info(
         "recovered the keyspace",

@@ -40,7 +40,7 @@ from rusd.node.snapshot.staging import StagedSnapshot
 from rusd.node.wal_writer import WalJob, WalWriter
 from rusd.pb.rpc_pb2 import CORRUPT, NOSPACE
 from rusd.raft.message import (
-    NOBODY,
+    NO_MEMBER,
     Divergence,
     Entry,
     EntryKind,
@@ -187,7 +187,7 @@ class Replica:
         self._staged_snapshot: StagedSnapshot | None = None
         self._running = self._run_requested = self._installing = False
         self._next_slice_scheduled = False
-        self._last_leader_state: tuple[int, int, int] = (0, NOBODY, Role.FOLLOWER)
+        self._last_leader_state: tuple[int, int, int] = (0, NO_MEMBER, Role.FOLLOWER)
         """The term, leader and role at the last call of `on_leader_change`."""
         self._stopped = False
         self._tick_seconds = tick
@@ -294,7 +294,7 @@ class Replica:
 
     def report_member_connected(self, _member: int) -> None:
         """Campaigns soon if there is no leader, because the newly connected member can now vote."""
-        self.raw.hasten_election()
+        self.raw.shorten_election_timeout()
 
     def report_member_exited(self, member: int) -> None:
         """Reports that a member's process has exited. If it was the leader, an election starts
@@ -429,7 +429,9 @@ class Replica:
         if (raw.term, raw.leader, raw.role) != self._last_leader_state:
             self._notify_leader_change()
             self._update_is_only_voter()
-        if self._staged_snapshot is not None and not (self._installing or raw.holds_snapshot):
+        if self._staged_snapshot is not None and not (
+            self._installing or raw.has_deferred_snapshot
+        ):
             # The core ignored the snapshot.
             self._staged_snapshot.discard()
             self._staged_snapshot = None
@@ -452,11 +454,11 @@ class Replica:
                 and len(entries[0].data) <= self.max_inline_sync_bytes
             )
             self._start_write(lambda wal: wal.write(entries, hard_state), ready, is_inline)
-        elif ready.promises and self._inflight_writes:
+        elif ready.messages_after_sync and self._inflight_writes:
             # These messages may report state that an earlier write has yet to make durable.
             self._start_write(lambda _: None, ready)
-        elif ready.promises:
-            self._network.send(ready.promises)
+        elif ready.messages_after_sync:
+            self._network.send(ready.messages_after_sync)
         if ready.committed:
             self._committed.extend(ready.committed)
         for state in ready.reads:
@@ -477,8 +479,8 @@ class Replica:
     def _mark_durable(self, ready: Ready) -> None:
         """Reports a `Ready` as durable, and sends the messages that had to wait for that."""
         self.raw.advance(ready)
-        if ready.promises:
-            self._network.send(ready.promises)
+        if ready.messages_after_sync:
+            self._network.send(ready.messages_after_sync)
 
     def _delay_commits(self, ready: Ready) -> Sequence[Message]:
         """Returns the messages to send now, and delays those that carry only a commit index.
@@ -667,13 +669,13 @@ class Replica:
         raw = self.raw
         term, leader, _ = self._last_leader_state
         self._last_leader_state = (raw.term, raw.leader, raw.role)
-        if raw.leader not in (NOBODY, leader) or (raw.leader and raw.term != term):
+        if raw.leader not in (NO_MEMBER, leader) or (raw.leader and raw.term != term):
             self.leader_since = self.loop.time()
-        self.leader_changes += raw.leader not in (NOBODY, leader)
+        self.leader_changes += raw.leader not in (NO_MEMBER, leader)
         if (raw.term, raw.leader) != (term, leader):
-            if raw.leader == NOBODY:
+            if raw.leader == NO_MEMBER:
                 event = f"lost leader {leader:x}" if leader else "has no leader"
-            elif leader in (NOBODY, raw.leader):
+            elif leader in (NO_MEMBER, raw.leader):
                 event = f"elected leader {raw.leader:x}"
             else:
                 event = f"changed leader from {leader:x} to {raw.leader:x}"

@@ -15,10 +15,10 @@ from dataclasses import dataclass
 from enum import IntEnum
 from typing import Final, Self
 
-from rusd.raft.message import NOBODY, ConfState
+from rusd.raft.message import NO_MEMBER, ConfState
 
 
-class ChangeKind(IntEnum):
+class ConfChangeKind(IntEnum):
     """What a configuration change does to one member. The values are stored in the log."""
 
     ADD_VOTER = 0
@@ -46,17 +46,17 @@ class ConfChangeError(ValueError):
 
 
 @dataclass(frozen=True, slots=True)
-class Change:
+class ConfChangeSingle:
     """The addition, promotion, demotion or removal of one member, like etcd's
     `ConfChangeSingle`.
     """
 
-    kind: ChangeKind
+    kind: ConfChangeKind
     member: int
 
 
-_HEAD: Final = struct.Struct(">BH")
-_CHANGE: Final = struct.Struct(">BQ")
+_HEADER_STRUCT: Final = struct.Struct(">BH")
+_CHANGE_STRUCT: Final = struct.Struct(">BQ")
 
 
 @dataclass(frozen=True, slots=True)
@@ -67,7 +67,7 @@ class ConfChange:
     configuration stays the same. A LEAVE has neither changes nor context.
     """
 
-    changes: tuple[Change, ...] = ()
+    changes: tuple[ConfChangeSingle, ...] = ()
     transition: Transition = Transition.AUTO
     context: bytes = b""
 
@@ -79,8 +79,10 @@ class ConfChange:
         """
         if self.transition == Transition.LEAVE:
             return b""
-        changes = b"".join(_CHANGE.pack(change.kind, change.member) for change in self.changes)
-        return _HEAD.pack(self.transition, len(self.changes)) + changes + self.context
+        changes = b"".join(
+            _CHANGE_STRUCT.pack(change.kind, change.member) for change in self.changes
+        )
+        return _HEADER_STRUCT.pack(self.transition, len(self.changes)) + changes + self.context
 
     @classmethod
     def decode(cls, data: bytes) -> Self:
@@ -88,13 +90,13 @@ class ConfChange:
         if not data:
             return cls(transition=Transition.LEAVE)
         try:
-            transition, count = _HEAD.unpack_from(data)
-            end = _HEAD.size + count * _CHANGE.size
+            transition, count = _HEADER_STRUCT.unpack_from(data)
+            end = _HEADER_STRUCT.size + count * _CHANGE_STRUCT.size
             if transition == Transition.LEAVE or len(data) < end:
                 raise ConfChangeError("not an encoded configuration change")
             changes = tuple(
-                Change(ChangeKind(kind), member)
-                for kind, member in _CHANGE.iter_unpack(data[_HEAD.size : end])
+                ConfChangeSingle(ConfChangeKind(kind), member)
+                for kind, member in _CHANGE_STRUCT.iter_unpack(data[_HEADER_STRUCT.size : end])
             )
             return cls(changes, Transition(transition), data[end:])
         except (struct.error, ValueError) as error:
@@ -114,12 +116,12 @@ def members(state: ConfState) -> frozenset[int]:
     return frozenset((*state.voters, *state.outgoing, *state.learners))
 
 
-def changed(state: ConfState, change: ConfChange) -> ConfState:
+def apply_change(state: ConfState, change: ConfChange) -> ConfState:
     """Returns the configuration that results from `change`. Raises ConfChangeError if it is
     invalid.
     """
     if change.transition == Transition.LEAVE:
-        return _left(state)
+        return _leave_joint(state)
     if not change.changes:
         return state
     if is_joint(state):
@@ -128,16 +130,16 @@ def changed(state: ConfState, change: ConfChange) -> ConfState:
     voters, learners = set(state.voters), set(state.learners)
     learners_next: set[int] = set()
     outgoing = frozenset(state.voters) if joint else frozenset()
-    for one in change.changes:
-        if one.member == NOBODY:
+    for single in change.changes:
+        if single.member == NO_MEMBER:
             raise ConfChangeError("a member needs an id")
         for group in (voters, learners, learners_next):
-            group.discard(one.member)
-        if one.kind == ChangeKind.ADD_VOTER:
-            voters.add(one.member)
-        elif one.kind == ChangeKind.ADD_LEARNER:
+            group.discard(single.member)
+        if single.kind == ConfChangeKind.ADD_VOTER:
+            voters.add(single.member)
+        elif single.kind == ConfChangeKind.ADD_LEARNER:
             # An outgoing voter stays a voter until the joint configuration is left.
-            (learners_next if one.member in outgoing else learners).add(one.member)
+            (learners_next if single.member in outgoing else learners).add(single.member)
     if not voters:
         raise ConfChangeError("a configuration needs a voter")
     return ConfState(
@@ -149,7 +151,7 @@ def changed(state: ConfState, change: ConfChange) -> ConfState:
     )
 
 
-def _left(state: ConfState) -> ConfState:
+def _leave_joint(state: ConfState) -> ConfState:
     if not is_joint(state):
         raise ConfChangeError("the configuration is not joint: there is nothing to leave")
     return ConfState(state.voters, tuple(sorted({*state.learners, *state.learners_next})))

@@ -11,39 +11,39 @@ from rusd.raft import confchange, quorum
 from rusd.raft.confchange import ConfChange
 from rusd.raft.history import History, decode_epoch
 from rusd.raft.leader import Leader
-from rusd.raft.log import Log
+from rusd.raft.log import RaftLog
 from rusd.raft.message import (
-    CONFLICT,
-    LOSS,
-    NOBODY,
-    Config,
+    DIVERGENCE_CONFLICT,
+    DIVERGENCE_LOSS,
+    NO_MEMBER,
     ConfState,
     Divergence,
     Entry,
     EntryKind,
     HardState,
+    InitialState,
     Message,
     MessageKind,
-    Persisted,
     ProposalDroppedError,
+    RaftConfig,
     ReadState,
     Role,
     Snapshot,
 )
-from rusd.raft.quorum import Outcome
+from rusd.raft.quorum import VoteResult
 
-TRANSFER: Final = b"transfer"
+TRANSFER_CONTEXT: Final = b"transfer"
 """The context of a vote request that is part of a leader transfer."""
 
-Handler = Callable[[Message], None]
+MessageHandler = Callable[[Message], None]
 
-_ASKS_FOR_VOTES: Final = frozenset((MessageKind.VOTE, MessageKind.PRE_VOTE))
-_ABOUT_VOTES: Final = _ASKS_FOR_VOTES | {MessageKind.VOTE_REPLY, MessageKind.PRE_VOTE_REPLY}
-_TO_LEADER: Final = frozenset(
+_VOTE_REQUESTS: Final = frozenset((MessageKind.VOTE, MessageKind.PRE_VOTE))
+_VOTE_MESSAGES: Final = _VOTE_REQUESTS | {MessageKind.VOTE_REPLY, MessageKind.PRE_VOTE_REPLY}
+_FORWARDED_KINDS: Final = frozenset(
     (MessageKind.PROPOSE, MessageKind.READ_INDEX, MessageKind.TRANSFER_LEADER)
 )
 """Requests that a follower forwards to the leader. They bypass the term checks in `step`."""
-_FROM_LEADER: Final = frozenset(
+_LEADER_KINDS: Final = frozenset(
     (
         MessageKind.APPEND,
         MessageKind.HEARTBEAT,
@@ -52,7 +52,7 @@ _FROM_LEADER: Final = frozenset(
         MessageKind.READ_INDEX_REPLY,
     )
 )
-_REPLIES: Final = frozenset(
+_REPLY_KINDS: Final = frozenset(
     (
         MessageKind.APPEND_REPLY,
         MessageKind.HEARTBEAT_REPLY,
@@ -62,26 +62,26 @@ _REPLIES: Final = frozenset(
 )
 
 
-class Core:
+class RaftCore:
     """The Raft state machine of one member: its term, vote, role, log and configuration.
 
     Output accumulates in `messages`, `messages_after_sync` and `reads` until `RawNode` returns it
     in a `Ready`.
     """
 
-    def __init__(self, config: Config, persisted: Persisted) -> None:
+    def __init__(self, config: RaftConfig, initial_state: InitialState) -> None:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
         self.config, self.id = config, config.id
-        self.timeout = 0
+        self.election_timeout_ticks = 0
         """The randomized election timeout: the ticks without a leader after which to campaign."""
-        self.term, self.vote, _ = persisted.hard_state
+        self.term, self.vote, _ = initial_state.hard_state
         self.durable_vote = (self.term, self.vote)
         """The term and vote in the last fsynced hard state."""
-        self.log = Log(persisted)
-        self._configure(persisted.snapshot.conf_state)
-        self.leading: Leader | None = None
+        self.log = RaftLog(initial_state)
+        self._set_conf_state(initial_state.snapshot.conf_state)
+        self.leader_state: Leader | None = None
         """The leader's state while this member is the leader; otherwise None."""
-        self.divergence = persisted.divergence
+        self.divergence = initial_state.divergence
         """The divergence that made this member stop taking part in Raft, or None."""
         self.new_epoch_id: Callable[[], bytes] | None = None
         """Returns a random epoch ID. It is None until all members support EPOCH entries."""
@@ -90,24 +90,24 @@ class Core:
         them.
         """
         self.messages: list[Message] = []
-        self.promises: list[Message] = []
+        self.messages_after_sync: list[Message] = []
         """Messages that may be sent only after the current state is fsynced (etcd's
         `msgsAfterAppend`).
         """
         self.reads: list[ReadState] = []
-        self._held_snapshot: Message | None = None
-        self._received = 0
+        self._deferred_snapshot: Message | None = None
+        self._received_index = 0
         """The index up to which the log matches the current leader's, whether fsynced or not."""
-        self._handlers: dict[Role, dict[int, Handler]] = self._handlers_by_role()
-        self.become_follower(self.term, NOBODY)
+        self._handlers: dict[Role, dict[int, MessageHandler]] = self._handlers_by_role()
+        self.become_follower(self.term, NO_MEMBER)
 
-    def _handlers_by_role(self) -> dict[Role, dict[int, Handler]]:
-        asked: dict[int, Handler] = {
+    def _handlers_by_role(self) -> dict[Role, dict[int, MessageHandler]]:
+        vote_handlers: dict[int, MessageHandler] = {
             MessageKind.VOTE: self._on_vote,
             MessageKind.PRE_VOTE: self._on_pre_vote,
         }
-        follower: dict[int, Handler] = {
-            **asked,
+        follower: dict[int, MessageHandler] = {
+            **vote_handlers,
             MessageKind.VOTE_REPLY: self._learn_commit,
             MessageKind.PRE_VOTE_REPLY: self._learn_commit,
             MessageKind.APPEND: self._on_append,
@@ -121,16 +121,16 @@ class Core:
             Role.PRE_CANDIDATE: {**follower, MessageKind.PRE_VOTE_REPLY: self._on_pre_vote_reply},
             Role.CANDIDATE: {**follower, MessageKind.VOTE_REPLY: self._on_vote_reply},
             Role.LEADER: {
-                **asked,
-                MessageKind.APPEND: self._on_rival,
-                MessageKind.HEARTBEAT: self._on_rival,
+                **vote_handlers,
+                MessageKind.APPEND: self._on_second_leader,
+                MessageKind.HEARTBEAT: self._on_second_leader,
             },
         }
 
     @property
-    def holds_snapshot(self) -> bool:
+    def has_deferred_snapshot(self) -> bool:
         """Whether a received snapshot is waiting for the entries that are being applied."""
-        return self._held_snapshot is not None
+        return self._deferred_snapshot is not None
 
     @property
     def can_lead(self) -> bool:
@@ -143,16 +143,16 @@ class Core:
 
     def tick(self) -> None:
         """Advances the logical clock by one tick, which may start an election or a heartbeat."""
-        self.elapsed += 1
-        if self.leading is not None:
-            self.leading.tick()
-        elif self.elapsed >= self.timeout and self.can_lead:
-            self._stand_for_election()
+        self.elapsed_ticks += 1
+        if self.leader_state is not None:
+            self.leader_state.tick()
+        elif self.elapsed_ticks >= self.election_timeout_ticks and self.can_lead:
+            self._start_election()
 
-    def _stand_for_election(self) -> None:
+    def _start_election(self) -> None:
         if self.log.has_unapplied_conf_change():
             # The unapplied configuration may no longer include this member as a voter.
-            self.become_follower(self.term, NOBODY)
+            self.become_follower(self.term, NO_MEMBER)
         elif self.config.pre_vote:
             self.become_pre_candidate()
         else:
@@ -162,7 +162,7 @@ class Core:
         """Starts an election immediately, without a pre-vote. Does nothing if this member cannot
         lead.
         """
-        if self.leading is None and self.can_lead and not self.log.has_unapplied_conf_change():
+        if self.leader_state is None and self.can_lead and not self.log.has_unapplied_conf_change():
             self.become_candidate(context)
 
     def forget_leader(self) -> None:
@@ -171,76 +171,76 @@ class Core:
 
         If the leader is alive after all, its next heartbeat restores it.
         """
-        if self.role is Role.FOLLOWER and self.leader != NOBODY and self.config.pre_vote:
-            self._become(Role.FOLLOWER, NOBODY)
-            self.hasten_election()
+        if self.role is Role.FOLLOWER and self.leader != NO_MEMBER and self.config.pre_vote:
+            self._set_role(Role.FOLLOWER, NO_MEMBER)
+            self.shorten_election_timeout()
 
-    def hasten_election(self) -> None:
+    def shorten_election_timeout(self) -> None:
         """Shortens the election timeout to a few ticks if no leader is known.
 
         This needs pre-vote, which keeps the election from disrupting a leader that the others still
         have.
         """
-        if self.leader == NOBODY and self.config.pre_vote:
-            soon = self.elapsed + 1 + self.config.random_ticks(_SOON)
-            self.timeout = min(self.timeout, soon)
+        if self.leader == NO_MEMBER and self.config.pre_vote:
+            shortened = self.elapsed_ticks + 1 + self.config.random_ticks(_ELECTION_JITTER_TICKS)
+            self.election_timeout_ticks = min(self.election_timeout_ticks, shortened)
 
     # Messages.
 
     def step(self, message: Message) -> None:
         """Handles a message from a peer. It never raises: invalid messages are ignored."""
         kind, sender = message.kind, message.sender
-        if message.to != self.id or sender in (self.id, NOBODY):
+        if message.to != self.id or sender in (self.id, NO_MEMBER):
             return
         if self.divergence is not None:
             if kind == MessageKind.APPEND:
-                self._tell_divergence(message)
+                self._report_divergence(message)
             return
-        if kind in _TO_LEADER:
-            if self.leading is not None and sender in self.members:
-                self.leading.step(message)
+        if kind in _FORWARDED_KINDS:
+            if self.leader_state is not None and sender in self.members:
+                self.leader_state.step(message)
             return
-        if kind in _REPLIES and sender not in self.members:
+        if kind in _REPLY_KINDS and sender not in self.members:
             return
         if message.term > self.term:
-            if not self._meet_newer_term(message):
+            if not self._on_newer_term(message):
                 return
         elif self.is_stale(message):
-            if kind in _ABOUT_VOTES:  # a removed member may be terms behind, and still needed
+            if kind in _VOTE_MESSAGES:  # a removed member may be terms behind, and still needed
                 self._learn_commit(message)
-            self._answer_stale(message)
+            self._reject_stale(message)
             return
-        if self.leading is not None and kind in _REPLIES:
-            self.leading.step(message)
+        if self.leader_state is not None and kind in _REPLY_KINDS:
+            self.leader_state.step(message)
             return
         handler = self._handlers[self.role].get(kind)
         if handler is not None:
             handler(message)
 
-    def _meet_newer_term(self, message: Message) -> bool:
+    def _on_newer_term(self, message: Message) -> bool:
         """Becomes a follower of a higher term where required (figure 2, all servers 2).
 
         Returns whether the message should be handled further.
         """
         kind = message.kind
-        if kind in _ASKS_FOR_VOTES and self._leader_is_near(message):
+        if kind in _VOTE_REQUESTS and self._is_in_leader_lease(message):
             return False
         if kind == MessageKind.PRE_VOTE:
             return True
         if kind == MessageKind.PRE_VOTE_REPLY and not message.reject:
             # The sender says how it would vote in the next term, but is not in that term yet.
             return True
-        self.become_follower(message.term, message.sender if kind in _FROM_LEADER else NOBODY)
+        self.become_follower(message.term, message.sender if kind in _LEADER_KINDS else NO_MEMBER)
         return True
 
-    def _leader_is_near(self, message: Message) -> bool:
+    def _is_in_leader_lease(self, message: Message) -> bool:
         """Returns whether to ignore a vote request because the leader was heard from recently.
 
         This prevents disruptive elections (thesis, 4.2.3 and 9.6). A leader transfer overrides it.
         """
         return (
-            self.leader != NOBODY
-            and self.elapsed < self.config.election_ticks
+            self.leader != NO_MEMBER
+            and self.elapsed_ticks < self.config.election_ticks
             and (self.config.check_quorum or message.kind == MessageKind.PRE_VOTE)
             and not message.context
         )
@@ -249,15 +249,15 @@ class Core:
         """Returns whether the message is from an earlier term."""
         return message.term < self.term
 
-    def _answer_stale(self, message: Message) -> None:
+    def _reject_stale(self, message: Message) -> None:
         """Rejects a request from an earlier term (figure 2, AppendEntries 1 and RequestVote 1).
 
         The reply carries the current term, so that the sender can step down or campaign in a newer
         term.
         """
-        reply = _STALE_REPLY.get(message.kind)
+        reply = _STALE_TERM_REPLY_KINDS.get(message.kind)
         if reply is not None and message.term > 0:
-            self.promises.append(
+            self.messages_after_sync.append(
                 Message(reply, message.sender, self.id, self.term, index=message.index, reject=True)
             )
 
@@ -268,16 +268,16 @@ class Core:
         known yet.
         """
         if term > self.term:
-            self.term, self.vote = term, NOBODY
-        self._become(Role.FOLLOWER, leader)
+            self.term, self.vote = term, NO_MEMBER
+        self._set_role(Role.FOLLOWER, leader)
 
     def become_pre_candidate(self) -> None:
         """Starts a pre-vote, which polls the voters without incrementing the term (thesis, 9.6)."""
-        self._become(Role.PRE_CANDIDATE, NOBODY)
+        self._set_role(Role.PRE_CANDIDATE, NO_MEMBER)
         self._count_vote(self.id, granted=True)
         if self.role is Role.PRE_CANDIDATE:
-            self.messages += self._requests_for_votes(MessageKind.PRE_VOTE, self.term + 1, b"")
-            self.hasten_election()
+            self.messages += self._vote_requests(MessageKind.PRE_VOTE, self.term + 1, b"")
+            self.shorten_election_timeout()
 
     def become_candidate(self, context: bytes = b"") -> None:
         """Starts an election in the next term (figure 2, candidates 1).
@@ -287,29 +287,29 @@ class Core:
         """
         self.term += 1
         self.vote = self.id
-        self._become(Role.CANDIDATE, NOBODY)
-        self.promises += self._requests_for_votes(MessageKind.VOTE, self.term, context)
+        self._set_role(Role.CANDIDATE, NO_MEMBER)
+        self.messages_after_sync += self._vote_requests(MessageKind.VOTE, self.term, context)
         self._count_own_vote()
 
     def become_leader(self) -> None:
         """Becomes the leader after winning an election (figure 2, candidates 2)."""
-        self._become(Role.LEADER, self.id)
-        self.leading = Leader(self)
-        self.leading.begin()
+        self._set_role(Role.LEADER, self.id)
+        self.leader_state = Leader(self)
+        self.leader_state.begin_term()
 
-    def _become(self, role: Role, leader: int) -> None:
+    def _set_role(self, role: Role, leader: int) -> None:
         self.role, self.leader = role, leader
-        self.leading = None
+        self.leader_state = None
         self.votes: dict[int, bool] = {}
-        self.elapsed = self._received = 0
+        self.elapsed_ticks = self._received_index = 0
         election_ticks = self.config.election_ticks
         # With pre-vote, split votes are cheap (see `_on_vote_reply`), so a small spread suffices.
-        spread = _SOON if self.config.pre_vote else election_ticks
-        self.timeout = election_ticks + self.config.random_ticks(spread)
+        spread = _ELECTION_JITTER_TICKS if self.config.pre_vote else election_ticks
+        self.election_timeout_ticks = election_ticks + self.config.random_ticks(spread)
 
     # Votes.
 
-    def _requests_for_votes(self, kind: int, term: int, context: bytes) -> list[Message]:
+    def _vote_requests(self, kind: int, term: int, context: bytes) -> list[Message]:
         """Builds a vote request for every other member.
 
         Learners get one too. Their votes do not count, but see `_learn_commit`.
@@ -343,11 +343,11 @@ class Core:
         # A granted vote counts, even if the member has rejected another request.
         self.votes[member] = granted or self.votes.get(member, False)
         outcome = quorum.vote_result(self.conf_state, self.votes)
-        if outcome is Outcome.LOST:
-            self.become_follower(self.term, NOBODY)
-        elif outcome is Outcome.WON and self.role is Role.PRE_CANDIDATE:
+        if outcome is VoteResult.LOST:
+            self.become_follower(self.term, NO_MEMBER)
+        elif outcome is VoteResult.WON and self.role is Role.PRE_CANDIDATE:
             self.become_candidate()
-        elif outcome is Outcome.WON:
+        elif outcome is VoteResult.WON:
             self.become_leader()
 
     def _is_granted(self, message: Message) -> bool:
@@ -365,8 +365,8 @@ class Core:
 
     def _on_vote_reply(self, message: Message) -> None:
         self._count_vote(message.sender, self._is_granted(message))
-        if message.reject and self.leading is None:
-            self.hasten_election()
+        if message.reject and self.leader_state is None:
+            self.shorten_election_timeout()
         self._learn_commit(message)
 
     def _on_pre_vote_reply(self, message: Message) -> None:
@@ -385,8 +385,8 @@ class Core:
         granted = self.may_vote_for(message)
         if granted:
             self.vote = message.sender
-            self.elapsed = 0
-        self.promises.append(
+            self.elapsed_ticks = 0
+        self.messages_after_sync.append(
             self._vote_reply(MessageKind.VOTE_REPLY, message.sender, self.term, granted)
         )
         self._learn_commit(message)
@@ -416,23 +416,23 @@ class Core:
             if message.commit <= self.log.commit:
                 self.conflicts.append(message.sender)
             return
-        if self.leading is not None or not self.log.matches(message.commit, message.hint):
+        if self.leader_state is not None or not self.log.matches(message.commit, message.hint):
             return
         if not self.log.commit_to(message.commit):
             return
         if message.kind == MessageKind.PRE_VOTE and message.term - 1 > self.term:
             # The entry may have been committed in the sender's term. Stop following any leader of
             # an earlier term, which may lack the entry.
-            self.become_follower(message.term - 1, NOBODY)
+            self.become_follower(message.term - 1, NO_MEMBER)
         if self.log.has_unapplied_conf_change():
             if self.role is not Role.FOLLOWER:
-                self.become_follower(self.term, NOBODY)
-            self.hasten_election()
+                self.become_follower(self.term, NO_MEMBER)
+            self.shorten_election_timeout()
 
     def may_vote_for(self, message: Message) -> bool:
         """Returns whether to grant a vote: at most one per term, and only to an up-to-date log."""
         return (
-            self.vote == message.sender or (self.vote == NOBODY and self.leader == NOBODY)
+            self.vote == message.sender or (self.vote == NO_MEMBER and self.leader == NO_MEMBER)
         ) and self.log.is_up_to_date(message.index, message.log_term)
 
     def _on_pre_vote(self, message: Message) -> None:
@@ -451,29 +451,31 @@ class Core:
 
     # Rules for followers.
 
-    def _on_rival(self, _: Message) -> None:
+    def _on_second_leader(self, _: Message) -> None:
         """Steps down on seeing a second leader in the same term, so that a later term decides.
 
         This can happen only if a member lost its disk and voted twice.
         """
-        self.become_follower(self.term, NOBODY)
+        self.become_follower(self.term, NO_MEMBER)
 
-    def _follow(self, message: Message) -> None:
+    def _follow_sender(self, message: Message) -> None:
         """Accepts the message's sender as the leader of the current term, and resets the election
         timer.
         """
         if self.role is Role.FOLLOWER:
-            self.leader, self.elapsed = message.sender, 0
-            if self.timeout < self.config.election_ticks:  # undo `hasten_election`
-                self._become(Role.FOLLOWER, message.sender)
+            self.leader, self.elapsed_ticks = message.sender, 0
+            if (
+                self.election_timeout_ticks < self.config.election_ticks
+            ):  # undo `shorten_election_timeout`
+                self._set_role(Role.FOLLOWER, message.sender)
         else:
             self.become_follower(self.term, message.sender)
 
     def _on_append(self, message: Message) -> None:
         """Handles an AppendEntries request (figure 2, AppendEntries 2 to 5)."""
-        self._follow(message)
+        self._follow_sender(message)
         log, previous, term, entries = self.log, message.index, message.log_term, message.entries
-        if not _is_sequence(entries, message):
+        if not _is_contiguous(entries, message):
             return
         epoch = message.epoch
         if previous < log.compacted and entries:
@@ -493,10 +495,10 @@ class Core:
         elif log.merge(entries):
             last = previous + len(entries)
             log.commit_to(min(message.commit, last))
-            self._received = max(self._received, last)
+            self._received_index = max(self._received_index, last)
             self._acknowledge(message, last)
         else:
-            conflicts = [entry.index for entry in entries if not log.has(entry)]
+            conflicts = [entry.index for entry in entries if not log.contains(entry)]
             self._on_conflict(message, conflicts[0])
 
     def _on_conflict(self, message: Message, index: int) -> None:
@@ -507,7 +509,7 @@ class Core:
         A history without epochs cannot be compared; then the leader is trusted, as in 0.1.0.
         """
         if self.log.history.epoch_at(self.log.commit):
-            self.become_follower(self.term, NOBODY)
+            self.become_follower(self.term, NO_MEMBER)
             self.conflicts.append(message.sender)
         else:
             self._diverge(message, index, is_loss=False)
@@ -519,17 +521,17 @@ class Core:
         here or elsewhere. This member must neither vote nor serve its data.
         """
         self.stop(Divergence(self.id, message.sender, index, is_loss))
-        self._tell_divergence(message)
+        self._report_divergence(message)
 
     def stop(self, divergence: Divergence) -> None:
         """Stops leading, voting and accepting entries until the member is restarted."""
-        self.become_follower(self.term, NOBODY)
+        self.become_follower(self.term, NO_MEMBER)
         self.divergence = divergence
-        self._held_snapshot = None
-        for waiting in (self.messages, self.promises, self.reads):
-            waiting.clear()
+        self._deferred_snapshot = None
+        for output in (self.messages, self.messages_after_sync, self.reads):
+            output.clear()
 
-    def _tell_divergence(self, message: Message) -> None:
+    def _report_divergence(self, message: Message) -> None:
         assert self.divergence is not None
         self.messages.append(
             Message(
@@ -539,12 +541,12 @@ class Core:
                 message.term,
                 commit=self.divergence.index,
                 reject=True,
-                context=LOSS if self.divergence.is_loss else CONFLICT,
+                context=DIVERGENCE_LOSS if self.divergence.is_loss else DIVERGENCE_CONFLICT,
             )
         )
 
     def _acknowledge(self, message: Message, index: int) -> None:
-        self.promises.append(
+        self.messages_after_sync.append(
             Message(
                 MessageKind.APPEND_REPLY,
                 message.sender,
@@ -557,7 +559,7 @@ class Core:
 
     def _reject_append(self, message: Message, may_match: int) -> None:
         hint, hint_term = self.log.conflict_hint(may_match, message.log_term)
-        self.promises.append(
+        self.messages_after_sync.append(
             Message(
                 MessageKind.APPEND_REPLY,
                 message.sender,
@@ -577,9 +579,9 @@ class Core:
         log means that the disk has lost entries. The remaining entries may then be older than the
         acknowledged ones. Therefore only an entry of the leader's own term is trusted to match.
         """
-        self._follow(message)
+        self._follow_sender(message)
         log, commit = self.log, message.commit
-        if commit > log.last_index and not self.config.may_forget:
+        if commit > log.last_index and not self.config.may_lose_entries:
             self._diverge(message, commit, is_loss=True)
             return
         if log.term(commit) == message.term and log.has_epoch(commit, message.epoch):
@@ -590,7 +592,7 @@ class Core:
                 message.sender,
                 self.id,
                 self.term,
-                index=self._received,
+                index=self._received_index,
                 context=message.context,
             )
         )
@@ -599,7 +601,7 @@ class Core:
         """Handles InstallSnapshot (figure 13, steps 6 to 8), deferring it while entries are being
         applied.
         """
-        self._follow(message)
+        self._follow_sender(message)
         snapshot, log = message.snapshot, self.log
         if snapshot is None or snapshot.term > message.term:
             return
@@ -619,25 +621,25 @@ class Core:
             # No leader sends this: it sends snapshots only to members of its configuration.
             return
         elif log.applied < log.applying:
-            self._held_snapshot = message
+            self._deferred_snapshot = message
         else:
             self._restore(snapshot)
             self._acknowledge(message, snapshot.index)
 
     def _restore(self, snapshot: Snapshot) -> None:
         self.log.restore(snapshot)
-        self._configure(snapshot.conf_state)
+        self._set_conf_state(snapshot.conf_state)
 
     def _on_timeout_now(self, message: Message) -> None:
         """Campaigns immediately, because the leader is transferring leadership here
         (thesis, 3.10).
         """
-        if self.role is Role.FOLLOWER and self.leader in (NOBODY, message.sender):
-            self.campaign(TRANSFER)
+        if self.role is Role.FOLLOWER and self.leader in (NO_MEMBER, message.sender):
+            self.campaign(TRANSFER_CONTEXT)
 
     def _on_read_index_reply(self, message: Message) -> None:
         """Records a confirmed read index. The entry there is always of the leader's own term."""
-        self._follow(message)
+        self._follow_sender(message)
         if self.log.contradicts(message.index, message.term, message.epoch):
             self._on_conflict(message, min(message.index, self.log.commit))
         else:
@@ -647,11 +649,11 @@ class Core:
 
     def propose(self, data: Sequence[bytes], kind: int) -> None:
         """Appends entries on the leader, or forwards them to it. Raises ProposalDroppedError."""
-        if self.leading is not None:
-            self.leading.propose(data, kind)
+        if self.leader_state is not None:
+            self.leader_state.propose(data, kind)
             return
-        entries = tuple(Entry(0, 0, one, kind) for one in data)
-        if self.leader == NOBODY or self.id not in self.members:
+        entries = tuple(Entry(0, 0, payload, kind) for payload in data)
+        if self.leader == NO_MEMBER or self.id not in self.members:
             raise ProposalDroppedError("no leader is known")
         self.messages.append(
             Message(MessageKind.PROPOSE, self.leader, self.id, self.term, entries=entries)
@@ -659,19 +661,19 @@ class Core:
 
     def read_index(self, context: bytes) -> bool:
         """Starts a ReadIndex request (thesis, 6.4). Returns False if no leader is known."""
-        if self.leading is not None:
-            self.leading.read(self.id, context)
+        if self.leader_state is not None:
+            self.leader_state.read_index(self.id, context)
             return True
-        if self.leader == NOBODY or self.id not in self.members:
+        if self.leader == NO_MEMBER or self.id not in self.members:
             return False
         self.messages.append(Message(MessageKind.READ_INDEX, self.leader, self.id, context=context))
         return True
 
     def transfer_leader(self, to: int) -> None:
         """Requests a leader transfer. Does nothing if no leader is known or `to` is not a voter."""
-        if self.leading is not None:
-            self.leading.transfer(to)
-        elif self.leader != NOBODY:
+        if self.leader_state is not None:
+            self.leader_state.transfer(to)
+        elif self.leader != NO_MEMBER:
             context = to.to_bytes(8, "big")
             self.messages.append(
                 Message(MessageKind.TRANSFER_LEADER, self.leader, self.id, context=context)
@@ -679,7 +681,7 @@ class Core:
 
     # Progress reports from the node.
 
-    def written(self, number: int, hard_state: HardState) -> None:
+    def mark_durable(self, number: int, hard_state: HardState) -> None:
         """Records that the writes up to `number`, and `hard_state`, have been fsynced."""
         durable_vote = hard_state[:2]
         self.log.durable_commit = hard_state.commit
@@ -687,8 +689,8 @@ class Core:
             self.durable_vote = durable_vote
             if self.role is Role.CANDIDATE:
                 self._count_own_vote()
-        if self.log.written(number) and self.leading is not None:
-            self.leading.own_log_written()
+        if self.log.mark_durable(number) and self.leader_state is not None:
+            self.leader_state.on_own_log_durable()
 
     def applied_to(self, index: int) -> None:
         """Records that the entries up to `index` are applied, and resumes a deferred snapshot.
@@ -697,19 +699,19 @@ class Core:
         """
         log = self.log
         log.applied_to(index)
-        if self.leading is not None:
-            self.leading.maybe_leave_joint()
-        if self._held_snapshot is not None and log.applied == log.applying:
-            held, self._held_snapshot = self._held_snapshot, None
+        if self.leader_state is not None:
+            self.leader_state.maybe_leave_joint()
+        if self._deferred_snapshot is not None and log.applied == log.applying:
+            held, self._deferred_snapshot = self._deferred_snapshot, None
             self.step(held)
 
     def apply_conf_change(self, change: ConfChange) -> None:
         """Switches to the configuration that results from `change`. Raises ConfChangeError."""
-        self._configure(confchange.changed(self.conf_state, change))
-        if self.leading is not None:
-            self.leading.reconfigured()
+        self._set_conf_state(confchange.apply_change(self.conf_state, change))
+        if self.leader_state is not None:
+            self.leader_state.on_conf_change()
 
-    def _configure(self, conf_state: ConfState) -> None:
+    def _set_conf_state(self, conf_state: ConfState) -> None:
         self.conf_state = conf_state
         self.members = confchange.members(conf_state)
         self.is_voter = self.id in conf_state.voters or self.id in conf_state.outgoing
@@ -724,16 +726,16 @@ class Core:
     @property
     def has_committed(self) -> bool:
         """Whether committed entries are ready to be applied."""
-        return self._held_snapshot is None and self.log.has_committed
+        return self._deferred_snapshot is None and self.log.has_committed
 
-    def hand_out_committed(self) -> tuple[Entry, ...]:
+    def take_committed(self) -> tuple[Entry, ...]:
         """Returns the next committed entries to apply; none while a snapshot is deferred."""
-        if self._held_snapshot is not None:
+        if self._deferred_snapshot is not None:
             return ()
-        return self.log.hand_out_committed(self.config.max_committed_bytes)
+        return self.log.take_committed(self.config.max_committed_bytes)
 
 
-_STALE_REPLY: Final[dict[int, int]] = {
+_STALE_TERM_REPLY_KINDS: Final[dict[int, int]] = {
     MessageKind.APPEND: MessageKind.APPEND_REPLY,
     MessageKind.HEARTBEAT: MessageKind.APPEND_REPLY,
     MessageKind.SNAPSHOT: MessageKind.APPEND_REPLY,
@@ -742,11 +744,11 @@ _STALE_REPLY: Final[dict[int, int]] = {
 }
 
 
-_SOON: Final = 3
+_ELECTION_JITTER_TICKS: Final = 3
 """The number of ticks over which members randomize an election that skips the full timeout."""
 
 
-def _is_sequence(entries: tuple[Entry, ...], message: Message) -> bool:
+def _is_contiguous(entries: tuple[Entry, ...], message: Message) -> bool:
     """Returns whether `entries` follow the message's previous entry without gaps and with valid
     terms.
     """

@@ -6,11 +6,11 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Final
 
 from rusd.raft import quorum
-from rusd.raft.confchange import LEAVE_JOINT, ConfChange, ConfChangeError, changed, is_joint
+from rusd.raft.confchange import LEAVE_JOINT, ConfChange, ConfChangeError, apply_change, is_joint
 from rusd.raft.history import Epoch
 from rusd.raft.message import (
-    LOSS,
-    NOBODY,
+    DIVERGENCE_LOSS,
+    NO_MEMBER,
     Divergence,
     Entry,
     EntryKind,
@@ -20,18 +20,18 @@ from rusd.raft.message import (
     ReadState,
     Snapshot,
 )
-from rusd.raft.progress import Progress, ProgressState, Window
-from rusd.raft.quorum import Outcome
-from rusd.raft.read_index import Read, ReadQueue
+from rusd.raft.progress import Inflights, Progress, ProgressState
+from rusd.raft.quorum import VoteResult
+from rusd.raft.read_index import ReadIndexQueue, ReadIndexRequest
 
 if TYPE_CHECKING:
-    from rusd.raft.core import Core
+    from rusd.raft.core import RaftCore
 
 _APPEND: Final = MessageKind.APPEND
 _NORMAL: Final = EntryKind.NORMAL
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 
-Slices = dict[int, tuple[Entry, ...]]
+SliceCache = dict[int, tuple[Entry, ...]]
 """The entries for one APPEND by start index, cached so that followers can share them."""
 
 
@@ -41,11 +41,11 @@ class Leader:
     `RaftCore` creates it on winning an election, and discards it on stepping down.
     """
 
-    def __init__(self, core: Core) -> None:
+    def __init__(self, core: RaftCore) -> None:
         self.core, self.log = core, core.log
         self.term = core.term
-        self.transferee = NOBODY
-        self.reads = ReadQueue()
+        self.transferee = NO_MEMBER
+        self.reads = ReadIndexQueue()
         self._early_reads: list[tuple[int, bytes]] = []
         """The member and context of each read that arrived before an entry of this term was
         committed.
@@ -56,7 +56,7 @@ class Leader:
         self._uncommitted_bytes = 0
         self.last_conf_index = core.log.last_index
         """An upper bound on the index of the last configuration change in the log."""
-        self._step_down_after = 0
+        self._step_down_commit = 0
         """The commit index at which this leader ceased to be a voter, or 0. It steps down once a
         quorum of the voters knows that index.
         """
@@ -66,7 +66,7 @@ class Leader:
         """The number of ticks since this member became the leader."""
         self.progress: dict[int, Progress] = {}
         self._peers: list[tuple[int, Progress]] = []
-        self._configure(core.log.last_index + 1, recent_active=False)
+        self._update_progress_map(core.log.last_index + 1, recent_active=False)
         self._handlers: dict[int, Callable[[Message], None]] = {
             MessageKind.APPEND_REPLY: self._on_append_reply,
             MessageKind.HEARTBEAT_REPLY: self._on_heartbeat_reply,
@@ -75,7 +75,7 @@ class Leader:
             MessageKind.TRANSFER_LEADER: self._on_transfer_leader,
         }
 
-    def begin(self) -> None:
+    def begin_term(self) -> None:
         """Appends the term's first entry, which has no requests.
 
         Entries of earlier terms can be committed only together with one of this term (paper, 5.4.2
@@ -85,7 +85,7 @@ class Leader:
             self._append((b"",), _NORMAL)
         else:
             self.begin_epoch(self.core.new_epoch_id())
-        self.own_log_written()
+        self.on_own_log_durable()
 
     def begin_epoch(self, epoch_id: bytes) -> None:
         """Appends an EPOCH entry. The first one in a history starts its incarnation."""
@@ -93,12 +93,12 @@ class Leader:
         is_root = not log.history.position(log.last_index).incarnation
         self._append((Epoch(log.last_index + 1, epoch_id, is_root).encode(),), EntryKind.EPOCH)
 
-    def _configure(self, next_index: int, recent_active: bool) -> None:
+    def _update_progress_map(self, next_index: int, recent_active: bool) -> None:
         """Creates a `Progress` for each new member, and drops those of removed members."""
         core, config = self.core, self.core.config
         for member in core.members.difference(self.progress):
-            window = Window(config.max_inflight_messages, config.max_inflight_bytes)
-            self.progress[member] = Progress(window, next_index, recent_active=recent_active)
+            inflights = Inflights(config.max_inflight_messages, config.max_inflight_bytes)
+            self.progress[member] = Progress(inflights, next_index, recent_active=recent_active)
         for member in self.progress.keys() - core.members:
             del self.progress[member]
             self.diverged.pop(member, None)
@@ -112,10 +112,10 @@ class Leader:
         """
         core = self.core
         self._ticks += 1
-        if core.elapsed >= core.config.election_ticks:
-            core.elapsed = 0
+        if core.elapsed_ticks >= core.config.election_ticks:
+            core.elapsed_ticks = 0
             if core.config.check_quorum and core.is_voter and not self._has_active_quorum():
-                core.become_follower(core.term, NOBODY)
+                core.become_follower(core.term, NO_MEMBER)
                 return
             self._end_transfer()
         self._heartbeat_elapsed += 1
@@ -123,14 +123,14 @@ class Leader:
             self._heartbeat_due = True
 
     @property
-    def silence(self) -> int:
+    def ticks_since_quorum(self) -> int:
         """The number of ticks since a quorum last responded to this leader."""
-        progress, own = self.progress, self.core.id
-        heard = quorum.agreed_index(
+        progress, own_id = self.progress, self.core.id
+        quorum_tick = quorum.quorum_index(
             self.core.conf_state,
-            lambda voter: self._ticks if voter == own else progress[voter].heard,
+            lambda voter: self._ticks if voter == own_id else progress[voter].last_response_tick,
         )
-        return self._ticks - heard
+        return self._ticks - quorum_tick
 
     def _has_active_quorum(self) -> bool:
         """Returns whether a quorum has responded since the last call (CheckQuorum; thesis, 6.2)."""
@@ -138,7 +138,7 @@ class Leader:
         active[self.core.id] = True
         for _, progress in self._peers:
             progress.recent_active = False
-        return quorum.vote_result(self.core.conf_state, active) is Outcome.WON
+        return quorum.vote_result(self.core.conf_state, active) is VoteResult.WON
 
     # Messages.
 
@@ -155,7 +155,7 @@ class Leader:
         if message.context:
             self._on_divergence(message, progress)
             return
-        progress.recent_active, progress.heard = True, self._ticks
+        progress.recent_active, progress.last_response_tick = True, self._ticks
         if message.reject:
             self._on_rejection(message, progress)
         else:
@@ -166,7 +166,7 @@ class Leader:
         hint = message.hint
         if message.log_term > 0:
             hint, _ = self.log.conflict_hint(hint, message.log_term)
-        if progress.rejected(message.index, hint):
+        if progress.record_rejected(message.index, hint):
             self._appends_due = True
 
     def _on_divergence(self, message: Message, progress: Progress) -> None:
@@ -175,55 +175,55 @@ class Leader:
         """
         member = message.sender
         self.diverged[member] = Divergence(
-            member, self.core.id, message.commit, is_loss=message.context == LOSS
+            member, self.core.id, message.commit, is_loss=message.context == DIVERGENCE_LOSS
         )
         progress.become_probe()
         progress.probe_sent = True
 
     def _on_acknowledgement(self, message: Message, progress: Progress) -> None:
         """Advances a follower's match index, and commits if possible (figure 2, leaders 3)."""
-        is_news = progress.acknowledged(message.index)
+        has_advanced = progress.record_acknowledged(message.index)
         if progress.state is ProgressState.REPLICATE:
-            progress.window.free_to(message.index)
+            progress.inflights.free_to(message.index)
         elif progress.state is ProgressState.PROBE or (progress.match + 1 >= self.log.first_index):
             progress.become_replicate()
         log = self.log
         if (
             progress.next <= log.last_index
-            or progress.told_commit < log.commit
-            or progress.must_ask
+            or progress.sent_commit < log.commit
+            or progress.needs_empty_append
         ):
             self._appends_due = True
-        if is_news:
+        if has_advanced:
             # An acknowledgement of committed entries cannot advance the commit index.
             if message.index > log.commit:
                 self.maybe_commit()
             if message.sender == self.transferee:
-                self._maybe_hand_over(progress)
+                self._maybe_send_timeout_now(progress)
         if message.commit > progress.commit:
             progress.commit = message.commit
-        if self._step_down_after:
+        if self._step_down_commit:
             self._maybe_step_down()
 
     def _on_heartbeat_reply(self, message: Message) -> None:
         progress = self.progress.get(message.sender)
         if progress is None:
             return
-        progress.recent_active, progress.heard = True, self._ticks
+        progress.recent_active, progress.last_response_tick = True, self._ticks
         progress.probe_sent = False
-        if progress.is_forgotten:
-            progress.begin_anew()
+        if progress.has_lost_entries:
+            progress.reset_match()
         if self.diverged:
             self.diverged.pop(message.sender, None)
-        progress.received(message.index)
-        if progress.window.is_full:
-            progress.window.free_one()
-        if progress.match < self.log.last_index or self._step_down_after:
-            progress.must_ask = True
+        progress.record_received(message.index)
+        if progress.inflights.is_full:
+            progress.inflights.free_one()
+        if progress.match < self.log.last_index or self._step_down_commit:
+            progress.needs_empty_append = True
         self._appends_due = True
         if message.context:
-            self.reads.echoed(message.sender, message.context)
-            self._answer_confirmed_reads()
+            self.reads.record_echo(message.sender, message.context)
+            self._release_confirmed_reads()
 
     # Proposals.
 
@@ -232,20 +232,20 @@ class Leader:
 
         Raises ProposalDroppedError, or ConfChangeError for an invalid configuration change.
         """
-        self._check_proposals_are_taken()
+        self._check_accepts_proposals()
         size = sum(map(len, data))
-        most = self.core.config.max_uncommitted_bytes
-        if self._uncommitted_bytes and self._uncommitted_bytes + size > most:
+        max_bytes = self.core.config.max_uncommitted_bytes
+        if self._uncommitted_bytes and self._uncommitted_bytes + size > max_bytes:
             raise ProposalDroppedError("the limit on uncommitted entries is reached")
         if kind == _CONF_CHANGE:
             self._check_conf_changes(data)
         self._append(data, kind)
         self._uncommitted_bytes += size
 
-    def _check_proposals_are_taken(self) -> None:
-        if self.transferee != NOBODY:
+    def _check_accepts_proposals(self) -> None:
+        if self.transferee != NO_MEMBER:
             raise ProposalDroppedError("leadership is being transferred")
-        if self._step_down_after:
+        if self._step_down_commit:
             raise ProposalDroppedError("the leader is no longer a voter and is stepping down")
 
     def _check_conf_changes(self, data: Sequence[bytes]) -> None:
@@ -254,7 +254,7 @@ class Leader:
         """
         if len(data) != 1 or self.has_pending_conf_change():
             raise ProposalDroppedError("another configuration change is in progress")
-        changed(self.core.conf_state, ConfChange.decode(data[0]))
+        apply_change(self.core.conf_state, ConfChange.decode(data[0]))
 
     def has_pending_conf_change(self) -> bool:
         """Returns whether the log may contain an unapplied configuration change."""
@@ -262,7 +262,9 @@ class Leader:
 
     def _append(self, data: Sequence[bytes], kind: int) -> None:
         log, term, index = self.log, self.term, self.log.last_index
-        log.append([Entry(term, index + number, one, kind) for number, one in enumerate(data, 1)])
+        log.append(
+            [Entry(term, index + number, payload, kind) for number, payload in enumerate(data, 1)]
+        )
         if kind == _CONF_CHANGE:
             self.last_conf_index = log.last_index
         self._appends_due = True
@@ -295,11 +297,11 @@ class Leader:
             self._send_heartbeats()
         if self._appends_due:
             self._appends_due = False
-            slices: Slices = {}
+            slices: SliceCache = {}
             for member, progress in self._peers:
                 self._send_appends(member, progress, slices)
 
-    def _send_appends(self, member: int, progress: Progress, slices: Slices) -> None:
+    def _send_appends(self, member: int, progress: Progress, slices: SliceCache) -> None:
         """Sends a follower as many entries as its in-flight limits allow.
 
         Without new entries, it sends an empty APPEND if the commit index has advanced or
@@ -319,7 +321,7 @@ class Leader:
                     slices[start] = entries
                 end = start + len(entries) - 1
                 size = sum([len(entry.data) for entry in entries])
-            elif progress.told_commit < commit or progress.must_ask:
+            elif progress.sent_commit < commit or progress.needs_empty_append:
                 entries, end, size = (), 0, 0
             else:
                 return
@@ -337,7 +339,7 @@ class Leader:
                     epoch=log.history.epoch_at(previous),
                 )
             )
-            progress.sent(end, size, commit)
+            progress.record_sent(end, size, commit)
 
     def _send_snapshot(self, member: int, progress: Progress) -> None:
         """Sends a snapshot to a follower that needs compacted entries, if it is responsive (thesis,
@@ -394,11 +396,11 @@ class Leader:
 
     # Commitment.
 
-    def own_log_written(self) -> None:
+    def on_own_log_durable(self) -> None:
         """Counts the leader's own fsynced entries towards the quorum (thesis, 10.2.1)."""
-        own = self.progress.get(self.core.id)
-        if own is not None:
-            own.acknowledged(self.log.persisted)
+        own_progress = self.progress.get(self.core.id)
+        if own_progress is not None:
+            own_progress.record_acknowledged(self.log.persisted)
             self.maybe_commit()
 
     def maybe_commit(self) -> None:
@@ -406,7 +408,7 @@ class Leader:
         leaders 4).
         """
         progress = self.progress
-        index = quorum.agreed_index(self.core.conf_state, lambda voter: progress[voter].match)
+        index = quorum.quorum_index(self.core.conf_state, lambda voter: progress[voter].match)
         log, before = self.log, self.log.commit
         if index <= before or not self.may_commit(index):
             return
@@ -416,7 +418,7 @@ class Leader:
             self._uncommitted_bytes = max(0, self._uncommitted_bytes - freed)
         self._appends_due = True
         if self._early_reads:
-            self._take_early_reads()
+            self._retry_early_reads()
 
     def may_commit(self, index: int) -> bool:
         """Returns whether the entry is of this term; only those commit by counting replicas (paper,
@@ -426,7 +428,7 @@ class Leader:
 
     # Reads.
 
-    def read(self, member: int, context: bytes) -> None:
+    def read_index(self, member: int, context: bytes) -> None:
         """Queues a ReadIndex request from `member`, which may be the leader itself
         (thesis, 6.4).
         """
@@ -435,20 +437,20 @@ class Leader:
             self._early_reads.append((member, context))
             return
         self.reads.add(self.log.commit, member, context)
-        self._answer_confirmed_reads()
+        self._release_confirmed_reads()
         if self.reads:
             self._heartbeat_due = True
 
-    def _take_early_reads(self) -> None:
+    def _retry_early_reads(self) -> None:
         early, self._early_reads = self._early_reads, []
         for member, context in early:
-            self.read(member, context)
+            self.read_index(member, context)
 
-    def _answer_confirmed_reads(self) -> None:
-        for read in self.reads.confirmed(self.core.conf_state, self.core.id):
-            self._answer(read)
+    def _release_confirmed_reads(self) -> None:
+        for read in self.reads.take_confirmed(self.core.conf_state, self.core.id):
+            self._release_read(read)
 
-    def _answer(self, read: Read) -> None:
+    def _release_read(self, read: ReadIndexRequest) -> None:
         core = self.core
         if read.member == core.id:
             core.reads.append(ReadState(read.commit, read.context))
@@ -466,7 +468,7 @@ class Leader:
         )
 
     def _on_read_index(self, message: Message) -> None:
-        self.read(message.sender, message.context)
+        self.read_index(message.sender, message.context)
 
     # Transfer of leadership.
 
@@ -480,18 +482,18 @@ class Leader:
             return
         if to not in conf.voters and to not in conf.outgoing:
             return
-        self.transferee, self.core.elapsed = to, 0
+        self.transferee, self.core.elapsed_ticks = to, 0
         self._appends_due = True
-        self._maybe_hand_over(progress)
+        self._maybe_send_timeout_now(progress)
 
-    def _maybe_hand_over(self, progress: Progress) -> None:
+    def _maybe_send_timeout_now(self, progress: Progress) -> None:
         if progress.match == self.log.last_index:
             self.core.messages.append(
                 Message(MessageKind.TIMEOUT_NOW, self.transferee, self.core.id, self.term)
             )
 
     def _end_transfer(self) -> None:
-        self.transferee = NOBODY
+        self.transferee = NO_MEMBER
         self.maybe_leave_joint()
 
     def _on_transfer_leader(self, message: Message) -> None:
@@ -499,19 +501,19 @@ class Leader:
 
     # Membership.
 
-    def reconfigured(self) -> None:
+    def on_conf_change(self) -> None:
         """Updates the leader's state after a configuration change was applied."""
         core = self.core
         # New members are probed with the last entry. They count as active at first, so that they
         # have time to respond.
-        self._configure(max(1, self.log.last_index), recent_active=True)
+        self._update_progress_map(max(1, self.log.last_index), recent_active=True)
         self._appends_due = True
         if self.transferee not in core.conf_state.voters + core.conf_state.outgoing:
             self._end_transfer()
         self.maybe_commit()
-        self._answer_confirmed_reads()
-        if not core.is_voter and not self._step_down_after:
-            self._step_down_after = self.log.commit
+        self._release_confirmed_reads()
+        if not core.is_voter and not self._step_down_commit:
+            self._step_down_commit = self.log.commit
             self._maybe_step_down()
 
     def _maybe_step_down(self) -> None:
@@ -522,13 +524,13 @@ class Leader:
         On stepping down, it tells the voter with the longest log to campaign immediately.
         """
         core, progress = self.core, self.progress
-        known = quorum.agreed_index(core.conf_state, lambda voter: progress[voter].commit)
-        if known < self._step_down_after:
+        known = quorum.quorum_index(core.conf_state, lambda voter: progress[voter].commit)
+        if known < self._step_down_commit:
             return
         self.prepare_messages()
         successor = max(core.conf_state.voters, key=lambda voter: self.progress[voter].match)
         core.messages.append(Message(MessageKind.TIMEOUT_NOW, successor, core.id, self.term))
-        core.become_follower(core.term, NOBODY)
+        core.become_follower(core.term, NO_MEMBER)
 
     def maybe_leave_joint(self) -> None:
         """Proposes leaving an applied joint configuration that has `auto_leave` set (thesis, 4.3).
@@ -536,7 +538,7 @@ class Leader:
         rusd does not use joint consensus in production.
         """
         conf = self.core.conf_state
-        if not (is_joint(conf) and conf.auto_leave) or self.transferee != NOBODY:
+        if not (is_joint(conf) and conf.auto_leave) or self.transferee != NO_MEMBER:
             return
         if not self.has_pending_conf_change():
             self._append((LEAVE_JOINT.encode(),), _CONF_CHANGE)

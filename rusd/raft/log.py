@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import Final
 
 from rusd.raft.history import History, decode_epoch
-from rusd.raft.message import MAX_MESSAGE_ENTRIES, Entry, EntryKind, Persisted, Snapshot
+from rusd.raft.message import MAX_MESSAGE_ENTRIES, Entry, EntryKind, InitialState, Snapshot
 
 _CONF_CHANGE: Final = EntryKind.CONF_CHANGE
 _EPOCH: Final = EntryKind.EPOCH
@@ -27,12 +27,12 @@ class LogError(Exception):
     """The node violated an invariant of the Raft log, or the state on disk is inconsistent."""
 
 
-class Log:
+class RaftLog:
     """A member's Raft log in memory, like etcd's `raftLog`. The module lists its invariants."""
 
     __slots__ = (
         "_entries",
-        "_writes",
+        "_inflight_writes",
         "applied",
         "applies_unwritten",
         "applying",
@@ -41,21 +41,21 @@ class Log:
         "compacted",
         "compacted_term",
         "durable_commit",
-        "handed",
         "history",
         "last_index",
         "persisted",
+        "persisting",
         "snapshot",
     )
 
-    def __init__(self, persisted: Persisted) -> None:
+    def __init__(self, initial_state: InitialState) -> None:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
-        state, entries = persisted.snapshot, list(persisted.entries)
-        self.compacted = state.index
+        snapshot, entries = initial_state.snapshot, list(initial_state.entries)
+        self.compacted = snapshot.index
         """The index of the last entry that was discarded. It never decreases."""
-        self.compacted_term = state.term
+        self.compacted_term = snapshot.term
         """The term of the entry at `compacted`."""
-        if entries and entries[0].index <= state.index:
+        if entries and entries[0].index <= snapshot.index:
             # Entries from before the snapshot are kept for lagging followers. The first one serves
             # only as the compaction marker.
             first = entries.pop(0)
@@ -71,12 +71,14 @@ class Log:
         """The index of the last entry, durable or not. Truncation never lowers it below
         `commit`.
         """
-        self.history = History(state.epochs)
+        self.history = History(snapshot.epochs)
         """The epochs of all entries up to `last_index`, including the compacted ones."""
-        self._note_epochs([entry for entry in entries if entry.index > state.index])
-        if not self.matches(state.index, state.term):
-            raise LogError(f"the log lacks the applied entry {state.index} of term {state.term}")
-        self.commit = max(persisted.hard_state.commit, state.index)
+        self._record_epochs([entry for entry in entries if entry.index > snapshot.index])
+        if not self.matches(snapshot.index, snapshot.term):
+            raise LogError(
+                f"the log lacks the applied entry {snapshot.index} of term {snapshot.term}"
+            )
+        self.commit = max(initial_state.hard_state.commit, snapshot.index)
         """The highest index known to be committed. It never decreases, and no entry up to it
         changes.
         """
@@ -88,17 +90,17 @@ class Log:
         """
         self.committed_conf_index = 0
         """The index of the last configuration change committed since startup, or 0."""
-        self.applied = state.index
+        self.applied = snapshot.index
         """The highest index that the node has reported as applied. A snapshot raises it at once,
         before the node has installed the snapshot.
         """
-        self.applying = state.index
+        self.applying = snapshot.index
         """The highest index returned to the node for applying. It never decreases."""
         self.persisted = self.last_index
         """The index up to which the WAL durably holds exactly these entries. It drops when entries
         are replaced, and is 0 while a snapshot is being installed.
         """
-        self.handed = self.last_index
+        self.persisting = self.last_index
         """The highest index returned to the node for writing. It drops when entries are
         replaced.
         """
@@ -108,7 +110,7 @@ class Log:
         """A snapshot that replaces the log and the state machine, until it is returned in a
         `Ready`.
         """
-        self._writes: deque[list[int]] = deque()
+        self._inflight_writes: deque[list[int]] = deque()
         """`[number, index]` for each in-flight write, oldest first. Once that write is durable, the
         current log is durable up to `index`.
         """
@@ -215,9 +217,9 @@ class Log:
         """Appends entries that directly follow the last one (figure 3, Leader Append-Only)."""
         self._entries.extend(entries)
         self.last_index += len(entries)
-        self._note_epochs(entries)
+        self._record_epochs(entries)
 
-    def _note_epochs(self, entries: Sequence[Entry]) -> None:
+    def _record_epochs(self, entries: Sequence[Entry]) -> None:
         for entry in entries:
             if entry.kind == _EPOCH:
                 self.history.append(decode_epoch(entry.index, entry.data))
@@ -230,7 +232,7 @@ class Log:
         and changes nothing if they conflict with a committed entry.
         """
         known = 0
-        while known < len(entries) and self.has(entries[known]):
+        while known < len(entries) and self.contains(entries[known]):
             known += 1
         if known == len(entries):
             return True
@@ -242,7 +244,7 @@ class Log:
         self.append(entries[known:])
         return True
 
-    def has(self, entry: Entry) -> bool:
+    def contains(self, entry: Entry) -> bool:
         """Returns whether the log contains `entry`, comparing its index, term and data.
 
         Index and term identify an entry (figure 3), unless a member lost its disk and voted twice
@@ -262,9 +264,9 @@ class Log:
         del self._entries[last - self.compacted :]
         self.last_index = last
         self.history.truncate(last)
-        self.handed = min(self.handed, last)
+        self.persisting = min(self.persisting, last)
         self.persisted = min(self.persisted, last)
-        for write in self._writes:
+        for write in self._inflight_writes:
             write[1] = min(write[1], last)
 
     def restore(self, snapshot: Snapshot) -> None:
@@ -272,34 +274,34 @@ class Log:
         self._entries.clear()
         self.history = History(snapshot.epochs)
         self.compacted, self.compacted_term = snapshot.index, snapshot.term
-        self.last_index = self.handed = self.commit = snapshot.index
+        self.last_index = self.persisting = self.commit = snapshot.index
         self.applied = self.applying = snapshot.index
         self.persisted = 0
-        for write in self._writes:
+        for write in self._inflight_writes:
             write[1] = 0
         self.snapshot = snapshot
 
     # Persisting.
 
-    def hand_out(self, number: int) -> tuple[Entry, ...]:
+    def take_unwritten(self, number: int) -> tuple[Entry, ...]:
         """Returns the entries that still need writing, and assigns them to the write `number`.
 
         That write also covers the pending snapshot, if any, which the caller must have read first.
         """
         entries: tuple[Entry, ...] = ()
-        if self.handed < self.last_index:
-            entries = tuple(self._entries[self.handed - self.compacted :])
+        if self.persisting < self.last_index:
+            entries = tuple(self._entries[self.persisting - self.compacted :])
         if entries or self.snapshot is not None:
-            self.handed = self.last_index
+            self.persisting = self.last_index
             self.snapshot = None
-            self._writes.append([number, self.last_index])
+            self._inflight_writes.append([number, self.last_index])
         return entries
 
-    def written(self, number: int) -> bool:
+    def mark_durable(self, number: int) -> bool:
         """Records that the writes up to `number` are durable. Returns whether `persisted`
         advanced.
         """
-        writes, before = self._writes, self.persisted
+        writes, before = self._inflight_writes, self.persisted
         while writes and writes[0][0] <= number:
             self.persisted = max(self.persisted, writes.popleft()[1])
         return self.persisted > before
@@ -345,7 +347,7 @@ class Log:
                 return index - 1
         return last
 
-    def hand_out_committed(self, max_bytes: int) -> tuple[Entry, ...]:
+    def take_committed(self, max_bytes: int) -> tuple[Entry, ...]:
         """Returns the next entries to apply, up to `max_bytes`, and advances `applying`
         past them.
         """

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from rusd.raft.history import Epoch
 
-NOBODY: Final = 0
+NO_MEMBER: Final = 0
 """The member ID that means "none": no vote was cast, or no leader is known."""
 
 
@@ -37,7 +37,7 @@ class HardState(NamedTuple):
     """The Raft state that must survive a restart (paper, figure 2), plus the commit index."""
 
     term: int = 0
-    vote: int = NOBODY
+    vote: int = NO_MEMBER
     commit: int = 0
 
 
@@ -145,8 +145,8 @@ class ReadState:
     context: bytes
 
 
-LOSS: Final = b"loss"
-CONFLICT: Final = b"conflict"
+DIVERGENCE_LOSS: Final = b"loss"
+DIVERGENCE_CONFLICT: Final = b"conflict"
 """The kinds of divergence that a member reports to its leader. They must never change."""
 
 
@@ -194,7 +194,7 @@ class Ready(NamedTuple):
 
     number: int
     messages: tuple[Message, ...] = ()
-    promises: tuple[Message, ...] = ()
+    messages_after_sync: tuple[Message, ...] = ()
     hard_state: HardState | None = None
     entries: tuple[Entry, ...] = ()
     snapshot: Snapshot | None = None
@@ -203,7 +203,7 @@ class Ready(NamedTuple):
 
 
 @dataclass(frozen=True, slots=True)
-class Persisted:
+class InitialState:
     """The state that a member has recovered from disk, with which the Raft core starts.
 
     The state machine has applied everything up to `snapshot`. `entries` are contiguous, and start
@@ -222,7 +222,7 @@ MAX_MESSAGE_ENTRIES: Final = 2048
 
 
 @dataclass(frozen=True, slots=True)
-class Config:
+class RaftConfig:
     """The settings of a Raft core. Durations are in ticks."""
 
     id: int
@@ -232,7 +232,7 @@ class Config:
     check_quorum: bool = True
     max_message_bytes: int = 1 << 20
     """The maximum total size of the entries in one APPEND. A single entry may exceed it."""
-    may_forget: bool = False
+    may_lose_entries: bool = False
     """Whether the member may lose acknowledged entries (`--unsafe-no-fsync`). It then fetches them
     again instead of reporting a divergence.
     """

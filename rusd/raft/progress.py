@@ -17,7 +17,7 @@ class ProgressState(Enum):
 
 
 @dataclass(slots=True)
-class Window:
+class Inflights:
     """The unacknowledged APPEND messages to one follower, limited in number and in bytes."""
 
     max_messages: int
@@ -64,7 +64,7 @@ class Progress:
     Invariant: `0 <= match < next`.
     """
 
-    window: Window
+    inflights: Inflights
     """The unacknowledged APPEND messages. It is empty unless the state is REPLICATE."""
     next: int
     """The index of the next entry to send. In PROBE it is a guess that rejections lower. In
@@ -80,17 +80,17 @@ class Progress:
     """The highest commit index that the follower has acknowledged, and therefore knows of."""
     recent_active: bool = False
     """Whether the follower has responded since the leader's last CheckQuorum."""
-    heard: int = 0
+    last_response_tick: int = 0
     """The leader's tick count at the follower's last response."""
-    told_commit: int = 0
+    sent_commit: int = 0
     """The commit index in the last APPEND sent to the follower."""
     probe_sent: bool = False
     """Whether the single APPEND allowed in PROBE awaits its response. It is False in other
     states.
     """
-    must_ask: bool = False
+    needs_empty_append: bool = False
     """Whether to send an APPEND even without entries. Its response reveals lost messages."""
-    is_forgotten: bool = False
+    has_lost_entries: bool = False
     """In PROBE: whether the follower has rejected the entry at `match`, which it acknowledged
     earlier.
     """
@@ -101,47 +101,47 @@ class Progress:
     def is_paused(self) -> bool:
         """Whether the leader may send only heartbeats to the follower."""
         if self.state is ProgressState.REPLICATE:
-            return self.window.is_full
+            return self.inflights.is_full
         return self.state is ProgressState.SNAPSHOT or self.probe_sent
 
-    def sent(self, last: int, size: int, commit: int) -> None:
+    def record_sent(self, last: int, size: int, commit: int) -> None:
         """Records a sent APPEND of `size` bytes. `last` is its last index, or 0 if it has no
         entries.
         """
-        self.told_commit = commit
-        self.must_ask = False
+        self.sent_commit = commit
+        self.needs_empty_append = False
         if self.state is ProgressState.PROBE:
             self.probe_sent = True
         elif last:
             self.next = last + 1
-            self.window.add(last, size)
+            self.inflights.add(last, size)
 
     def become_probe(self) -> None:
         """Switches to PROBE, resuming after `match` or the sent snapshot: later entries may be
         lost.
         """
         after = max(self.match, self.pending_snapshot)
-        self._become(ProgressState.PROBE)
+        self._reset_state(ProgressState.PROBE)
         self.next = after + 1
 
     def become_replicate(self) -> None:
         """Switches to REPLICATE, resuming after `match`."""
-        self._become(ProgressState.REPLICATE)
+        self._reset_state(ProgressState.REPLICATE)
         self.next = self.match + 1
 
     def become_snapshot(self, index: int) -> None:
         """Switches to SNAPSHOT, which pauses replication while the snapshot at `index` is sent."""
-        self._become(ProgressState.SNAPSHOT)
+        self._reset_state(ProgressState.SNAPSHOT)
         self.pending_snapshot = index
         self.next = index + 1
 
-    def _become(self, state: ProgressState) -> None:
+    def _reset_state(self, state: ProgressState) -> None:
         self.state = state
-        self.probe_sent = self.must_ask = self.is_forgotten = False
+        self.probe_sent = self.needs_empty_append = self.has_lost_entries = False
         self.pending_snapshot = 0
-        self.window.clear()
+        self.inflights.clear()
 
-    def acknowledged(self, index: int) -> bool:
+    def record_acknowledged(self, index: int) -> bool:
         """Records that the follower has fsynced the log up to `index`. Returns whether `match`
         advanced.
         """
@@ -152,17 +152,17 @@ class Progress:
         self.probe_sent = False
         return True
 
-    def received(self, index: int) -> None:
+    def record_received(self, index: int) -> None:
         """Records that the follower has received the log up to `index`, though perhaps not fsynced
         it.
 
         This ends probing, so entries keep flowing to a follower whose disk is stalled.
         """
         if self.state is ProgressState.PROBE and 0 < index >= self.next - 1:
-            self._become(ProgressState.REPLICATE)
+            self._reset_state(ProgressState.REPLICATE)
             self.next = index + 1
 
-    def begin_anew(self) -> None:
+    def reset_match(self) -> None:
         """Resets `match` to 0 and probes again, because the follower has lost acknowledged
         entries.
         """
@@ -171,7 +171,7 @@ class Progress:
         self.become_probe()
         self.next = max(1, after)
 
-    def rejected(self, index: int, hint: int) -> bool:
+    def record_rejected(self, index: int, hint: int) -> bool:
         """Lowers `next` after the follower rejected the APPEND at `index` (etcd's `MaybeDecrTo`).
 
         `hint` is the last index that may match. Returns whether to send again: False for a stale
@@ -188,7 +188,7 @@ class Progress:
             # Keep `match` until the follower has responded to a heartbeat. The heartbeat shows it
             # what it had acknowledged, so a follower that must not lose entries detects its
             # divergence and stops.
-            self.is_forgotten = True
+            self.has_lost_entries = True
             return False
         self.next = max(min(index, hint + 1), self.match + 1)
         self.probe_sent = False

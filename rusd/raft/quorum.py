@@ -11,10 +11,10 @@ from typing import Final
 
 from rusd.raft.message import ConfState
 
-_NO_BOUND: Final = sys.maxsize
+_UNBOUNDED_INDEX: Final = sys.maxsize
 
 
-class Outcome(Enum):
+class VoteResult(Enum):
     """The result of a vote, given the votes received so far."""
 
     PENDING = 0
@@ -27,10 +27,10 @@ def majority_index(indexes: Iterable[int]) -> int:
     is empty.
     """
     ordered = sorted(indexes)
-    return ordered[(len(ordered) - 1) // 2] if ordered else _NO_BOUND
+    return ordered[(len(ordered) - 1) // 2] if ordered else _UNBOUNDED_INDEX
 
 
-def agreed_index(config: ConfState, reached: Callable[[int], int]) -> int:
+def quorum_index(config: ConfState, reached: Callable[[int], int]) -> int:
     """Returns the highest index that a quorum of `config` has reached, or 0 if there are no voters.
 
     `reached` maps a voter's ID to its index.
@@ -43,19 +43,19 @@ def agreed_index(config: ConfState, reached: Callable[[int], int]) -> int:
     return min(incoming, majority_index(map(reached, config.outgoing)))
 
 
-def vote_result(config: ConfState, votes: Mapping[int, bool]) -> Outcome:
+def vote_result(config: ConfState, votes: Mapping[int, bool]) -> VoteResult:
     """Tallies `votes`, which maps member IDs to whether they granted. Only voters count."""
     halves = [half for half in (config.voters, config.outgoing) if half]
     outcomes = {_majority_result(half, votes) for half in halves}
-    if not outcomes or Outcome.LOST in outcomes:
-        return Outcome.LOST
-    return Outcome.PENDING if Outcome.PENDING in outcomes else Outcome.WON
+    if not outcomes or VoteResult.LOST in outcomes:
+        return VoteResult.LOST
+    return VoteResult.PENDING if VoteResult.PENDING in outcomes else VoteResult.WON
 
 
-def _majority_result(voters: tuple[int, ...], votes: Mapping[int, bool]) -> Outcome:
+def _majority_result(voters: tuple[int, ...], votes: Mapping[int, bool]) -> VoteResult:
     needed = len(voters) // 2 + 1
     granted = sum(votes.get(voter, False) for voter in voters)
     if granted >= needed:
-        return Outcome.WON
+        return VoteResult.WON
     missing = sum(voter not in votes for voter in voters)
-    return Outcome.PENDING if granted + missing >= needed else Outcome.LOST
+    return VoteResult.PENDING if granted + missing >= needed else VoteResult.LOST

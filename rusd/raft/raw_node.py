@@ -5,17 +5,17 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import NamedTuple, TypeVar
 
 from rusd.raft.confchange import ConfChange
-from rusd.raft.core import Core
+from rusd.raft.core import RaftCore
 from rusd.raft.history import Position, Relation
 from rusd.raft.message import (
-    NOBODY,
-    Config,
+    NO_MEMBER,
     ConfState,
     Divergence,
     EntryKind,
     HardState,
+    InitialState,
     Message,
-    Persisted,
+    RaftConfig,
     Ready,
     Role,
 )
@@ -24,7 +24,7 @@ from rusd.raft.progress import Progress
 T = TypeVar("T")
 
 
-class _Write(NamedTuple):
+class _InflightWrite(NamedTuple):
     """A `Ready` that is not yet durable, and the hard state that will be durable with it."""
 
     number: int
@@ -38,12 +38,12 @@ class RawNode:
     completion through `advance` and `applied_to`.
     """
 
-    def __init__(self, config: Config, persisted: Persisted) -> None:
+    def __init__(self, config: RaftConfig, initial_state: InitialState) -> None:
         """Raises LogError if the entries, snapshot and hard state from disk are inconsistent."""
-        self._core = Core(config, persisted)
-        self._number = 0
-        self._writes: deque[_Write] = deque()
-        self._handed_hard_state = self._durable_hard_state = self._core.hard_state
+        self._core = RaftCore(config, initial_state)
+        self._ready_number = 0
+        self._inflight_writes: deque[_InflightWrite] = deque()
+        self._emitted_hard_state = self._durable_hard_state = self._core.hard_state
 
     # Input.
 
@@ -98,37 +98,37 @@ class RawNode:
         """
         self._core.forget_leader()
 
-    def hasten_election(self) -> None:
+    def shorten_election_timeout(self) -> None:
         """Makes a member without a leader campaign within a few ticks, for example when a peer
         connects.
         """
-        self._core.hasten_election()
+        self._core.shorten_election_timeout()
 
     def report_unreachable(self, member: int) -> None:
         """Reports that messages to `member` may have been lost."""
-        if self._core.leading is not None:
-            self._core.leading.report_unreachable(member)
+        if self._core.leader_state is not None:
+            self._core.leader_state.report_unreachable(member)
 
     def report_snapshot(self, member: int, ok: bool) -> None:
         """Reports the result of a snapshot transfer. It must be called for every SNAPSHOT
         message.
         """
-        if self._core.leading is not None:
-            self._core.leading.report_snapshot(member, ok)
+        if self._core.leader_state is not None:
+            self._core.leader_state.report_snapshot(member, ok)
 
     # Output.
 
     def has_ready(self) -> bool:
         """Returns whether `ready` has any work to return."""
         core = self._core
-        if core.leading is not None:
-            core.leading.prepare_messages()
+        if core.leader_state is not None:
+            core.leader_state.prepare_messages()
         log = core.log
         return bool(
             core.messages
-            or core.promises
+            or core.messages_after_sync
             or core.reads
-            or log.handed < log.last_index
+            or log.persisting < log.last_index
             or log.snapshot is not None
             or core.has_committed
             or self._must_write_hard_state()
@@ -139,25 +139,25 @@ class RawNode:
         flight.
         """
         core = self._core
-        if core.leading is not None:
-            core.leading.prepare_messages()
-        self._number = number = self._number + 1
+        if core.leader_state is not None:
+            core.leader_state.prepare_messages()
+        self._ready_number = number = self._ready_number + 1
         log = core.log
-        snapshot, entries = log.snapshot, log.hand_out(number)
+        snapshot, entries = log.snapshot, log.take_unwritten(number)
         hard_state = None
         if entries or snapshot is not None or self._must_write_hard_state():
             hard_state = self._changed_hard_state()
             if hard_state is not None or entries or snapshot is not None:
-                self._writes.append(_Write(number, self._handed_hard_state))
+                self._inflight_writes.append(_InflightWrite(number, self._emitted_hard_state))
         return Ready(
             number,
-            _taken(core.messages),
-            _taken(core.promises),
+            _drain(core.messages),
+            _drain(core.messages_after_sync),
             hard_state,
             entries,
             snapshot,
-            core.hand_out_committed(),
-            _taken(core.reads),
+            core.take_committed(),
+            _drain(core.reads),
         )
 
     def _must_write_hard_state(self) -> bool:
@@ -166,28 +166,28 @@ class RawNode:
         A new commit index alone does not require it, because the member can learn it again. The
         exception is one that commits a configuration change.
         """
-        core, handed = self._core, self._handed_hard_state
+        core, emitted = self._core, self._emitted_hard_state
         return (
-            core.term != handed.term
-            or core.vote != handed.vote
-            or core.log.committed_conf_index > handed.commit
+            core.term != emitted.term
+            or core.vote != emitted.vote
+            or core.log.committed_conf_index > emitted.commit
         )
 
     def _changed_hard_state(self) -> HardState | None:
         hard_state = self._core.hard_state
-        if hard_state == self._handed_hard_state:
+        if hard_state == self._emitted_hard_state:
             return None
-        self._handed_hard_state = hard_state
+        self._emitted_hard_state = hard_state
         return hard_state
 
     def advance(self, ready: Ready) -> None:
         """Reports that the entries, hard state and snapshot of this and all earlier `Ready` are
         durable.
         """
-        writes = self._writes
+        writes = self._inflight_writes
         while writes and writes[0].number <= ready.number:
             self._durable_hard_state = writes.popleft().hard_state
-        self._core.written(ready.number, self._durable_hard_state)
+        self._core.mark_durable(ready.number, self._durable_hard_state)
 
     def applied_to(self, index: int) -> None:
         """Reports that the entries up to `index` are applied. Raises LogError if no `Ready` had
@@ -221,8 +221,8 @@ class RawNode:
         core = self._core
         if core.new_epoch_id is None:
             core.new_epoch_id = new_epoch_id
-            if core.leading is not None:
-                core.leading.begin_epoch(new_epoch_id())
+            if core.leader_state is not None:
+                core.leader_state.begin_epoch(new_epoch_id())
 
     def stop(self, divergence: Divergence) -> None:
         """Stops leading, voting and accepting entries, because this history is not the quorum's."""
@@ -230,7 +230,7 @@ class RawNode:
 
     def take_conflicts(self) -> tuple[int, ...]:
         """Returns the members whose messages contradicted the committed log since the last call."""
-        return _taken(self._core.conflicts)
+        return _drain(self._core.conflicts)
 
     def compact(self, index: int) -> None:
         """Discards the durable entries up to `index` from memory. Raises LogError if it is not
@@ -265,12 +265,12 @@ class RawNode:
     @property
     def transferee(self) -> int:
         """The target of this leader's transfer in progress, or `NO_MEMBER`."""
-        return NOBODY if self._core.leading is None else self._core.leading.transferee
+        return NO_MEMBER if self._core.leader_state is None else self._core.leader_state.transferee
 
     @property
-    def silence(self) -> int:
+    def ticks_since_quorum(self) -> int:
         """On the leader, the number of ticks since a quorum last responded; otherwise 0."""
-        return 0 if self._core.leading is None else self._core.leading.silence
+        return 0 if self._core.leader_state is None else self._core.leader_state.ticks_since_quorum
 
     @property
     def commit(self) -> int:
@@ -315,14 +315,14 @@ class RawNode:
         followers'.
         """
         core = self._core
-        if core.leading is not None:
-            return core.leading.diverged
+        if core.leader_state is not None:
+            return core.leader_state.diverged
         return {} if core.divergence is None else {core.id: core.divergence}
 
     @property
-    def holds_snapshot(self) -> bool:
+    def has_deferred_snapshot(self) -> bool:
         """Whether a received snapshot is waiting for the entries that are being applied."""
-        return self._core.holds_snapshot
+        return self._core.has_deferred_snapshot
 
     @property
     def is_leader_silent(self) -> bool:
@@ -331,7 +331,7 @@ class RawNode:
         A voter has campaigned by then, but a learner still reports the old leader.
         """
         core = self._core
-        return core.role == Role.FOLLOWER and core.elapsed >= 2 * core.config.election_ticks
+        return core.role == Role.FOLLOWER and core.elapsed_ticks >= 2 * core.config.election_ticks
 
     def position(self) -> Position:
         """Returns the position of the last committed entry."""
@@ -361,13 +361,13 @@ class RawNode:
 
         Callers must not modify the values.
         """
-        return dict(self._core.leading.progress) if self._core.leading is not None else {}
+        return dict(self._core.leader_state.progress) if self._core.leader_state is not None else {}
 
 
-def _taken(items: list[T]) -> tuple[T, ...]:
+def _drain(items: list[T]) -> tuple[T, ...]:
     """Empties a list and returns its items."""
     if not items:
         return ()
-    taken = tuple(items)
+    drained = tuple(items)
     items.clear()
-    return taken
+    return drained

@@ -13,7 +13,7 @@ from rusd.raft.message import ConfState
 _NUMBER_BYTES: Final = 8
 
 
-class Read(NamedTuple):
+class ReadIndexRequest(NamedTuple):
     """A ReadIndex request from `member`, with the leader's commit index at the time it arrived."""
 
     number: int
@@ -22,42 +22,42 @@ class Read(NamedTuple):
     context: bytes
 
 
-class ReadQueue:
+class ReadIndexQueue:
     """The unconfirmed ReadIndex requests of one leader. Their numbers are valid for one
     term only.
     """
 
     def __init__(self) -> None:
-        self._last = 0
-        self._waiting: deque[Read] = deque()
-        self._echoed: dict[int, int] = {}
+        self._last_number = 0
+        self._waiting: deque[ReadIndexRequest] = deque()
+        self._echoed_numbers: dict[int, int] = {}
 
     def __len__(self) -> int:
         return len(self._waiting)
 
     def add(self, commit: int, member: int, context: bytes) -> None:
         """Queues a request from `member` that arrived when the commit index was `commit`."""
-        self._last += 1
-        self._waiting.append(Read(self._last, commit, member, context))
+        self._last_number += 1
+        self._waiting.append(ReadIndexRequest(self._last_number, commit, member, context))
 
     def heartbeat_context(self) -> bytes:
         """Returns the context for the next heartbeats: the latest number, or empty if no request
         waits.
         """
-        return self._last.to_bytes(_NUMBER_BYTES, "big") if self._waiting else b""
+        return self._last_number.to_bytes(_NUMBER_BYTES, "big") if self._waiting else b""
 
-    def echoed(self, member: int, context: bytes) -> None:
+    def record_echo(self, member: int, context: bytes) -> None:
         """Records that `member` has responded to a heartbeat with this context."""
         number = int.from_bytes(context, "big")
-        if self._echoed.get(member, 0) < number <= self._last:
-            self._echoed[member] = number
+        if self._echoed_numbers.get(member, 0) < number <= self._last_number:
+            self._echoed_numbers[member] = number
 
-    def confirmed(self, config: ConfState, myself: int) -> list[Read]:
+    def take_confirmed(self, config: ConfState, leader_id: int) -> list[ReadIndexRequest]:
         """Removes and returns the reads that a quorum of `config` has confirmed."""
         if not self._waiting:
             return []
-        self._echoed[myself] = self._last
-        agreed = quorum.agreed_index(config, lambda member: self._echoed.get(member, 0))
+        self._echoed_numbers[leader_id] = self._last_number
+        agreed = quorum.quorum_index(config, lambda member: self._echoed_numbers.get(member, 0))
         reads = []
         while self._waiting and self._waiting[0].number <= agreed:
             reads.append(self._waiting.popleft())

@@ -86,7 +86,7 @@ from rusd.peers.limits import PeerLimits
 from rusd.peers.protocol import ConnectionType
 from rusd.peers.transport import PeerTransport
 from rusd.raft.history import EPOCH_ID_BYTES
-from rusd.raft.message import Config as RaftConfig
+from rusd.raft.message import RaftConfig as RaftConfig
 from rusd.raft.raw_node import RawNode
 from rusd.runtime import syscalls
 from rusd.runtime.log import Logger
@@ -678,7 +678,7 @@ class Member:
             self.membership.local_id,
             election_ticks=self._election_ticks,
             pre_vote=self._config.pre_vote,
-            may_forget=self._config.unsafe_no_fsync,
+            may_lose_entries=self._config.unsafe_no_fsync,
             random_ticks=self._environment.random.randrange,
         )
 

@@ -14,7 +14,7 @@ from rocksdict import Rdict
 
 from rusd.mvcc.backend import scan_prefix
 from rusd.pb.rpc_pb2 import Member
-from rusd.raft.confchange import Change, ChangeKind, ConfChange
+from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
 from rusd.raft.message import ConfState
 from rusd.statemachine.ids import Origin, origin_of
 
@@ -74,10 +74,10 @@ class Action(IntEnum):
 
 
 _KINDS: Final = {
-    Action.ADD: ChangeKind.ADD_VOTER,
-    Action.ADD_LEARNER: ChangeKind.ADD_LEARNER,
-    Action.PROMOTE: ChangeKind.ADD_VOTER,
-    Action.REMOVE: ChangeKind.REMOVE,
+    Action.ADD: ConfChangeKind.ADD_VOTER,
+    Action.ADD_LEARNER: ConfChangeKind.ADD_LEARNER,
+    Action.PROMOTE: ConfChangeKind.ADD_VOTER,
+    Action.REMOVE: ConfChangeKind.REMOVE,
 }
 
 
@@ -96,7 +96,7 @@ class MemberChange(NamedTuple):
         number.
         """
         kind = _KINDS.get(self.action)
-        changes = () if kind is None else (Change(kind, self.member.ID),)
+        changes = () if kind is None else (ConfChangeSingle(kind, self.member.ID),)
         return ConfChange(changes, context=_ORIGIN.pack(origin, sequence) + self.encode())
 
     @classmethod

@@ -20,7 +20,7 @@ from rusd.node.replica import Replica
 from rusd.node.snapshot.receiver import SnapshotReceiver
 from rusd.node.snapshot.staging import StagingDir
 from rusd.node.wal_writer import WalWriter
-from rusd.raft.core import Core
+from rusd.raft.core import RaftCore
 from rusd.server.member import Member
 from rusd.statemachine.lessor import Lessor
 from tests.sim.cluster import Cluster
@@ -31,7 +31,7 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     "promise-before-the-sync": Mutation(
         Replica._handle_ready,
         "is_inline = (",
-        "self._network.send(ready.promises); is_inline = (",
+        "self._network.send(ready.messages_after_sync); is_inline = (",
         "power-loss-during-fsync",
     ),
     "read-before-the-snapshot-is-in-place": Mutation(
@@ -140,7 +140,10 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         "full-disk",
     ),
     "serve-from-old-data": Mutation(
-        Core._on_heartbeat, "self._diverge(message, commit, is_loss=True)", "pass", "outdated-disk"
+        RaftCore._on_heartbeat,
+        "self._diverge(message, commit, is_loss=True)",
+        "pass",
+        "outdated-disk",
     ),
     "rights-from-before-the-snapshot": Mutation(
         AuthStore.reload, "self._mark_changed()", "pass", "permissions-across-snapshots"

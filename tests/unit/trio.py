@@ -26,7 +26,7 @@ from rusd.pb.rpc_pb2 import LeaseGrantRequest, PutRequest, PutResponse, RangeRes
 from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.transport import PeerTransport
-from rusd.raft.message import NOBODY, Message
+from rusd.raft.message import NO_MEMBER, Message
 from rusd.runtime.feature_levels import LEVEL
 from rusd.statemachine.entry import Kind
 from rusd.storage.wal import Wal
@@ -288,7 +288,7 @@ class Trio:
         """Partitions the leader, and ticks it until it steps down."""
         self.cut_off(id_)
         self[id_].tick(2 * ELECTION)
-        assert self[id_].replica.leader == NOBODY
+        assert self[id_].replica.leader == NO_MEMBER
         return self[id_]
 
     async def level(self) -> None:

@@ -21,7 +21,13 @@ from typing import Any, Final
 from zlib import crc32
 
 from rusd.raft import confchange
-from rusd.raft.confchange import LEAVE_JOINT, Change, ChangeKind, ConfChange, Transition
+from rusd.raft.confchange import (
+    LEAVE_JOINT,
+    ConfChange,
+    ConfChangeKind,
+    ConfChangeSingle,
+    Transition,
+)
 from rusd.raft.message import ConfState, Message, MessageKind, Role, Snapshot
 from tests.sim.core.clients import Clients, Read, Write
 from tests.sim.core.disk import FIRST_INDEX, Disk
@@ -235,7 +241,7 @@ class Cluster:
             changes.append(self._some_change(conf))
         left = set(conf.voters)
         for change in changes:
-            if change.kind == ChangeKind.ADD_VOTER:
+            if change.kind == ConfChangeKind.ADD_VOTER:
                 left.add(change.member)
             else:
                 left.discard(change.member)
@@ -248,26 +254,26 @@ class Cluster:
         self.log("proposes {}", member, changes)
         member.change(ConfChange(tuple(changes), transition, context))
 
-    def _some_change(self, conf: ConfState) -> Change:
+    def _some_change(self, conf: ConfState) -> ConfChangeSingle:
         draw = self.draw
-        kinds = [ChangeKind.ADD_VOTER]
+        kinds = [ConfChangeKind.ADD_VOTER]
         if conf.learners:
-            kinds.append(ChangeKind.ADD_VOTER)
+            kinds.append(ConfChangeKind.ADD_VOTER)
         if len(self.members) < _MOST_MEMBERS:
-            kinds.append(ChangeKind.ADD_LEARNER)
+            kinds.append(ConfChangeKind.ADD_LEARNER)
         if len(conf.voters) > 1:
-            kinds += [ChangeKind.REMOVE, ChangeKind.REMOVE]
+            kinds += [ConfChangeKind.REMOVE, ConfChangeKind.REMOVE]
         kind = draw.choice(kinds)
         known = sorted(confchange.members(conf))
-        if kind == ChangeKind.REMOVE:
-            return Change(kind, draw.choice(known))
-        if kind == ChangeKind.ADD_VOTER and conf.learners and draw.random() < 0.7:
-            return Change(kind, draw.choice(conf.learners))
-        if kind == ChangeKind.ADD_LEARNER and len(conf.voters) > 1 and draw.random() < 0.3:
-            return Change(kind, draw.choice(conf.voters))
+        if kind == ConfChangeKind.REMOVE:
+            return ConfChangeSingle(kind, draw.choice(known))
+        if kind == ConfChangeKind.ADD_VOTER and conf.learners and draw.random() < 0.7:
+            return ConfChangeSingle(kind, draw.choice(conf.learners))
+        if kind == ConfChangeKind.ADD_LEARNER and len(conf.voters) > 1 and draw.random() < 0.3:
+            return ConfChangeSingle(kind, draw.choice(conf.voters))
         if len(self.members) >= _MOST_MEMBERS:
-            return Change(kind, draw.choice(known))
-        return Change(kind, self._new_member())
+            return ConfChangeSingle(kind, draw.choice(known))
+        return ConfChangeSingle(kind, self._new_member())
 
     def _new_member(self) -> int:
         """Creates and starts a member with a new ID and an empty disk. Returns its ID."""

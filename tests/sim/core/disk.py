@@ -9,7 +9,7 @@ from collections import deque
 from random import Random
 from typing import Final
 
-from rusd.raft.message import Entry, HardState, Persisted, Ready, Snapshot
+from rusd.raft.message import Entry, HardState, InitialState, Ready, Snapshot
 
 FIRST_INDEX: Final = 1
 """A new cluster's members begin as if they had installed a snapshot of this index and term 1."""
@@ -89,7 +89,7 @@ class Disk:
             del self.log[: base - self.base]
             self.base = base
 
-    def read(self, with_earlier: bool) -> Persisted:
+    def read(self, with_earlier: bool) -> InitialState:
         """The state that a member starts from. The log may overlap with the flushed state.
 
         A crash in the middle of installing a snapshot may leave a commit index past the log.
@@ -97,7 +97,7 @@ class Disk:
         skip = 0 if with_earlier else self.state.index - self.base
         term, vote, commit = self.hard_state
         self.hard_state = HardState(term, vote, min(commit, max(self.last_index, self.state.index)))
-        return Persisted(self.state, self.hard_state, tuple(self.log[skip:]))
+        return InitialState(self.state, self.hard_state, tuple(self.log[skip:]))
 
     def _keep(self, ready: Ready) -> None:
         if ready.snapshot is not None:

@@ -13,7 +13,7 @@ from collections import defaultdict
 from typing import TYPE_CHECKING
 
 from rusd.raft.message import (
-    NOBODY,
+    NO_MEMBER,
     ConfState,
     Entry,
     EntryKind,
@@ -89,14 +89,14 @@ class Invariants:
     def _hard_state(self, member: Member, before: HardState, after: HardState) -> None:
         require(after.term >= before.term, member, "term decreases:", before, after)
         require(
-            after.term > before.term or before.vote in (NOBODY, after.vote),
+            after.term > before.term or before.vote in (NO_MEMBER, after.vote),
             member, "votes twice:", before, after,
         )  # fmt: skip
         require(after.commit >= before.commit, member, "commit index decreases:", before, after)
 
     def synced(self, member: Member, hard_state: HardState | None) -> None:
         """Records a synced hard state, and checks that the member votes only once per term."""
-        if hard_state is not None and hard_state.vote != NOBODY:
+        if hard_state is not None and hard_state.vote != NO_MEMBER:
             term, vote, _ = hard_state
             durable = self._durable_votes[term].setdefault(member.id, vote)
             require(durable == vote, member, "votes for", vote, "and", durable, "in term", term)
@@ -169,14 +169,14 @@ class Invariants:
         if term != member.seen_term:
             require(term > member.seen_term, member, "term decreases to", term)
             member.seen_term = term
-            member.seen_leader = NOBODY
+            member.seen_leader = NO_MEMBER
         if raw.role is Role.LEADER and member.led_term != term:
             member.led_term = term
             self._elected(member)
         if raw.leader != member.seen_leader:
             member.seen_leader = raw.leader
             require(
-                raw.leader in (NOBODY, self.leaders.get(term)),
+                raw.leader in (NO_MEMBER, self.leaders.get(term)),
                 member, "follows", raw.leader, "in term", term, "not", self.leaders.get(term),
             )  # fmt: skip
         if raw.role is Role.CANDIDATE and member.stood_term != term:

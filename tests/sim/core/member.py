@@ -11,14 +11,14 @@ from typing import TYPE_CHECKING, Final
 
 from rusd.raft.confchange import ConfChange, ConfChangeError
 from rusd.raft.message import (
-    NOBODY,
-    Config,
+    NO_MEMBER,
     ConfState,
     Entry,
     EntryKind,
     HardState,
     Message,
     ProposalDroppedError,
+    RaftConfig,
     Ready,
     Snapshot,
 )
@@ -56,7 +56,7 @@ class Member:
         self._tick = TICK
         # The values of this incarnation that the invariants saw last.
         self.seen_term = self.seen_commit = self.led_term = self.stood_term = 0
-        self.seen_leader = NOBODY
+        self.seen_leader = NO_MEMBER
         self.seen_conf = ConfState()
         self.handed_hard_state = HardState()
 
@@ -84,7 +84,7 @@ class Member:
         """Starts a new incarnation from the state on the disk."""
         world, schedule, draw = self.world, self.world.schedule, self.world.draw
         self.incarnation += 1
-        config = Config(
+        config = RaftConfig(
             id=self.id,
             heartbeat_ticks=schedule.heartbeat_ticks,
             election_ticks=schedule.election_ticks,
@@ -101,7 +101,7 @@ class Member:
         self.raw = RawNode(config, disk.read(draw.random() < 0.5))
         self.applied = disk.state.index
         self.seen_term = self.seen_commit = self.led_term = self.stood_term = 0
-        self.seen_leader = NOBODY
+        self.seen_leader = NO_MEMBER
         self.seen_conf = ConfState()
         self.handed_hard_state = disk.hard_state
         self.up = True
@@ -116,7 +116,7 @@ class Member:
     def forget_leader(self) -> None:
         """Tells the core, perhaps wrongly, that the leader's process has exited."""
         self.raw.forget_leader()
-        self.raw.hasten_election()
+        self.raw.shorten_election_timeout()
         self._stepped()
 
     def set_drift(self, drift: float) -> None:
@@ -254,7 +254,7 @@ class Member:
             writes = bool(ready.entries) or ready.hard_state is not None
             if ready.snapshot is not None:
                 self._begin_install(ready)
-            elif writes or (ready.promises and self.disk.syncing):
+            elif writes or (ready.messages_after_sync and self.disk.syncing):
                 self._write(ready)
             elif not self.disk.syncing:
                 self._written(ready)
@@ -308,7 +308,7 @@ class Member:
         self.raw.advance(ready)
         self.world.invariants.written(self)
         self.world.invariants.stepped(self)
-        self._send(ready.promises)
+        self._send(ready.messages_after_sync)
 
     def _begin_install(self, ready: Ready) -> None:
         """Starts installing a snapshot. No further `Ready` is processed until it is installed."""

@@ -5,11 +5,11 @@ detect.
 from typing import Final
 
 from rusd.raft import quorum
-from rusd.raft.core import Core
+from rusd.raft.core import RaftCore
 from rusd.raft.leader import Leader
-from rusd.raft.log import Log
+from rusd.raft.log import RaftLog
 from rusd.raft.raw_node import RawNode
-from rusd.raft.read_index import ReadQueue
+from rusd.raft.read_index import ReadIndexQueue
 from tests.sim.core.cluster import Cluster
 from tests.sim.core.schedule import TICK
 from tests.sim.runner import Mutation, Simulation
@@ -18,30 +18,30 @@ _STALE: Final = "elif self.is_stale(message)"
 
 MUTATIONS: Final[dict[str, Mutation]] = {
     "count-unsynced-own-vote": Mutation(
-        Core.own_vote_counts, "self.durable_vote == (self.term, self.id)", "True"
+        RaftCore.own_vote_counts, "self.durable_vote == (self.term, self.id)", "True"
     ),
     "count-unsynced-own-log": Mutation(
         Leader.prepare_messages,
         "if self._heartbeat_due:",
-        "self.log.persisted = self.log.last_index; self.own_log_written()\n"
+        "self.log.persisted = self.log.last_index; self.on_own_log_durable()\n"
         "    if self._heartbeat_due:",
     ),
     "commit-entries-of-earlier-terms": Mutation(
         Leader.may_commit, "self.log.term(index) == self.term", "True"
     ),
     "take-replies-of-earlier-terms": Mutation(
-        Core.step,
+        RaftCore.step,
         _STALE,
         f"{_STALE} and kind not in (MessageKind.APPEND_REPLY, MessageKind.VOTE_REPLY)",
     ),
     "take-messages-of-earlier-leaders": Mutation(
-        Core.step, _STALE, f"{_STALE} and kind != MessageKind.APPEND"
+        RaftCore.step, _STALE, f"{_STALE} and kind != MessageKind.APPEND"
     ),
     "stand-without-pre-vote": Mutation(
-        Core._stand_for_election, "self.become_pre_candidate()", "self.become_candidate()"
+        RaftCore._start_election, "self.become_pre_candidate()", "self.become_candidate()"
     ),
     "grant-pre-votes-while-there-is-a-leader": Mutation(
-        Core._meet_newer_term,
+        RaftCore._on_newer_term,
         "return False",
         "self.messages.append(self._vote_reply(\n"
         "            MessageKind.PRE_VOTE_REPLY, message.sender, message.term, True))\n"
@@ -57,36 +57,38 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Leader.has_pending_conf_change, "self.last_conf_index > self.log.applied", "False"
     ),
     "promise-before-the-sync": Mutation(
-        RawNode.ready, "_taken(core.messages)", "_taken(core.messages) + _taken(core.promises)"
+        RawNode.ready,
+        "_drain(core.messages)",
+        "_drain(core.messages) + _drain(core.messages_after_sync)",
     ),
     "forget-the-vote": Mutation(
-        Core.__init__,
-        "self.term, self.vote, _ = persisted.hard_state",
-        "self.term, self.vote = persisted.hard_state.term, NOBODY",
+        RaftCore.__init__,
+        "self.term, self.vote, _ = initial_state.hard_state",
+        "self.term, self.vote = initial_state.hard_state.term, NO_MEMBER",
     ),
     "vote-twice-in-a-term": Mutation(
-        Core.may_vote_for, "self.vote == NOBODY and self.leader == NOBODY", "True"
+        RaftCore.may_vote_for, "self.vote == NO_MEMBER and self.leader == NO_MEMBER", "True"
     ),
     "vote-for-logs-that-are-behind": Mutation(
-        Log.is_up_to_date, "return term >", "return 1 or term >"
+        RaftLog.is_up_to_date, "return term >", "return 1 or term >"
     ),
     "answer-reads-unconfirmed": Mutation(
-        ReadQueue.confirmed,
+        ReadIndexQueue.take_confirmed,
         "self._waiting[0].number <= agreed",
         "True",
         "reads-during-partition",
     ),
     "read-before-a-commit-in-the-term": Mutation(
-        Leader.read, "self.log.term(self.log.commit) != self.term", "False"
+        Leader.read_index, "self.log.term(self.log.commit) != self.term", "False"
     ),
     "keep-entries-that-conflict": Mutation(
-        Log.merge,
+        RaftLog.merge,
         "self._truncate(first - 1)",
         "known += self.last_index - first + 1",
     ),
-    "accept-entries-after-others": Mutation(Log.matches, " and self.term(index) == term", ""),
+    "accept-entries-after-others": Mutation(RaftLog.matches, " and self.term(index) == term", ""),
     "take-snapshots-of-what-is-committed": Mutation(
-        Core._on_snapshot,
+        RaftCore._on_snapshot,
         "elif snapshot.index <= log.commit",
         "elif snapshot.index <= log.commit and self._restore(snapshot)",
     ),
@@ -94,27 +96,27 @@ MUTATIONS: Final[dict[str, Mutation]] = {
         Leader._send_heartbeats, "min(progress.match, commit)", "commit"
     ),
     "apply-before-the-sync": Mutation(
-        Log.hand_out_committed, "self._last_to_apply()", "self.commit"
+        RaftLog.take_committed, "self._last_to_apply()", "self.commit"
     ),
     "take-a-write-for-one-of-what-replaced-it": Mutation(
-        Log._truncate, "write[1] = min(write[1], last)", "pass"
+        RaftLog._truncate, "write[1] = min(write[1], last)", "pass"
     ),
     "commit-with-half-of-a-joint-configuration": Mutation(
-        quorum.agreed_index, "if not config.outgoing", "if True"
+        quorum.quorum_index, "if not config.outgoing", "if True"
     ),
     "elect-with-half-of-a-joint-configuration": Mutation(
         quorum.vote_result, "(config.voters, config.outgoing)", "(config.voters,)"
     ),
     "learners-count": Mutation(
-        quorum.agreed_index, "reached, config.voters", "reached, config.voters + config.learners"
+        quorum.quorum_index, "reached, config.voters", "reached, config.voters + config.learners"
     ),
     "stay-leader-in-a-newer-term": Mutation(
-        Core.become_follower,
-        "self.term, self.vote = term, NOBODY",
-        "self.term, self.vote = term, NOBODY\n        if self.leading: return",
+        RaftCore.become_follower,
+        "self.term, self.vote = term, NO_MEMBER",
+        "self.term, self.vote = term, NO_MEMBER\n        if self.leader_state: return",
     ),
     "begin-a-term-with-nothing": Mutation(
-        Leader.begin, 'self._append((b"",), _NORMAL)', "self._heartbeat_due = True"
+        Leader.begin_term, 'self._append((b"",), _NORMAL)', "self._heartbeat_due = True"
     ),
     "never-hear-that-a-snapshot-was-lost": Mutation(
         Leader.report_snapshot, "if progress is None", "if not ok or progress is None"
@@ -124,16 +126,16 @@ MUTATIONS: Final[dict[str, Mutation]] = {
     ),
     "transfer-for-ever": Mutation(
         Leader._end_transfer,
-        "self.transferee = NOBODY",
+        "self.transferee = NO_MEMBER",
         "return",
         "interrupted-transfers",
     ),
-    "lead-after-removal": Mutation(Leader.reconfigured, "if not core.is_voter", "if False"),
+    "lead-after-removal": Mutation(Leader.on_conf_change, "if not core.is_voter", "if False"),
     "stand-while-a-change-is-not-applied": Mutation(
-        Log.has_unapplied_conf_change, "return any", "return False and any"
+        RaftLog.has_unapplied_conf_change, "return any", "return False and any"
     ),
     "ask-for-votes-before-the-sync": Mutation(
-        Core.become_candidate, "self.promises +=", "self.messages +="
+        RaftCore.become_candidate, "self.messages_after_sync +=", "self.messages +="
     ),
 }
 

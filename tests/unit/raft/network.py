@@ -7,16 +7,16 @@ its applied entries. The harness checks that all members apply the same entry at
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from typing import Any
 
-from rusd.raft.confchange import Change, ChangeKind, ConfChange, Transition
+from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle, Transition
 from rusd.raft.message import (
-    Config,
     ConfState,
     Entry,
     EntryKind,
     HardState,
+    InitialState,
     Message,
     MessageKind,
-    Persisted,
+    RaftConfig,
     Ready,
     Role,
     Snapshot,
@@ -30,7 +30,7 @@ ELECTION = 10
 class Member:
     """A Raft core with a simulated disk and state machine."""
 
-    def __init__(self, member: int, disk: Persisted, network: "Network", **config: Any) -> None:
+    def __init__(self, member: int, disk: InitialState, network: "Network", **config: Any) -> None:
         self.id, self.disk, self.network = member, disk, network
         self.settings = config
         self.applied: list[Entry] = network.history_to(disk.snapshot.index)
@@ -45,7 +45,7 @@ class Member:
 
     def _start(self) -> RawNode:
         settings = {"random_ticks": lambda bound: self.id % bound, **self.settings}
-        return RawNode(Config(id=self.id, election_ticks=ELECTION, **settings), self.disk)
+        return RawNode(RaftConfig(id=self.id, election_ticks=ELECTION, **settings), self.disk)
 
     def crash(self) -> None:
         """Restarts the member from its disk, losing everything that was not synced."""
@@ -72,7 +72,7 @@ class Member:
         """Syncs all writes, then sends the messages that depend on them."""
         for ready in self.unsynced:
             self._write(ready)
-            self.network.send(ready.promises)
+            self.network.send(ready.messages_after_sync)
             self.node.advance(ready)
         self.unsynced.clear()
 
@@ -84,7 +84,7 @@ class Member:
         if ready.entries:
             first = ready.entries[0].index
             entries = tuple(e for e in entries if e.index < first) + ready.entries
-        self.disk = Persisted(snapshot, ready.hard_state or hard_state, entries)
+        self.disk = InitialState(snapshot, ready.hard_state or hard_state, entries)
 
     def apply(self) -> None:
         """Applies all committed entries that the core has returned."""
@@ -109,7 +109,7 @@ class Member:
         index = index or self.node.applied
         snapshot = Snapshot(index, self.node.log_term(index), self.node.conf_state)
         entries = tuple(entry for entry in self.disk.entries if entry.index > index)
-        self.disk = Persisted(snapshot, self.disk.hard_state, entries)
+        self.disk = InitialState(snapshot, self.disk.hard_state, entries)
         self.node.compact(index)
 
     # Actions and views for tests.
@@ -128,7 +128,7 @@ class Member:
         self.node.propose(data)
         self.run()
 
-    def change(self, *changes: Change, transition: Transition = Transition.AUTO) -> None:
+    def change(self, *changes: ConfChangeSingle, transition: Transition = Transition.AUTO) -> None:
         self.node.propose_conf_change(ConfChange(changes, transition))
         self.run()
 
@@ -204,7 +204,7 @@ class Network:
         snapshot = snapshot or Snapshot()
         entries = entries_of(log, snapshot.index + 1)
         hard_state = HardState(max((term, snapshot.term, *log)), 0, snapshot.index)
-        disk = Persisted(snapshot, hard_state, entries)
+        disk = InitialState(snapshot, hard_state, entries)
         self.members[member] = Member(member, disk, self, **config)
         return self.members[member]
 
@@ -305,13 +305,13 @@ def entries_of(terms: Iterable[int], first: int = 2) -> tuple[Entry, ...]:
     return tuple(Entry(term, index, b"%d" % term) for index, term in enumerate(terms, first))
 
 
-def add_voter(member: int) -> Change:
-    return Change(ChangeKind.ADD_VOTER, member)
+def add_voter(member: int) -> ConfChangeSingle:
+    return ConfChangeSingle(ConfChangeKind.ADD_VOTER, member)
 
 
-def add_learner(member: int) -> Change:
-    return Change(ChangeKind.ADD_LEARNER, member)
+def add_learner(member: int) -> ConfChangeSingle:
+    return ConfChangeSingle(ConfChangeKind.ADD_LEARNER, member)
 
 
-def remove(member: int) -> Change:
-    return Change(ChangeKind.REMOVE, member)
+def remove(member: int) -> ConfChangeSingle:
+    return ConfChangeSingle(ConfChangeKind.REMOVE, member)

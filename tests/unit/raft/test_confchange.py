@@ -10,18 +10,18 @@ from hypothesis import strategies as st
 from rusd.raft import confchange
 from rusd.raft.confchange import (
     LEAVE_JOINT,
-    Change,
-    ChangeKind,
     ConfChange,
     ConfChangeError,
+    ConfChangeKind,
+    ConfChangeSingle,
     Transition,
-    changed,
+    apply_change,
 )
 from rusd.raft.message import ConfState
 from tests.unit.raft.network import add_learner, add_voter, remove
 
 IDS = st.integers(1, 5) | st.just(0x8E9E05C52164694D)
-CHANGES = st.builds(Change, st.sampled_from(ChangeKind), IDS)
+CHANGES = st.builds(ConfChangeSingle, st.sampled_from(ConfChangeKind), IDS)
 CONF_CHANGES = st.builds(
     ConfChange,
     st.lists(CHANGES, max_size=4).map(tuple),
@@ -87,14 +87,14 @@ def test_truncated_changes_are_refused(change: ConfChange) -> None:
     ],
 )
 def test_a_change_takes_effect(before: ConfState, change: ConfChange, after: ConfState) -> None:
-    assert changed(before, change) == after
+    assert apply_change(before, change) == after
 
 
 def test_several_changes_go_through_a_joint_configuration() -> None:
     """A demoted voter becomes a learner only when the joint configuration is left."""
-    joint = changed(THREE, ConfChange((add_learner(1), add_voter(4))))
+    joint = apply_change(THREE, ConfChange((add_learner(1), add_voter(4))))
     assert joint == ConfState((2, 3, 4), (), (1, 2, 3), (1,), True)
-    assert changed(joint, LEAVE_JOINT) == ConfState((2, 3, 4), (1,))
+    assert apply_change(joint, LEAVE_JOINT) == ConfState((2, 3, 4), (1,))
 
 
 @pytest.mark.parametrize(
@@ -110,7 +110,7 @@ def test_several_changes_go_through_a_joint_configuration() -> None:
 )
 def test_impossible_changes_are_refused(state: ConfState, change: ConfChange) -> None:
     with pytest.raises(ConfChangeError):
-        changed(state, change)
+        apply_change(state, change)
 
 
 def _quorums(state: ConfState) -> set[frozenset[int]]:
@@ -127,12 +127,12 @@ def _quorums(state: ConfState) -> set[frozenset[int]]:
 def test_quorums_before_and_after_each_step_overlap(voters: set[int], change: ConfChange) -> None:
     before = ConfState(tuple(sorted(voters)))
     try:
-        after = changed(before, change)
+        after = apply_change(before, change)
     except ConfChangeError:
         return
     steps = [before, after]
     if confchange.is_joint(after):
-        steps.append(changed(after, LEAVE_JOINT))
+        steps.append(apply_change(after, LEAVE_JOINT))
     for old, new in pairwise(steps):
         assert all(a & b for a in _quorums(old) for b in _quorums(new))
     final = steps[-1]

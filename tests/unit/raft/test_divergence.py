@@ -6,13 +6,13 @@ from dataclasses import replace
 
 import pytest
 
-from rusd.raft.message import ConfState, Divergence, Entry, MessageKind, Persisted, Snapshot
+from rusd.raft.message import ConfState, Divergence, Entry, InitialState, MessageKind, Snapshot
 from tests.unit.raft.network import ELECTION, Member, Network
 
 OLD, NEW = (b"old-1", b"old-2", b"old-3"), (b"new-1", b"new-2")
 
 
-def replaced(net: Network, member: int, disk: Persisted) -> Member:
+def replaced(net: Network, member: int, disk: InitialState) -> Member:
     """Restarts a member with a different disk."""
     net[member].disk = disk
     net[member].crash()
@@ -144,7 +144,7 @@ def test_heartbeat_does_not_commit_what_an_old_disk_has_instead() -> None:
     net.settle()
     old = net[2].disk
     net.heal()
-    net[2].disk = Persisted(old.snapshot, old.hard_state, old.entries[:1])
+    net[2].disk = InitialState(old.snapshot, old.hard_state, old.entries[:1])
     net[2].crash()
     net.isolate(1)
     net.elect(3).propose(*NEW)

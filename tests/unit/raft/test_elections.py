@@ -4,7 +4,7 @@
 
 import pytest
 
-from rusd.raft.message import NOBODY, MessageKind, Role
+from rusd.raft.message import NO_MEMBER, MessageKind, Role
 from tests.unit.raft.network import ELECTION, Network
 
 
@@ -66,7 +66,7 @@ def test_thesis_6_2_leader_steps_down_within_two_election_timeouts_without_a_quo
     net.isolate(1)
     net[1].tick(2 * ELECTION)
     assert net[1].is_follower
-    assert net[1].node.leader == NOBODY
+    assert net[1].node.leader == NO_MEMBER
 
 
 def test_who_asked_for_pre_votes_a_moment_too_early_asks_again_soon() -> None:
@@ -97,11 +97,11 @@ def test_followers_whose_leader_has_ended_do_not_wait_for_an_election_timeout() 
 
 def test_members_without_a_leader_do_not_wait_for_an_election_timeout_once_they_meet() -> None:
     net = Network(random_ticks=lambda bound: bound - 1)
-    net[2].node.hasten_election()
+    net[2].node.shorten_election_timeout()
     net[2].tick(3)
     net.settle()
     assert net[2].is_leader
-    net[3].node.hasten_election()
+    net[3].node.shorten_election_timeout()
     net[3].tick(ELECTION)
     net.settle()
     assert (net[2].is_leader, net[3].node.leader) == (True, 2), "there is a leader already"
@@ -280,7 +280,7 @@ def test_member_with_unapplied_conf_change_does_not_campaign() -> None:
     assert net[2].is_follower
     net[2].tick(3 * ELECTION)
     assert net[2].is_follower
-    assert net[2].node.leader == NOBODY
+    assert net[2].node.leader == NO_MEMBER
     net[2].apply()
     net[2].node.campaign()
     assert net[2].is_candidate

@@ -4,14 +4,14 @@ import pytest
 
 from rusd.raft.history import Epoch, History, Position, Relation
 from rusd.raft.message import (
-    Config,
     ConfState,
     Entry,
     EntryKind,
     HardState,
+    InitialState,
     Message,
     MessageKind,
-    Persisted,
+    RaftConfig,
     Role,
     Snapshot,
 )
@@ -28,8 +28,8 @@ def start(epoch: Epoch, term: int = 2) -> Entry:
 def node(commit: int) -> RawNode:
     """Returns member 1, whose log has entries 2 to 4 of term 2 and epoch OWN."""
     entries = (start(OWN), Entry(2, 3, b"a"), Entry(2, 4, b"b"))
-    persisted = Persisted(Snapshot(1, 1, VOTERS, (INITIAL,)), HardState(2, 0, commit), entries)
-    raw = RawNode(Config(1), persisted)
+    persisted = InitialState(Snapshot(1, 1, VOTERS, (INITIAL,)), HardState(2, 0, commit), entries)
+    raw = RawNode(RaftConfig(1), persisted)
     raw.ready()
     raw.applied_to(commit)
     return raw
@@ -74,7 +74,7 @@ def test_uncommitted_entries_of_a_reused_term_are_replaced_and_never_committed()
     raw.step(Message(MessageKind.HEARTBEAT, 1, 2, 2, commit=4, epoch=OTHER.id))
     raw.step(Message(MessageKind.PRE_VOTE, 1, 3, 2, 2, 4, 4, hint=2, epoch=OTHER.id))
     assert raw.commit == 1
-    rejection = raw.ready().promises[0]
+    rejection = raw.ready().messages_after_sync[0]
     assert (rejection.reject, rejection.hint) == (True, 1)
     raw.step(append(INITIAL.id, 1, start(OTHER), Entry(2, 3, b"a")))
     assert (raw.position(), raw.last_index) == (Position(3, OTHER.id, OTHER.id), 3)
@@ -105,7 +105,7 @@ def test_vote_counts_only_if_the_candidate_has_the_voters_commits(epoch: Epoch, 
 
 
 def test_leader_starts_an_epoch_when_enabled_and_accepts_none_from_a_follower() -> None:
-    raw = RawNode(Config(1), Persisted(Snapshot(1, 1, VOTERS), HardState(1, 0, 1)))
+    raw = RawNode(RaftConfig(1), InitialState(Snapshot(1, 1, VOTERS), HardState(1, 0, 1)))
     raw.campaign()
     raw.advance(raw.ready())
     raw.step(Message(MessageKind.VOTE_REPLY, 1, 2, 2, commit=1, hint=1))

@@ -4,13 +4,13 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.raft.log import Log, LogError
+from rusd.raft.log import LogError, RaftLog
 from rusd.raft.message import (
     MAX_MESSAGE_ENTRIES,
     Entry,
     EntryKind,
     HardState,
-    Persisted,
+    InitialState,
     Snapshot,
 )
 from tests.unit.raft.network import entries_of
@@ -21,20 +21,20 @@ FIRST = Snapshot(1, 1)
 @pytest.mark.parametrize(
     "persisted",
     [
-        Persisted(FIRST, entries=entries_of([1], 3)),
-        Persisted(FIRST, entries=(*entries_of([1]), *entries_of([1], 4))),
-        Persisted(FIRST, HardState(1, 0, 5), entries_of([1])),
-        Persisted(Snapshot(5, 1), entries=entries_of([1])),
+        InitialState(FIRST, entries=entries_of([1], 3)),
+        InitialState(FIRST, entries=(*entries_of([1]), *entries_of([1], 4))),
+        InitialState(FIRST, HardState(1, 0, 5), entries_of([1])),
+        InitialState(Snapshot(5, 1), entries=entries_of([1])),
     ],
     ids=["gap at the start", "gap", "ends before the commit index", "ends before the snapshot"],
 )
-def test_a_disk_that_does_not_fit_together_is_refused(persisted: Persisted) -> None:
+def test_a_disk_that_does_not_fit_together_is_refused(persisted: InitialState) -> None:
     with pytest.raises(LogError):
-        Log(persisted)
+        RaftLog(persisted)
 
 
 def test_what_is_not_there_cannot_be_committed_applied_or_compacted() -> None:
-    log = Log(Persisted(FIRST, HardState(1, 0, 3), entries_of([1, 1])))
+    log = RaftLog(InitialState(FIRST, HardState(1, 0, 3), entries_of([1, 1])))
     for ask in (log.commit_to, log.applied_to, log.compact):
         with pytest.raises(LogError):
             ask(4)
@@ -44,14 +44,16 @@ def entries(first: int, *terms: int, kind: int = EntryKind.NORMAL) -> tuple[Entr
     return tuple(Entry(term, index, b"x", kind) for index, term in enumerate(terms, first))
 
 
-def log_of(*terms: int, base: int = 1, commit: int = 0) -> Log:
+def log_of(*terms: int, base: int = 1, commit: int = 0) -> RaftLog:
     """Returns a durable log with entries of these terms, after a snapshot at index `base`,
     term 1.
     """
-    return Log(Persisted(Snapshot(base, 1), HardState(9, 0, commit), entries(base + 1, *terms)))
+    return RaftLog(
+        InitialState(Snapshot(base, 1), HardState(9, 0, commit), entries(base + 1, *terms))
+    )
 
 
-def terms(log: Log) -> list[int]:
+def terms(log: RaftLog) -> list[int]:
     return [log.term(index) for index in range(log.first_index, log.last_index + 1)]
 
 
@@ -63,7 +65,7 @@ def test_log_begins_after_its_snapshot() -> None:
 
 
 def test_log_keeps_applied_entries_for_lagging_followers() -> None:
-    log = Log(Persisted(Snapshot(4, 2), HardState(2, 0, 4), entries(2, 1, 1, 2, 2)))
+    log = RaftLog(InitialState(Snapshot(4, 2), HardState(2, 0, 4), entries(2, 1, 1, 2, 2)))
     assert (log.first_index, log.last_index) == (3, 5)
     assert (log.commit, log.applied) == (4, 4)
 
@@ -71,16 +73,16 @@ def test_log_keeps_applied_entries_for_lagging_followers() -> None:
 @pytest.mark.parametrize(
     "persisted",
     [
-        Persisted(Snapshot(1, 1), entries=entries(3, 1)),
-        Persisted(Snapshot(1, 1), entries=(*entries(2, 1), *entries(4, 1))),
-        Persisted(Snapshot(1, 1), HardState(1, 0, 5), entries(2, 1)),
-        Persisted(Snapshot(5, 1), entries=entries(2, 1)),
+        InitialState(Snapshot(1, 1), entries=entries(3, 1)),
+        InitialState(Snapshot(1, 1), entries=(*entries(2, 1), *entries(4, 1))),
+        InitialState(Snapshot(1, 1), HardState(1, 0, 5), entries(2, 1)),
+        InitialState(Snapshot(5, 1), entries=entries(2, 1)),
     ],
     ids=["gap at the start", "gap", "ends before the commit index", "ends before the snapshot"],
 )
-def test_log_rejects_inconsistent_persisted_state(persisted: Persisted) -> None:
+def test_log_rejects_inconsistent_persisted_state(persisted: InitialState) -> None:
     with pytest.raises(LogError):
-        Log(persisted)
+        RaftLog(persisted)
 
 
 def test_merge_keeps_matching_entries_and_appends_new_ones() -> None:
@@ -155,14 +157,14 @@ def test_slice_respects_entry_limit() -> None:
 def test_entries_are_returned_once_and_persisted_when_written() -> None:
     log = log_of()
     log.append(entries(2, 1, 1))
-    assert len(log.hand_out(1)) == 2
-    assert log.hand_out(2) == ()
+    assert len(log.take_unwritten(1)) == 2
+    assert log.take_unwritten(2) == ()
     log.append(entries(4, 1))
-    assert [entry.index for entry in log.hand_out(3)] == [4]
+    assert [entry.index for entry in log.take_unwritten(3)] == [4]
     assert log.persisted == 1
-    assert log.written(1)
+    assert log.mark_durable(1)
     assert log.persisted == 3
-    assert log.written(3)
+    assert log.mark_durable(3)
     assert log.persisted == 4
 
 
@@ -170,20 +172,20 @@ def test_later_write_acknowledges_earlier_writes() -> None:
     log = log_of()
     for number in (1, 2, 3):
         log.append(entries(1 + number, 1))
-        log.hand_out(number)
-    log.written(2)
+        log.take_unwritten(number)
+    log.mark_durable(2)
     assert log.persisted == 3
 
 
 def test_write_before_truncation_does_not_persist_replaced_entries() -> None:
     log = log_of(1)
     log.append(entries(3, 1, 1))
-    log.hand_out(1)
+    log.take_unwritten(1)
     log.merge(entries(3, 2, 2))
-    log.hand_out(2)
-    log.written(1)
+    log.take_unwritten(2)
+    log.mark_durable(1)
     assert log.persisted == 2
-    log.written(2)
+    log.mark_durable(2)
     assert log.persisted == 4
 
 
@@ -195,29 +197,29 @@ def test_stale_write_is_ignored_even_if_terms_match() -> None:
     """
     log = log_of(1)
     log.append(entries(3, 2, 2))
-    log.hand_out(1)
+    log.take_unwritten(1)
     log.merge(entries(3, 3))
-    log.hand_out(2)
+    log.take_unwritten(2)
     log.merge(entries(3, 2, 2))
-    log.hand_out(3)
-    log.written(1)
+    log.take_unwritten(3)
+    log.mark_durable(1)
     assert log.persisted == 2
-    log.written(2)
+    log.mark_durable(2)
     assert log.persisted == 2
-    log.written(3)
+    log.mark_durable(3)
     assert log.persisted == 4
 
 
 def test_only_persisted_entries_are_applied() -> None:
     log = log_of()
     log.append(entries(2, 1, 1))
-    log.hand_out(1)
+    log.take_unwritten(1)
     log.commit_to(3)
     assert not log.has_committed
-    log.written(1)
-    assert [entry.index for entry in log.hand_out_committed(100)] == [2, 3]
+    log.mark_durable(1)
+    assert [entry.index for entry in log.take_committed(100)] == [2, 3]
     assert not log.has_committed
-    assert log.hand_out_committed(100) == ()
+    assert log.take_committed(100) == ()
 
 
 def test_commit_past_last_index_raises() -> None:
@@ -234,18 +236,18 @@ def test_commit_index_never_decreases() -> None:
 def test_conf_change_waits_for_durable_commit_index() -> None:
     log = log_of()
     log.append((*entries(2, 1), *entries(3, 1, kind=EntryKind.CONF_CHANGE), *entries(4, 1)))
-    log.hand_out(1)
-    log.written(1)
+    log.take_unwritten(1)
+    log.mark_durable(1)
     log.commit_to(4)
-    assert [entry.index for entry in log.hand_out_committed(100)] == [2]
+    assert [entry.index for entry in log.take_committed(100)] == [2]
     assert not log.has_committed
     log.durable_commit = 4
-    assert [entry.index for entry in log.hand_out_committed(100)] == [3, 4]
+    assert [entry.index for entry in log.take_committed(100)] == [3, 4]
 
 
 def test_compaction_keeps_term_of_last_compacted_entry() -> None:
     log = log_of(1, 2, 2, commit=4)
-    log.hand_out_committed(100)
+    log.take_committed(100)
     log.applied_to(3)
     log.compact(3)
     assert (log.first_index, log.last_index, terms(log)) == (4, 4, [2])
@@ -269,17 +271,17 @@ def test_applying_entries_not_yet_returned_raises() -> None:
 def test_snapshot_replaces_log() -> None:
     log = log_of(1, 1, 1)
     log.append(entries(5, 2))
-    log.hand_out(1)
+    log.take_unwritten(1)
     log.restore(Snapshot(20, 3))
     assert (log.first_index, log.last_index, log.last_term) == (21, 20, 3)
     assert (log.commit, log.applied) == (20, 20)
-    log.written(1)
+    log.mark_durable(1)
     assert log.is_installing
     log.merge(entries(21, 3))
     log.commit_to(21)
-    log.hand_out(2)
+    log.take_unwritten(2)
     assert not log.has_committed
-    log.written(2)
+    log.mark_durable(2)
     assert not log.is_installing
     assert [entry.index for entry in log.hand_out_committed(100)] == [21]
 
@@ -296,7 +298,7 @@ def test_up_to_date_is_by_last_term_and_then_by_length() -> None:
 def test_write_from_before_a_snapshot_does_not_count_as_its_installation() -> None:
     log = log_of(1)
     log.append(entries(3, 2, 2, 2, 2))
-    log.hand_out(1)
+    log.take_unwritten(1)
     log.restore(Snapshot(4, 3))
-    log.written(1)
+    log.mark_durable(1)
     assert log.is_installing

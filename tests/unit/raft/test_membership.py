@@ -5,7 +5,7 @@
 
 import pytest
 
-from rusd.raft.confchange import LEAVE_JOINT, Change, ConfChangeError, Transition
+from rusd.raft.confchange import LEAVE_JOINT, ConfChangeError, ConfChangeSingle, Transition
 from rusd.raft.message import ConfState, EntryKind, MessageKind, ProposalDroppedError
 from tests.unit.raft.network import (
     ELECTION,
@@ -207,7 +207,7 @@ def test_removed_leader_steps_down_once_quorum_knows_of_removal() -> None:
 @pytest.mark.parametrize("change", [remove(1), add_learner(1)])
 @pytest.mark.parametrize("pre_vote", [True, False])
 def test_removed_leader_reports_removal_in_vote_reply_after_crash(
-    change: Change, pre_vote: bool
+    change: ConfChangeSingle, pre_vote: bool
 ) -> None:
     """Member 2 does not know that the change is committed, and member 1 has the longer log."""
     net = Network((1, 2), pre_vote=pre_vote)

@@ -3,11 +3,11 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.raft.progress import Progress, ProgressState, Window
+from rusd.raft.progress import Inflights, Progress, ProgressState
 
 
 def _progress(match: int = 0, next_index: int = 10) -> Progress:
-    return Progress(Window(max_messages=3, max_bytes=100), next_index, match)
+    return Progress(Inflights(max_messages=3, max_bytes=100), next_index, match)
 
 
 @given(
@@ -18,7 +18,7 @@ def _progress(match: int = 0, next_index: int = 10) -> Progress:
 def test_window_counts_unacknowledged_messages(
     most: int, most_bytes: int, steps: list[tuple[str, int]]
 ) -> None:
-    window, expected, last = Window(most, most_bytes), list[tuple[int, int]](), 0
+    window, expected, last = Inflights(most, most_bytes), list[tuple[int, int]](), 0
     for step, number in steps:
         if step == "add":
             if window.is_full:
@@ -40,15 +40,15 @@ def test_window_counts_unacknowledged_messages(
 def test_probe_is_one_message_at_a_time() -> None:
     progress = _progress()
     assert not progress.is_paused
-    progress.sent(12, 5, commit=1)
+    progress.record_sent(12, 5, commit=1)
     assert progress.is_paused
     assert progress.next == 10
 
 
 def test_acknowledged_probe_resumes_replication() -> None:
     progress = _progress()
-    progress.sent(12, 5, commit=1)
-    assert progress.acknowledged(12)
+    progress.record_sent(12, 5, commit=1)
+    assert progress.record_acknowledged(12)
     assert (progress.match, progress.next) == (12, 13)
     assert not progress.is_paused
 
@@ -58,56 +58,56 @@ def test_replicate_does_not_wait_for_acknowledgements_until_the_window_is_full()
     progress.become_replicate()
     for last in (10, 11, 12):
         assert not progress.is_paused
-        progress.sent(last, 1, commit=9)
+        progress.record_sent(last, 1, commit=9)
         assert progress.next == last + 1
     assert progress.is_paused
-    progress.window.free_to(10)
+    progress.inflights.free_to(10)
     assert not progress.is_paused
 
 
 def test_replicate_stops_at_a_window_full_of_bytes() -> None:
     progress = _progress(match=9)
     progress.become_replicate()
-    progress.sent(10, 99, commit=9)
+    progress.record_sent(10, 99, commit=9)
     assert not progress.is_paused
-    progress.sent(11, 1, commit=9)
+    progress.record_sent(11, 1, commit=9)
     assert progress.is_paused
 
 
 def test_rejected_probe_goes_back_to_the_hint_but_not_below_match() -> None:
     progress = _progress(match=3)
-    assert progress.rejected(9, hint=5)
+    assert progress.record_rejected(9, hint=5)
     assert progress.next == 6
-    assert progress.rejected(5, hint=0)
+    assert progress.record_rejected(5, hint=0)
     assert progress.next == 4
 
 
 def test_rejected_probe_goes_back_at_least_by_one() -> None:
     progress = _progress()
-    assert progress.rejected(9, hint=20)
+    assert progress.record_rejected(9, hint=20)
     assert progress.next == 9
 
 
 def test_rejection_of_earlier_probe_is_ignored() -> None:
     progress = _progress()
-    progress.sent(10, 1, commit=0)
-    assert not progress.rejected(7, hint=3)
+    progress.record_sent(10, 1, commit=0)
+    assert not progress.record_rejected(7, hint=3)
     assert (progress.next, progress.is_paused) == (10, True)
 
 
 def test_rejection_while_replicating_probes_after_match() -> None:
     progress = _progress(match=5)
     progress.become_replicate()
-    progress.sent(8, 1, commit=5)
-    assert progress.rejected(7, hint=6)
+    progress.record_sent(8, 1, commit=5)
+    assert progress.record_rejected(7, hint=6)
     assert (progress.state, progress.next) == (ProgressState.PROBE, 6)
-    assert len(progress.window) == 0
+    assert len(progress.inflights) == 0
 
 
 def test_rejection_of_acknowledged_entries_is_ignored() -> None:
     progress = _progress(match=5)
     progress.become_replicate()
-    assert not progress.rejected(5, hint=2)
+    assert not progress.record_rejected(5, hint=2)
     assert progress.state is ProgressState.REPLICATE
 
 
@@ -115,7 +115,7 @@ def test_snapshot_pauses_and_is_followed_by_a_probe_after_it() -> None:
     progress = _progress(match=2)
     progress.become_snapshot(40)
     assert progress.is_paused
-    assert not progress.rejected(40, hint=0)
+    assert not progress.record_rejected(40, hint=0)
     progress.become_probe()
     assert progress.next == 41
     assert not progress.is_paused
@@ -131,14 +131,14 @@ def test_snapshot_that_failed_is_followed_by_a_probe_after_match() -> None:
 
 def test_acknowledgement_never_moves_backwards() -> None:
     progress = _progress()
-    assert progress.acknowledged(12)
-    assert not progress.acknowledged(11)
-    assert not progress.acknowledged(12)
+    assert progress.record_acknowledged(12)
+    assert not progress.record_acknowledged(11)
+    assert not progress.record_acknowledged(12)
     assert (progress.match, progress.next) == (12, 13)
 
 
 def test_member_that_lost_entries_is_not_probed_again_immediately() -> None:
     progress = _progress(match=9)
-    progress.sent(0, 0, commit=0)
-    assert not progress.rejected(9, hint=2)
+    progress.record_sent(0, 0, commit=0)
+    assert not progress.record_rejected(9, hint=2)
     assert (progress.next, progress.is_paused) == (10, True)

@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.raft.message import ConfState
-from rusd.raft.quorum import Outcome, agreed_index, vote_result
+from rusd.raft.quorum import VoteResult, quorum_index, vote_result
 
 MEMBERS = st.lists(st.integers(1, 7), unique=True, max_size=7).map(sorted).map(tuple)
 CONFIGS = st.builds(lambda voters, outgoing: ConfState(voters, (), outgoing), MEMBERS, MEMBERS)
@@ -27,7 +27,7 @@ def test_an_index_is_agreed_upon_when_both_majorities_have_reached_it(
             if half
         )
 
-    agreed = agreed_index(config, lambda voter: indexes.get(voter, 0))
+    agreed = quorum_index(config, lambda voter: indexes.get(voter, 0))
     if not config.voters:
         assert agreed == 0
     else:
@@ -42,8 +42,8 @@ def test_a_vote_is_won_when_both_halves_are_and_lost_when_one_cannot_be(
     won = [_is_majority(sum(votes.get(v, False) for v in half), half) for half in halves]
     open_ = [_is_majority(sum(votes.get(v, True) for v in half), half) for half in halves]
     if not halves or not all(open_):
-        assert vote_result(config, votes) is Outcome.LOST
+        assert vote_result(config, votes) is VoteResult.LOST
     elif all(won):
-        assert vote_result(config, votes) is Outcome.WON
+        assert vote_result(config, votes) is VoteResult.WON
     else:
-        assert vote_result(config, votes) is Outcome.PENDING
+        assert vote_result(config, votes) is VoteResult.PENDING

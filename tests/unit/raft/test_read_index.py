@@ -4,7 +4,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.raft.message import ConfState, MessageKind
-from rusd.raft.read_index import ReadQueue
+from rusd.raft.read_index import ReadIndexQueue
 from tests.unit.raft.network import ELECTION, Network
 
 
@@ -54,12 +54,12 @@ def test_round_is_free_for_a_sole_voter() -> None:
 
 @given(st.lists(st.tuples(st.integers(2, 5), st.binary(max_size=9)), max_size=20))
 def test_senseless_contexts_confirm_nothing(echoes: list[tuple[int, bytes]]) -> None:
-    queue = ReadQueue()
+    queue = ReadIndexQueue()
     queue.add(7, 1, b"r")
     for member, context in echoes:
         if int.from_bytes(context, "big") != 1:
-            queue.echoed(member, context)
-    assert queue.confirmed(ConfState((1, 2, 3, 4, 5)), 1) == []
+            queue.record_echo(member, context)
+    assert queue.take_confirmed(ConfState((1, 2, 3, 4, 5)), 1) == []
 
 
 def test_thesis_6_4_heartbeats_from_before_the_read_do_not_confirm_it() -> None:
@@ -151,11 +151,11 @@ def test_follower_and_learner_forward_read_index_to_leader() -> None:
 
 
 def test_joint_configuration_needs_both_majorities() -> None:
-    queue, joint = ReadQueue(), ConfState((1, 2, 3), (), (1, 4, 5))
+    queue, joint = ReadIndexQueue(), ConfState((1, 2, 3), (), (1, 4, 5))
     queue.add(7, 1, b"r")
     context = queue.heartbeat_context()
-    queue.echoed(2, context)
-    assert queue.confirmed(joint, 1) == []
-    queue.echoed(4, context)
-    assert [read.context for read in queue.confirmed(joint, 1)] == [b"r"]
+    queue.record_echo(2, context)
+    assert queue.take_confirmed(joint, 1) == []
+    queue.record_echo(4, context)
+    assert [read.context for read in queue.take_confirmed(joint, 1)] == [b"r"]
     assert queue.heartbeat_context() == b""

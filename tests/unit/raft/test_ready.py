@@ -50,7 +50,7 @@ def test_ready_has_hard_state_when_term_or_vote_changes() -> None:
     ready = node.ready()
     assert ready.hard_state == (2, 1, 1)
     assert ready.messages == ()
-    assert {message.kind for message in ready.promises} == {MessageKind.VOTE}
+    assert {message.kind for message in ready.messages_after_sync} == {MessageKind.VOTE}
 
 
 def test_commit_index_goes_to_disk_with_the_next_entries_only() -> None:

@@ -5,7 +5,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from rusd.pb.rpc_pb2 import Member
-from rusd.raft.confchange import Change, ChangeKind, ConfChange
+from rusd.raft.confchange import ConfChange, ConfChangeKind, ConfChangeSingle
 from rusd.raft.message import ConfState
 from rusd.statemachine.membership import (
     Action,
@@ -82,14 +82,14 @@ def test_the_last_voter_stays_and_the_last_but_one_goes() -> None:
 @pytest.mark.parametrize(
     ("action", "changes_"),
     [
-        (Action.ADD, (Change(ChangeKind.ADD_VOTER, 4),)),
-        (Action.ADD_LEARNER, (Change(ChangeKind.ADD_LEARNER, 4),)),
-        (Action.PROMOTE, (Change(ChangeKind.ADD_VOTER, 4),)),
-        (Action.REMOVE, (Change(ChangeKind.REMOVE, 4),)),
+        (Action.ADD, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
+        (Action.ADD_LEARNER, (ConfChangeSingle(ConfChangeKind.ADD_LEARNER, 4),)),
+        (Action.PROMOTE, (ConfChangeSingle(ConfChangeKind.ADD_VOTER, 4),)),
+        (Action.REMOVE, (ConfChangeSingle(ConfChangeKind.REMOVE, 4),)),
         (Action.UPDATE, ()),
     ],
 )
-def test_what_an_action_is_to_raft(action: Action, changes_: tuple[Change, ...]) -> None:
+def test_what_an_action_is_to_raft(action: Action, changes_: tuple[ConfChangeSingle, ...]) -> None:
     change = MemberChange(action, member(4))
     proposed = ConfChange.decode(change.conf_change(7, 99).encode())
     assert proposed.changes == changes_
