@@ -28,7 +28,7 @@ from rusd.node.proposer import Proposer
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.apply_auth import PARSE, Authority
 from rusd.statemachine.entry import Kind
 from rusd.wire.address import network
@@ -78,7 +78,7 @@ class AuthService:
         self._auth_applier = auth_applier
         self._store, self._hasher = auth_applier.store, hasher
         self._headers, self._log = headers, log
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the service's gRPC methods."""

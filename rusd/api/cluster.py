@@ -10,7 +10,7 @@ from rusd.membership.reconfiguration import JOIN_METADATA_KEY, MembershipChanger
 from rusd.node.linearizable_read import ReadCallback
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.wire.service import Call, Caller, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Cluster/"
@@ -42,7 +42,7 @@ class ClusterService:
         self, reconfiguration: MembershipChanger, reads: ReadBarrier, headers: ResponseHeaderCache
     ) -> None:
         self._reconfiguration, self._reads, self._headers = reconfiguration, reads, headers
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         self._change_slots = asyncio.Semaphore(_MAX_CONCURRENT_CHANGES)
 
     def methods(self) -> list[UnaryMethod]:

@@ -23,8 +23,8 @@ from rusd.node.proposer import Proposer
 from rusd.node.replica import Replica
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime.histogram import Histogram, exponential
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.histogram import Histogram, exponential_buckets
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.entry import Kind
 from rusd.statemachine.membership import Membership
@@ -33,7 +33,7 @@ from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Caller, Client, UnaryMethod
 
 _SERVICE: Final = "/etcdserverpb.Maintenance/"
-_HASH_DURATION_BUCKETS_S: Final = exponential(0.01, 2, 15)
+_HASH_DURATION_BUCKETS_S: Final = exponential_buckets(0.01, 2, 15)
 
 
 class MaintenanceService:
@@ -60,7 +60,7 @@ class MaintenanceService:
         self._defragmenter, self._headers = defragmentation, headers
         self._quota = quota or DEFAULT_QUOTA_BYTES
         self._transfer = transfer
-        self._transfer_tasks = Tasks()
+        self._transfer_tasks = BackgroundTasks()
         self.hash_durations = Histogram(_HASH_DURATION_BUCKETS_S)
         """Duration of Hash calls in seconds, including the wait for physical compaction."""
         self.hash_kv_durations = Histogram(_HASH_DURATION_BUCKETS_S)

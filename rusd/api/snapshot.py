@@ -13,7 +13,7 @@ from rusd.api import errors
 from rusd.backup.producer import BackupError, BackupProducer, OpenBackup, TooManyBackupsError
 from rusd.backup.schema import SCHEMA_VERSION
 from rusd.pb.rpc_pb2 import SnapshotRequest, SnapshotResponse
-from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import LoopbackStream
@@ -48,7 +48,7 @@ class SnapshotService:
         """`last_backup_file` stores `last_backup_time` across restarts."""
         self.producer, self.log = producer, log
         self.streams: set[SnapshotStream] = set()
-        self.durations = Histogram(exponential(0.01, 2, 17))
+        self.durations = Histogram(exponential_buckets(0.01, 2, 17))
         """Duration of completed backups, in seconds."""
         self.last_backup_time = 0
         """Unix time at which the last backup completed; 0 if none is known."""

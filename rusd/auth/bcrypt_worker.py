@@ -22,7 +22,7 @@ import bcrypt
 
 from rusd.runtime import syscalls
 
-CORE_COUNT: Final = syscalls.cores()
+CORE_COUNT: Final = syscalls.cpu_count()
 THREAD_COUNT: Final = min(4, CORE_COUNT)
 
 _BURST_CPU_S: Final = 0.5

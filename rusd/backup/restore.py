@@ -23,7 +23,7 @@ from rusd.node.identity import MemberIdentity, initial_membership
 from rusd.node.recovery import BOOTSTRAP_SNAPSHOT
 from rusd.pb.rpc_pb2 import AlarmResponse
 from rusd.raft.message import HardState
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.syscalls import private_files
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.epochs import epoch_row, initial_epoch
@@ -156,7 +156,7 @@ def populate_member_dir(
         state = sorted((name, row) for name, row in content if row is not None)
         for name, row in (
             *initial_membership(identity).rows(),
-            level_row(LEVEL),
+            level_row(MAX_FEATURE_LEVEL),
             *state,
             epoch_row(initial_epoch(chain(state, scan(engine.tables.events, b"", None)))),
             *backup.extra_state_rows(),

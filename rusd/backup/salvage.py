@@ -57,7 +57,7 @@ from rusd.mvcc.metadata import (
     read_store_metadata,
 )
 from rusd.mvcc.read_view import decode_kv
-from rusd.runtime.feature_levels import LEVEL, release_for
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
 from rusd.statemachine.membership import CLUSTER_ROW, Membership
@@ -198,8 +198,10 @@ class _SalvagedDatabase:
             map(self._state.is_unverified, (REVISION_ROW, COMPACTED_ROW, PHYSICALLY_COMPACTED_ROW))
         )
         level = Level(get(tables.state, Level.ROW)).number
-        if level > LEVEL:
-            raise OSError(f"the data has feature level {level}, which needs {release_for(level)}")
+        if level > MAX_FEATURE_LEVEL:
+            raise OSError(
+                f"the data has feature level {level}, which needs {release_for_level(level)}"
+            )
 
     def _rows_to_copy(
         self, reader: TableReader, advance: ProgressCallback

@@ -65,7 +65,7 @@ class SstBuilder:
         """
         last_revision = 0
         paths = map(self._run_path, count())
-        with ProcessPool(min(_MAX_PROCESSES, syscalls.cores())) as pool:
+        with ProcessPool(min(_MAX_PROCESSES, syscalls.cpu_count())) as pool:
             run: list[RecordChunk] = []
             size = 0
             for records in backup.records(advance):

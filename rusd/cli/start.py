@@ -40,12 +40,12 @@ def _validate_and_run(args: Sequence[str]) -> NoReturn:
     from rusd.auth.token_provider import parse_auth_token_flag
 
     parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
-    from rusd.runtime.signals import end
+    from rusd.runtime.signals import exit_process
     from rusd.server.run import run
 
     gc.freeze()
     gc.enable()
-    end(run(config, lambda: _print_first_steps(config)))
+    exit_process(run(config, lambda: _print_first_steps(config)))
 
 
 def _print_first_steps(config: Config) -> None:

@@ -10,7 +10,7 @@ from typing import Any, Final, NamedTuple
 from rusd.config import go_literals
 from rusd.config.feature_gates import parse_feature_gates
 from rusd.config.url import Url, parse_url, parse_urls, sort_urls
-from rusd.runtime.log.sinks import Rotation
+from rusd.runtime.log.sinks import RotationConfig
 
 
 class FlagType(NamedTuple):
@@ -96,7 +96,7 @@ def _format_initial_cluster(members: Sequence[InitialMember]) -> str:
     return ",".join(f"{member.name}={url}" for member in members for url in member.peer_urls)
 
 
-def _parse_rotation(text: str) -> Rotation:
+def _parse_rotation(text: str) -> RotationConfig:
     """Parses `--log-rotation-config-json`. Raises ValueError."""
     try:
         document = json.loads(text)
@@ -108,12 +108,12 @@ def _parse_rotation(text: str) -> Rotation:
         name.lower(): value for name, value in document.items()
     }  # Go ignores the case of keys
     values: dict[str, Any] = {}
-    for field in fields(Rotation):
+    for field in fields(RotationConfig):
         value = values[field.name] = document.get(field.name, field.default)
         if type(value) is not field.type or (field.type is int and value < 0):
             raise ValueError(f"improperly formatted log rotation config: {field.name} is {value!r}")
     values["maxsize"] = values["maxsize"] or 100
-    return Rotation(**values)
+    return RotationConfig(**values)
 
 
 def bool_from_yaml(text: str) -> str:

@@ -30,7 +30,7 @@ from rusd.config.flag_types import (
     choice,
 )
 from rusd.config.url import Url
-from rusd.runtime.log.sinks import Rotation
+from rusd.runtime.log.sinks import RotationConfig
 
 
 class FlagSupport(Enum):
@@ -459,7 +459,7 @@ class Config(NamedTuple):
     enable_log_rotation: bool = _logging_flag(
         BOOL, "false", "rotate the log file when it reaches its maximum size"
     )
-    log_rotation_config_json: Rotation = _logging_flag(
+    log_rotation_config_json: RotationConfig = _logging_flag(
         ROTATION,
         '{"maxsize": 100, "maxage": 0, "maxbackups": 0, "localtime": false, "compress": false}',
         "log rotation: maximum file size (MiB), and retention of old files (days, count)",

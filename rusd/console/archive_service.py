@@ -14,7 +14,7 @@ from rusd.mvcc.keyspace import Keyspace
 from rusd.node.response_header import ResponseHeaderCache
 from rusd.pb import insight_pb2 as pb
 from rusd.pb.ranges import KeyRange, key_range
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.authorizer import READ
 from rusd.wire.grpc import Code, Status
 from rusd.wire.service import Call, Client, UnaryMethod
@@ -36,7 +36,7 @@ class ArchiveQueryService:
     ) -> None:
         self._queries, self._keyspace = queries, keyspace
         self._headers, self._auth = headers, identities.store
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
 
     def methods(self) -> list[UnaryMethod]:
         """Returns the gRPC methods of this service."""

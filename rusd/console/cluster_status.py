@@ -21,7 +21,7 @@ from rusd.pb.rpc_pb2 import AlarmResponse, Member, StatusResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.membership import Membership
 from rusd.wire.grpc import Code, Status
@@ -57,7 +57,7 @@ class ClusterStatusService:
         self._finalizer, self._feature_level = finalizer, level
         self._maintenance, self._membership = maintenance, membership
         self._peers, self._headers = peers, headers
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         peers.register_rpc_handler(PeerMethod.STATUS, self._serve_status)
 
     def methods(self) -> list[UnaryMethod]:

@@ -4,7 +4,7 @@ import re
 from collections.abc import Iterator, Sequence
 
 from rusd.pb.overview_pb2 import MemberState
-from rusd.runtime.feature_levels import RELEASES
+from rusd.runtime.feature_levels import RELEASE_BY_LEVEL
 
 
 class UnsafeVersionError(Exception):
@@ -23,11 +23,13 @@ def check_target_version(members: Sequence[MemberState], level: int, target: str
     interoperates with the previous and the next minor release only.
     """
     series = _major_minor(target)
-    if series < _major_minor(RELEASES[1]):
-        raise UnsafeVersionError(f"there is no rusd {target}: the first release is {RELEASES[1]}")
+    if series < _major_minor(RELEASE_BY_LEVEL[1]):
+        raise UnsafeVersionError(
+            f"there is no rusd {target}: the first release is {RELEASE_BY_LEVEL[1]}"
+        )
     # For a level that is newer than this program, the members' versions are the only bound known.
     reported = [_version_of(member) for member in members if member.HasField("status")]
-    oldest = RELEASES.get(level) or min(reported, key=_parse_version)
+    oldest = RELEASE_BY_LEVEL.get(level) or min(reported, key=_parse_version)
     if series < _major_minor(oldest):
         raise UnsafeVersionError(
             f"cannot roll back to rusd {target}: the cluster is finalized at rusd {oldest}, so"
@@ -55,8 +57,8 @@ def upgrade_steps(members: Sequence[MemberState], level: int, release: str) -> I
     `level` is the cluster's feature level.
     """
     finalizes_in_s = max((member.report.finalizes_in for member in members), default=0)
-    needs_finalization = level not in RELEASES or _major_minor(release) > _major_minor(
-        RELEASES[level]
+    needs_finalization = level not in RELEASE_BY_LEVEL or _major_minor(release) > _major_minor(
+        RELEASE_BY_LEVEL[level]
     )
     if finalizes_in_s and not needs_finalization:
         yield (
@@ -99,7 +101,7 @@ def _major_minor(version: str) -> tuple[int, int]:
 
 def _version_of(member: MemberState) -> str:
     """Returns the version of a member that responds. Only the first release reports none."""
-    return member.rusd_version or RELEASES[1]
+    return member.rusd_version or RELEASE_BY_LEVEL[1]
 
 
 def _name_of(member: MemberState) -> str:

@@ -9,7 +9,7 @@ from rusd.mvcc.backend import CorruptBackendError
 from rusd.mvcc.compaction import EVENTS_PER_STEP, compact_physically
 from rusd.mvcc.keyspace import Keyspace
 from rusd.node.environment import REAL_ENVIRONMENT, Environment
-from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 
 
@@ -51,9 +51,9 @@ class Compactor:
         self._started_at = 0.0
         self.finished_at = 0.0
         """When the last physical compaction finished, in Unix seconds; 0 if none has."""
-        self.durations = Histogram(exponential(100, 2, 14))
+        self.durations = Histogram(exponential_buckets(100, 2, 14))
         """Durations of physical compactions in milliseconds, including pauses."""
-        self.batch_durations = Histogram(exponential(1, 2, 13))
+        self.batch_durations = Histogram(exponential_buckets(1, 2, 13))
         """Milliseconds for which each batch blocked the event loop."""
 
     def start(self) -> None:

@@ -6,7 +6,7 @@ import asyncio
 from concurrent.futures import Executor
 
 from rusd.node.error_reporter import CorruptionReporter
-from rusd.runtime.histogram import LONG_SECONDS, Histogram
+from rusd.runtime.histogram import LONG_OPERATION_BUCKETS_S, Histogram
 from rusd.runtime.log import Logger
 from rusd.storage.engine import Engine
 
@@ -27,7 +27,7 @@ class Defragmenter:
         self._corruption_reporter = corruption_reporter
         self._running: asyncio.Future[None] | None = None
         self.is_stopped = False
-        self.durations = Histogram(LONG_SECONDS)
+        self.durations = Histogram(LONG_OPERATION_BUCKETS_S)
         """Durations of successful defragmentations, in seconds."""
 
     @property

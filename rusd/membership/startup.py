@@ -46,7 +46,7 @@ from rusd.peers.errors import HandshakeRejectedError, PeerCallError, PeerUnreach
 from rusd.peers.protocol import PeerMethod, decode_position, encode_position
 from rusd.peers.transport import PeerTransport
 from rusd.raft.history import History
-from rusd.runtime.log import SILENT, Logger
+from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.statemachine.epochs import EMPTY_EPOCH
 from rusd.storage import quarantine
 
@@ -329,7 +329,7 @@ class StartupProcedure:
             self._environment.random.getrandbits(63) or 1,
             lambda _: None,
             lambda _: None,
-            SILENT,
+            NULL_LOGGER,
             peer_urls=self._own_urls,
             on_contact=self._on_contact,
         )

@@ -20,7 +20,7 @@ from rusd.node.replica import Replica
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
-from rusd.runtime.feature_levels import release_for
+from rusd.runtime.feature_levels import release_for_level
 from rusd.runtime.log import Logger
 from rusd.runtime.tasks import PeriodicTask
 from rusd.statemachine.entry import Kind
@@ -177,7 +177,7 @@ class UpgradeFinalizer:
         """
         (level,) = body
         if level > self.supported_level:
-            raise PeerCallError(f"level {level} needs {release_for(level)}")
+            raise PeerCallError(f"level {level} needs {release_for_level(level)}")
         try:
             await self._run_blocking(partial(raise_format, self._data_dir, level))
         except OSError as error:

@@ -18,7 +18,7 @@ from rusd.raft.confchange import ConfChange
 from rusd.raft.history import decode_epoch
 from rusd.raft.message import Entry, EntryKind
 from rusd.raft.raw_node import RawNode
-from rusd.runtime.histogram import REQUEST_SECONDS, Histogram, exponential
+from rusd.runtime.histogram import REQUEST_LATENCY_BUCKETS_S, Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier, DefectError, Work
 from rusd.statemachine.entry import EntryRequest, Kind
@@ -26,7 +26,7 @@ from rusd.statemachine.epochs import epoch_row
 from rusd.statemachine.membership import MemberChange
 from rusd.wire.grpc import Status
 
-_APPLY_DURATION_BUCKETS_S: Final = exponential(0.0001, 2, 16)
+_APPLY_DURATION_BUCKETS_S: Final = exponential_buckets(0.0001, 2, 16)
 
 _MAX_LOGGED_SLOW_REQUESTS: Final = 5
 """The maximum number of requests that are logged for one slow batch."""
@@ -59,7 +59,7 @@ class EntryApplier:
         """Called when an EPOCH entry is applied."""
         self.apply_durations = Histogram(_APPLY_DURATION_BUCKETS_S)
         """Seconds taken to apply each entry that this member proposed."""
-        self.write_latency = Histogram(REQUEST_SECONDS)
+        self.write_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
         """Seconds from the arrival of each entry's oldest request until the entry was applied."""
         self.slow_applies = 0
         """The number of this member's entries that exceeded `ProposalLimits.slow_apply_s`."""

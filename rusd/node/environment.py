@@ -18,7 +18,7 @@ from rusd.client.options import Options
 from rusd.peers.bootstrap_client import call_as_non_member
 from rusd.peers.transport import PeerTransport
 from rusd.runtime import syscalls
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.objectstore.connect import open_store
 from rusd.storage.objectstore.interface import Store
 
@@ -94,7 +94,7 @@ class Environment:
     """
     open_object_store: Callable[[str, float, bool], Store] = open_store
     """Opens the object store at a URL, for the archive."""
-    max_feature_level: int = LEVEL
+    max_feature_level: int = MAX_FEATURE_LEVEL
     """The highest feature level that this member's version supports."""
 
     def create_executor(self, threads: int, name: str) -> Executor:

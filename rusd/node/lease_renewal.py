@@ -20,7 +20,7 @@ from rusd.pb.rpc_pb2 import LeaseTimeToLiveRequest, LeaseTimeToLiveResponse
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.lessor import Lessor, NoSuchLeaseError
 
 _INT64_STRUCT: Final = struct.Struct(">q")
@@ -55,7 +55,7 @@ class LeaseRenewer:
         self._replica, self._reads, self._peers = replica, reads, peers
         self._lessor, self._expirer, self._timeout = lessor, expirer, timeout
         self._waiting: list[tuple[int, Callable[[int | Exception], None]]] = []
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         peers.register_rpc_handler(
             PeerMethod.KEEP_ALIVE, partial(_serve_forwarded, self._serve_renew)
         )

@@ -18,7 +18,7 @@ from rusd.node.errors import (
 )
 from rusd.node.replica import Replica
 from rusd.raft.message import ReadState
-from rusd.runtime.histogram import REQUEST_SECONDS, SIZES, Histogram
+from rusd.runtime.histogram import BATCH_SIZE_BUCKETS, REQUEST_LATENCY_BUCKETS_S, Histogram
 
 ReadCallback = Callable[[Exception | None], None]
 """Called with None when the read may be served, or with the error that prevents it."""
@@ -53,9 +53,9 @@ class ReadIndexBatcher:
         self._unapplied: list[tuple[int, list[tuple[float, ReadCallback]]]] = []
         """The confirmed rounds whose index is not applied yet, in ascending order of index."""
         self._scheduled = False
-        self.round_sizes = Histogram(SIZES)
+        self.round_sizes = Histogram(BATCH_SIZE_BUCKETS)
         """Number of reads in each round."""
-        self.read_latency = Histogram(REQUEST_SECONDS)
+        self.read_latency = Histogram(REQUEST_LATENCY_BUCKETS_S)
         """Seconds that the oldest read of each round waited until it could be served."""
         self.retried_rounds = 0
         """The number of ReadIndex requests that were sent again because they were slow or lost."""

@@ -31,7 +31,7 @@ from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmRequest, AlarmType
 from rusd.raft.confchange import ConfChangeError
 from rusd.raft.message import Entry, EntryKind, ProposalDroppedError
-from rusd.runtime.histogram import SIZES, Histogram
+from rusd.runtime.histogram import BATCH_SIZE_BUCKETS, Histogram
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import without_frames
 from rusd.statemachine.entry import MEMBER, EntryRequest, Kind, batch_of, encode, encode_identity
@@ -95,7 +95,7 @@ class Proposer:
         self._auth, self._level, self._membership = auth, level, membership
         self._status_of, self._log, self.limits = status_of, log, limits
         self._loop = asyncio.get_running_loop()
-        self.batch_sizes = Histogram(SIZES)
+        self.batch_sizes = Histogram(BATCH_SIZE_BUCKETS)
         """The number of requests in each batch that this member proposed."""
         self.failed_requests = 0
         """The number of requests that timed out or were rejected before being applied."""

@@ -16,7 +16,7 @@ from rusd.pb.rpc_pb2 import Member
 from rusd.raft.confchange import LEAVE_JOINT, ConfChange, apply_change, is_joint
 from rusd.raft.history import EPOCH_ID_BYTES, Epoch
 from rusd.raft.message import Entry, EntryKind, HardState, InitialState, Snapshot
-from rusd.runtime.feature_levels import LEVEL, SINCE
+from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS, MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.epochs import EMPTY_EPOCH, epoch_row, load_epochs
@@ -55,7 +55,7 @@ def recover(
     now: Callable[[], float] = REAL_ENVIRONMENT.now,
     *,
     force_new_cluster: bool = False,
-    level: int = LEVEL,
+    level: int = MAX_FEATURE_LEVEL,
     random: Random = REAL_ENVIRONMENT.random,
 ) -> RecoveredState:
     """Loads a member's state from its backend and WAL, initializing both on the first start.
@@ -112,7 +112,7 @@ def _initialize_member(
         wal.append((), HardState(term=BOOTSTRAP_SNAPSHOT.term, commit=BOOTSTRAP_SNAPSHOT.index))
         wal.note_snapshot(BOOTSTRAP_SNAPSHOT.index, BOOTSTRAP_SNAPSHOT.term)
         keyspace.set_state(*level_row(level))
-        if level >= SINCE["row epoch/"]:
+        if level >= FEATURE_MIN_LEVELS["row epoch/"]:
             keyspace.set_state(*epoch_row(EMPTY_EPOCH))
     for name, row in membership.rows():
         keyspace.set_state(name, row)

@@ -51,7 +51,7 @@ from rusd.raft.message import (
     Role,
 )
 from rusd.raft.raw_node import RawNode
-from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential_buckets
 from rusd.runtime.log import Logger
 from rusd.statemachine.alarms import Raised
 from rusd.statemachine.entry import batch_of
@@ -60,7 +60,7 @@ from rusd.storage.wal import Wal
 
 _MAX_INLINE_SYNC_BYTES: Final = 8 << 10  # about 30 requests
 
-LOOP_LAG_BUCKETS_S: Final = exponential(0.0005, 2, 13)
+LOOP_LAG_BUCKETS_S: Final = exponential_buckets(0.0005, 2, 13)
 """The histogram buckets for event loop lag."""
 
 _MAX_COMMIT_DELAY_S: Final = 0.001

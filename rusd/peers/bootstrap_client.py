@@ -24,7 +24,7 @@ from rusd.peers.protocol import (
     decode_rpc_response,
     encode_rpc_request,
 )
-from rusd.runtime.log import SILENT
+from rusd.runtime.log import NULL_LOGGER
 
 
 async def call_as_non_member(
@@ -47,7 +47,7 @@ async def call_as_non_member(
         rusd.__version__,
         (),
         PeerLimits(),
-        SILENT,
+        NULL_LOGGER,
         lambda _: None,
         lambda _: None,
         secure,

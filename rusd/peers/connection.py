@@ -35,7 +35,7 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.stats import PeerStats
 from rusd.raft.history import Position
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.wire.address import remote_address
 
@@ -124,7 +124,7 @@ class TransportContext:
     """
     source_address: str = ""
     """The local IP address to dial from, or "" to let the OS choose."""
-    supported_level: int = LEVEL
+    supported_level: int = MAX_FEATURE_LEVEL
     """The highest feature level that this member supports."""
     history: CommittedHistory | None = None
     """This member's committed log, or None in a process that is not a member."""

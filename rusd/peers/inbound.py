@@ -33,7 +33,7 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.rpc_server import RpcDispatcher, RpcHandler
 from rusd.raft.message import Message
-from rusd.runtime.feature_levels import SINCE
+from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS
 
 PeerStreamHandler = Callable[[int, asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]
 
@@ -345,7 +345,7 @@ class PeerAcceptor:
             self._open_stream(connection, member, purpose)
             return
         previous = self._links.get((member, purpose))
-        supports_reverse = hello.level >= SINCE["frame LEND"]
+        supports_reverse = hello.level >= FEATURE_MIN_LEVELS["frame LEND"]
         link = self._links[member, purpose] = _InboundLink(
             self, connection, member, purpose, supports_reverse
         )

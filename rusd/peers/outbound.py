@@ -25,7 +25,7 @@ from rusd.peers.protocol import (
     decode_rpc_response,
     encode_rpc_request,
 )
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 
 _MAX_LOGGED_ERRORS: Final = 20
 _INITIAL_BACKOFF_FRACTION: Final = 1 / 20
@@ -60,7 +60,7 @@ class RemotePeer:
         """The target at which the member was last reached."""
         self.control = PeerLink(self, ConnectionType.CONTROL)
         self.bulk = PeerLink(self, ConnectionType.BULK)
-        self._reverse_dial_tasks = Tasks()
+        self._reverse_dial_tasks = BackgroundTasks()
         self._pending_calls: dict[int, asyncio.Future[bytes]] = {}
         self._call_slots = asyncio.Semaphore(context.limits.max_calls)
         self._last_call_id = 0

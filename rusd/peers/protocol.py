@@ -32,7 +32,7 @@ from rusd.raft.message import (
     MessageKind,
     Snapshot,
 )
-from rusd.runtime.feature_levels import LEVEL, release_for
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 
 PEER_PROTOCOL_VERSION: Final = 1
 """The peer protocol version. Members with different versions reject each other, so it never
@@ -160,7 +160,7 @@ class Hello:
     version: str = ""
     peer_urls: tuple[str, ...] = ()
     protocol: int = PEER_PROTOCOL_VERSION
-    level: int = LEVEL
+    level: int = MAX_FEATURE_LEVEL
     """The highest feature level that the sender supports."""
     position: Position = field(default_factory=Position)
     """The position of the sender's last committed entry."""
@@ -174,7 +174,7 @@ class HelloResponse:
     member: int
     version: str = ""
     protocol: int = PEER_PROTOCOL_VERSION
-    level: int = LEVEL
+    level: int = MAX_FEATURE_LEVEL
     position: Position = field(default_factory=Position)
 
 
@@ -428,7 +428,9 @@ def check_compatible(other: Hello | HelloResponse, purpose: int, expected: int, 
         text = f"peer protocol {other.protocol} instead of {PEER_PROTOCOL_VERSION}"
         raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     if other.level < level:
-        text = f"this cluster's members need {release_for(level)}, and not rusd {other.version}"
+        text = (
+            f"this cluster's members need {release_for_level(level)}, and not rusd {other.version}"
+        )
         raise HandshakeRejectedError(RejectReason.PROTOCOL, text)
     cluster = other.cluster
     if purpose != ConnectionType.ASK and cluster != expected:

@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential_buckets
 
-_RTT_BUCKETS_S: Final = exponential(0.0001, 2, 16)
+_RTT_BUCKETS_S: Final = exponential_buckets(0.0001, 2, 16)
 
 
 @dataclass(slots=True)

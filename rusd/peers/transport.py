@@ -28,9 +28,9 @@ from rusd.peers.protocol import BULK_KINDS, CommittedHistory, encode_message
 from rusd.peers.rpc_server import RpcHandler
 from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.wire.address import host_port
 from rusd.wire.listener import Listener, Share, Wrap, accepting
 
@@ -55,7 +55,7 @@ class PeerTransport:
         limits: PeerLimits | None = None,
         secure: SecureDialer | None = None,
         source: str = "",
-        level: int = LEVEL,
+        level: int = MAX_FEATURE_LEVEL,
         history: CommittedHistory | None = None,
         on_contact: Callable[[tuple[str, ...]], None] = lambda _: None,
     ) -> None:
@@ -104,7 +104,7 @@ class PeerTransport:
         """Connected members that are not in the local membership yet. Messages are sent to them as
         to any other member.
         """
-        self._closing_tasks = Tasks()
+        self._closing_tasks = BackgroundTasks()
         self._listeners: list[Listener] = []
         self._pending_unreachable: dict[int, None] = {}
         self.is_undialable = False

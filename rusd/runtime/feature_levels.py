@@ -14,61 +14,63 @@ request field, a peer message or a row, must check the cluster's level first (`L
 from collections.abc import Mapping
 from typing import Final
 
-LEVEL: Final = 2
+MAX_FEATURE_LEVEL: Final = 2
 """The highest feature level that this version supports."""
 
-RELEASES: Final = {1: "0.1.0", 2: "0.2.0"}
+RELEASE_BY_LEVEL: Final = {1: "0.1.0", 2: "0.2.0"}
 """The first release that supports each feature level."""
 
-_HARMLESS: Final = 1
+_ANY_LEVEL: Final = 1
 """Marks a feature that is safe at any level, because older versions ignore it or never
 receive it.
 """
 
-SINCE: Final[Mapping[str, int]] = {
+FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {
     "row logged": 2,  # without it, a member whose tables are ahead of its log does not start
-    "row level": _HARMLESS,  # a cluster of an older release has none
+    "row level": _ANY_LEVEL,  # a cluster of an older release has none
     "entry ARCHIVE": 2,
     "row archive/": 2,
     "row journal/": 2,  # written while the row archive/settings exists
-    "call ARCHIVE_FLAGS": _HARMLESS,
-    "call ARCHIVE_STATUS": _HARMLESS,
-    "entry LEVEL": _HARMLESS,  # written when all members know it
-    "call PREPARE": _HARMLESS,  # an older member responds that the method is unknown
-    "call REJOIN": _HARMLESS,  # as above
-    "call TOKEN": _HARMLESS,
-    "snapshot refusal CORRUPT": _HARMLESS,  # an older member logs it with the reason
-    "call PROBE": _HARMLESS,
-    "call REPLACE": _HARMLESS,
+    "call ARCHIVE_FLAGS": _ANY_LEVEL,
+    "call ARCHIVE_STATUS": _ANY_LEVEL,
+    "entry LEVEL": _ANY_LEVEL,  # written when all members know it
+    "call PREPARE": _ANY_LEVEL,  # an older member responds that the method is unknown
+    "call REJOIN": _ANY_LEVEL,  # as above
+    "call TOKEN": _ANY_LEVEL,
+    "snapshot refusal CORRUPT": _ANY_LEVEL,  # an older member logs it with the reason
+    "call PROBE": _ANY_LEVEL,
+    "call REPLACE": _ANY_LEVEL,
     "raft entry EPOCH": 2,
     "row epoch/": 2,
-    "refusal HISTORY_CONFLICT": _HARMLESS,  # an older member logs its text
+    "refusal HISTORY_CONFLICT": _ANY_LEVEL,  # an older member logs its text
     # An older member ignores these. Below level 2 there are no epochs, so they are empty anyway.
-    "field rusdpeer.Hello.position": _HARMLESS,
-    "field rusdpeer.Welcome.position": _HARMLESS,
-    "field rusdpeer.Message.epoch": _HARMLESS,
-    "field rusdpeer.Position.index": _HARMLESS,
-    "field rusdpeer.Position.epoch": _HARMLESS,
-    "field rusdpeer.Position.incarnation": _HARMLESS,
+    "field rusdpeer.Hello.position": _ANY_LEVEL,
+    "field rusdpeer.Welcome.position": _ANY_LEVEL,
+    "field rusdpeer.Message.epoch": _ANY_LEVEL,
+    "field rusdpeer.Position.index": _ANY_LEVEL,
+    "field rusdpeer.Position.epoch": _ANY_LEVEL,
+    "field rusdpeer.Position.incarnation": _ANY_LEVEL,
     "frame LEND": 2,  # sent only to a member whose hello reports this level
     "purpose LENT": 2,  # for a member that has sent that frame
-    "field rusdpeer.Hello.level": _HARMLESS,
-    "field rusdpeer.Welcome.level": _HARMLESS,
+    "field rusdpeer.Hello.level": _ANY_LEVEL,
+    "field rusdpeer.Welcome.level": _ANY_LEVEL,
 }
 """The minimum feature level of each addition, keyed by its category and name."""
 
 
-def later_than(level: int, sort: str) -> frozenset[str]:
+def features_above_level(level: int, category: str) -> frozenset[str]:
     """Returns the names of the features in one category, such as "entry", that need a level above
     `level`.
     """
     return frozenset(
-        name.removeprefix(f"{sort} ")
-        for name, since in SINCE.items()
-        if since > level and name.startswith(f"{sort} ")
+        name.removeprefix(f"{category} ")
+        for name, since in FEATURE_MIN_LEVELS.items()
+        if since > level and name.startswith(f"{category} ")
     )
 
 
-def release_for(level: int) -> str:
+def release_for_level(level: int) -> str:
     """Describes the release that a member needs for a feature level, for error messages."""
-    return f"rusd {RELEASES[level]} or later" if level in RELEASES else "a later rusd"
+    return (
+        f"rusd {RELEASE_BY_LEVEL[level]} or later" if level in RELEASE_BY_LEVEL else "a later rusd"
+    )

@@ -34,19 +34,19 @@ class Histogram:
         return copied
 
 
-def exponential(first: float, factor: float, count: int) -> tuple[float, ...]:
+def exponential_buckets(first: float, factor: float, count: int) -> tuple[float, ...]:
     """Returns `count` bucket bounds that start at `first` and grow by `factor`."""
     return tuple(round(first * factor**power, 12) for power in range(count))
 
 
-DISK_SECONDS: Final = exponential(0.001, 2, 14)
+DISK_LATENCY_BUCKETS_S: Final = exponential_buckets(0.001, 2, 14)
 """Bucket bounds for write and fsync latency, as in etcd: 1 ms to 8 s."""
 
-REQUEST_SECONDS: Final = (0.001, 0.002, 0.003, *exponential(0.005, 2**0.5, 23))
+REQUEST_LATENCY_BUCKETS_S: Final = (0.001, 0.002, 0.003, *exponential_buckets(0.005, 2**0.5, 23))
 """Bucket bounds for request latency: 1 ms to 10 s."""
 
-LONG_SECONDS: Final = exponential(0.1, 2, 13)
+LONG_OPERATION_BUCKETS_S: Final = exponential_buckets(0.1, 2, 13)
 """Bucket bounds for operations on the whole database: 100 ms to 7 minutes."""
 
-SIZES: Final = exponential(1, 2, 12)
+BATCH_SIZE_BUCKETS: Final = exponential_buckets(1, 2, 12)
 """Bucket bounds for batch sizes: 1 to 2048."""

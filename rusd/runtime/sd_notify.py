@@ -8,7 +8,7 @@ READY: Final = "READY=1"
 STOPPING: Final = "STOPPING=1"
 
 
-def tell(state: str) -> None:
+def sd_notify(state: str) -> None:
     """Sends `state` to the socket in NOTIFY_SOCKET: a path, or `@` and an abstract name.
 
     Does nothing without that variable. Raises OSError when no process listens on the socket.

@@ -10,7 +10,7 @@ from typing import Final, NoReturn
 
 from rusd.runtime.log import Logger
 
-_NAMES: Final = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
+_SIGNAL_NAMES: Final = {signal.SIGTERM: "terminated", signal.SIGINT: "interrupt"}
 
 
 def stop_on_signals(
@@ -22,17 +22,17 @@ def stop_on_signals(
     """
 
     def interrupted(number: signal.Signals) -> None:
-        log.info("received signal; shutting down", signal=_NAMES[number])
-        for each in _NAMES:
+        log.info("received signal; shutting down", signal=_SIGNAL_NAMES[number])
+        for each in _SIGNAL_NAMES:
             loop.remove_signal_handler(each)
             signal.signal(each, signal.SIG_DFL)
         stop(-number)
 
-    for number in _NAMES:
+    for number in _SIGNAL_NAMES:
         loop.add_signal_handler(number, interrupted, number)
 
 
-def end(code: int) -> NoReturn:
+def exit_process(code: int) -> NoReturn:
     """Exits the process with `code`, the result of `rusd.server.run.run`.
 
     After a signal, the process kills itself with the same signal, as etcd does. As PID 1 in a

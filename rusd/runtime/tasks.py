@@ -6,7 +6,7 @@ from collections.abc import Awaitable, Callable, Coroutine
 from typing import Any, Protocol
 
 
-class Tasks(set[asyncio.Task[None]]):
+class BackgroundTasks(set[asyncio.Task[None]]):
     """The running fire-and-forget tasks of a component.
 
     asyncio holds only weak references to tasks, so an unreferenced task may be garbage collected.

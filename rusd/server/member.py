@@ -700,7 +700,7 @@ class Member:
             history=replica.raw,
             limits=PeerLimits(
                 read_timeout=config.raft_read_timeout, write_timeout=config.raft_write_timeout
-            ).for_memory(syscalls.memory()),
+            ).for_memory(syscalls.memory_limit_bytes()),
         )
         sender = SnapshotSender(
             self.keyspace,

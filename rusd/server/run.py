@@ -25,7 +25,7 @@ from rusd.node.error_reporter import advice_fields
 from rusd.node.errors import BootstrapError, CorruptDataDirError, DivergedError
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
-from rusd.runtime.sd_notify import READY, STOPPING, tell
+from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from rusd.runtime.signals import stop_on_signals
 from rusd.runtime.syscalls import private_files
 from rusd.server.listeners import Ports, StartupPorts, listen_to_members, tracing_for
@@ -230,7 +230,7 @@ def _tune_process() -> None:
 
 def _tell(state: str, log: Logger) -> None:
     try:
-        tell(state)
+        sd_notify(state)
     except OSError as error:
         log.warn("failed to notify systemd", state=state, error=error)
 

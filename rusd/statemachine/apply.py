@@ -52,7 +52,7 @@ from rusd.pb.rpc_pb2 import (
     TxnRequest,
 )
 from rusd.raft.message import ConfState
-from rusd.runtime.histogram import DISK_SECONDS, Histogram
+from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.statemachine import apply_auth
 from rusd.statemachine.alarms import AlarmError, Alarms, CorruptError
 from rusd.statemachine.apply_auth import ADMIN_KINDS, Authority
@@ -162,7 +162,7 @@ class Applier:
         self.rights: Final = Rights(store, lessor)
         self.writers = Writers(keyspace)
         self.archive: Final = ArchiveRows(keyspace)
-        self.commits = Histogram(DISK_SECONDS)
+        self.commits = Histogram(DISK_LATENCY_BUCKETS_S)
         """Seconds taken to write each entry's changes to the backend."""
         self.caller: AuthIdentity | None = None
         """The identity of the requests being applied, as recorded in the entry. None is

@@ -27,17 +27,17 @@ class Level:
         """Sets the level in memory and calls `on_change`. The caller stores the row."""
         self.number = number
         self.later_kinds = frozenset(
-            Kind[name] for name in feature_levels.later_than(number, "entry")
+            Kind[name] for name in feature_levels.features_above_level(number, "entry")
         )
         """The request kinds that need a higher level, and so must not be proposed yet."""
         for follow_up in self.on_change:
             follow_up()
 
     def has(self, name: str) -> bool:
-        """Returns whether the feature `name`, a key of `feature_levels.SINCE`, is enabled at this
+        """Returns whether the feature `name`, a key of `feature_levels.FEATURE_MIN_LEVELS`, is enabled at this
         level.
         """
-        return feature_levels.SINCE[name] <= self.number
+        return feature_levels.FEATURE_MIN_LEVELS[name] <= self.number
 
 
 def level_row(number: int) -> tuple[bytes, bytes]:

@@ -15,9 +15,9 @@ from math import ceil
 from struct import Struct
 from typing import Any, Final, NamedTuple
 
-from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential_buckets
 
-_TTLS: Final = exponential(1, 2, 24)
+_TTLS: Final = exponential_buckets(1, 2, 24)
 _ROW: Final = Struct(">qqQ")
 _EXPIRY: Final = Struct(">qQ")
 MAX_TTL: Final = 9_000_000_000

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Final
 
 import rusd
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.datadir import replace_file
 
 _FIRST: Final = 2
@@ -35,7 +35,7 @@ class EtcdDataError(OSError):
         )
 
 
-def claim(data: Path, level: int = LEVEL) -> int | None:
+def claim(data: Path, level: int = MAX_FEATURE_LEVEL) -> int | None:
     """Checks that a rusd with feature level `level` can read `data`, and initializes its format.
 
     A new directory gets the format of `level`, and one that predates 0.1.0 gets that of 0.1.0. The

@@ -45,7 +45,7 @@ from typing import Final
 
 from rusd.raft.message import Entry, HardState
 from rusd.runtime import syscalls
-from rusd.runtime.histogram import DISK_SECONDS, Histogram
+from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram
 from rusd.storage.datadir import make_directory, sync_directory
 from rusd.storage.errors import DamagedLogError, NoRoomError
 from rusd.storage.paced_delete import remove_in_steps
@@ -149,7 +149,7 @@ class Wal:
         self.last_index = 0
         self.snapshot = Mark()
         """The last snapshot that was recorded, whether or not it was then installed."""
-        self.syncs = Histogram(DISK_SECONDS)
+        self.syncs = Histogram(DISK_LATENCY_BUCKETS_S)
         """Latency of writing and syncing a frame, in seconds."""
         self.written = 0
         """Total size of the frames written since the WAL was opened."""

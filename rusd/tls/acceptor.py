@@ -11,7 +11,7 @@ from functools import partial
 from typing import Final
 
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.tls.error_messages import reason_of
 from rusd.tls.reload import Reloaded
 from rusd.tls.transport import TlsTransport
@@ -57,7 +57,7 @@ class Handshakes:
         # same time.
         self._rotation = Rotation(self._wake)
         self._woken = False
-        self._checks = Tasks()
+        self._checks = BackgroundTasks()
         self._said: dict[str, float] = {}
         self._unsaid = 0
 

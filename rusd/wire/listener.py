@@ -12,7 +12,7 @@ from functools import partial
 from time import monotonic
 from typing import Any, Final, cast
 
-from rusd.runtime.syscalls import share_socket
+from rusd.runtime.syscalls import restore_socket_mode
 from rusd.wire.address import host_port, is_path
 
 Factory = Callable[[], asyncio.Protocol]
@@ -202,7 +202,7 @@ def _bound_to_path(path: str) -> socket.socket:
             if probe.connect_ex(path) == errno.ECONNREFUSED:
                 os.unlink(path)
         listening.bind(path)
-        share_socket(path)
+        restore_socket_mode(path)
         listening.listen(_QUEUED)
     except OSError as error:
         listening.close()

@@ -77,7 +77,7 @@ class Server:
         self._listeners: list[Listener] = []
         self._arrivals: set[_Arrival] = set()
         self._connections: set[_Any] = set()
-        most = limits.max_held_bytes or syscalls.memory() // 4
+        most = limits.max_held_bytes or syscalls.memory_limit_bytes() // 4
         self._memory = Memory(most, lambda: self._connections, log)
         self.holds = self._memory.take
         """Callback through which connections report newly buffered bytes to the memory limiter."""

@@ -14,7 +14,7 @@ from rusd.config import Config, ConfigError, load
 from rusd.membership.discovery import discover_initial_cluster
 from rusd.node.errors import BootstrapError
 from rusd.node.identity import bootstrap_identity
-from rusd.runtime.log import SILENT
+from rusd.runtime.log import NULL_LOGGER
 from rusd.testing import Gateway
 from tests.certificates import Certificates
 from tests.cli_runner import run_line
@@ -52,7 +52,9 @@ def member(number: int, *given: str) -> Config:
 async def found(*configs: Config) -> list[Config]:
     """Runs discovery for several members concurrently, and returns the resulting configs."""
     async with asyncio.timeout(SECONDS):
-        return await asyncio.gather(*(discover_initial_cluster(each, SILENT) for each in configs))
+        return await asyncio.gather(
+            *(discover_initial_cluster(each, NULL_LOGGER) for each in configs)
+        )
 
 
 @pytest.mark.timeout(900)  # the first run may have to build etcd
@@ -82,7 +84,7 @@ def test_the_first_to_register_are_the_cluster(server: Member) -> None:
     one, two, late = (member(number, *flags(server, token)) for number in (1, 2, 3))
 
     async def test() -> None:
-        first = asyncio.ensure_future(discover_initial_cluster(one, SILENT))
+        first = asyncio.ensure_future(discover_initial_cluster(one, NULL_LOGGER))
         await asyncio.wait([first], timeout=0.01)
         first.cancel()
         both = [bootstrap_identity(each) for each in await found(one, two)]

@@ -32,7 +32,7 @@ from rusd.node import log_truncation
 from rusd.node.after_entry import AfterEntryPhase
 from rusd.pb.kv_pb2 import KeyValue
 from rusd.pb.rpc_pb2 import CompactionRequest, MoveLeaderRequest, PutRequest
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.server.member import Member
 from rusd.statemachine import apply
 from rusd.storage import engine, wal
@@ -381,7 +381,7 @@ class Cluster:
         member = SimulatedMember(self.network, name, self._folder, flags, SimulatedLog(log))
         member.turn = 0.0 if self.resting else self.schedule.loop_interval_s
         if self.schedule.starts_on_previous_version and not self.resting:
-            member.level = LEVEL - 1
+            member.level = MAX_FEATURE_LEVEL - 1
         member.rate = 1 + self.schedule.clock_drift * self.world.draw.uniform(-1, 1)
         member.on_open.append(self._opened)
         member.on_answer.append(self.observe)
@@ -762,21 +762,21 @@ class Cluster:
 
     def _upgrade_or_roll_back(self, member: SimulatedMember, seconds: float) -> None:
         """Upgrades the next member, or rolls back the last upgraded one while that is possible."""
-        older = [each for each in self.members.values() if each.level < LEVEL]
+        older = [each for each in self.members.values() if each.level < MAX_FEATURE_LEVEL]
         last, goes_back = self._upgraded, self.world.draw.random() < 0.5
         if goes_back and last is not None and last.serving:
             self._upgraded = None
-            self._change_release(last, LEVEL - 1, min(seconds, 1.0))
+            self._change_release(last, MAX_FEATURE_LEVEL - 1, min(seconds, 1.0))
         elif older:
             self._upgraded = member if member in older else older[0]
-            self._change_release(self._upgraded, LEVEL, min(seconds, 1.0))
+            self._change_release(self._upgraded, MAX_FEATURE_LEVEL, min(seconds, 1.0))
 
     def _change_release(self, member: SimulatedMember, level: int, seconds: float) -> None:
         self._end(member)
         try:
             claim(member.directory, level)
         except OSError:
-            level = LEVEL
+            level = MAX_FEATURE_LEVEL
         self.trace(member, "now supports feature level", level)
         member.level = level
         self.world.after(seconds, self._restart, member)
@@ -797,8 +797,8 @@ class Cluster:
         for member in self.members.values():
             member.machine.paused_until = 0.0
             member.turn = member.machine.turn = 0.0
-            if member.level < LEVEL:
-                self._change_release(member, LEVEL, 0.0)
+            if member.level < MAX_FEATURE_LEVEL:
+                self._change_release(member, MAX_FEATURE_LEVEL, 0.0)
             disk = member.machine.disk
             disk.still_until, disk.failure, disk.is_full = 0.0, None, False
             self._restart(member)
@@ -904,7 +904,7 @@ class Cluster:
 
     def _is_finalized(self) -> bool:
         levels = [each.member.applier.level for each in self.members.values() if each.member]
-        return all(level.number == LEVEL for level in levels)
+        return all(level.number == MAX_FEATURE_LEVEL for level in levels)
 
     def _looks(self) -> str:
         return "; ".join(map(_look, self.members.values()))

@@ -21,7 +21,7 @@ from rusd.membership.local import RestartRequest, restart_request_for
 from rusd.membership.startup import StartupHooks
 from rusd.node.environment import Environment, JoinableThread
 from rusd.node.errors import DivergedError
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
 from rusd.server.member import Ends, Member
@@ -142,7 +142,7 @@ class SimulatedMember:
         self.network, self.name, self.folder, self.log = network, name, folder, log
         self.flags = flags
         """The command-line flags, which are read at each start."""
-        self.level = LEVEL
+        self.level = MAX_FEATURE_LEVEL
         """The highest feature level that the member supports; lower when it simulates the previous
         version.
         """

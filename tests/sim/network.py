@@ -24,7 +24,7 @@ from rusd.peers.protocol import (
 )
 from rusd.peers.stats import PeerStats
 from rusd.raft.message import Message, MessageKind
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from tests.sim.archive import ObjectStore
 from tests.sim.machines import Fiber, Machine, World
@@ -215,7 +215,7 @@ class SimulatedPeers:
         on_connect: Callable[[int], None] = lambda _: None,
         on_end: Callable[[int], None] = lambda _: None,
         peer_urls: Sequence[str] = (),
-        level: int = LEVEL,
+        level: int = MAX_FEATURE_LEVEL,
         history: CommittedHistory | None = None,
         on_contact: Callable[[tuple[str, ...]], None] = lambda _: None,
         **_: Any,

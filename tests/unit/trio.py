@@ -27,7 +27,7 @@ from rusd.pb.rpc_pb2 import Member as MemberRow
 from rusd.peers.errors import PeerUnreachableError
 from rusd.peers.transport import PeerTransport
 from rusd.raft.message import NO_MEMBER, Message
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.statemachine.entry import Kind
 from rusd.storage.wal import Wal
 from rusd.wire.grpc import Status
@@ -212,7 +212,7 @@ class Trio:
         self.dropped.clear()
         self.lose(0)
 
-    async def start(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
+    async def start(self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL) -> Member:
         """Starts a member on a data directory, which is empty for a new member. `level` is the
         highest feature level that it supports.
         """
@@ -246,7 +246,7 @@ class Trio:
         await listen(member.peers)
         return member
 
-    async def restart(self, id_: int, directory: Path, level: int = LEVEL) -> Member:
+    async def restart(self, id_: int, directory: Path, level: int = MAX_FEATURE_LEVEL) -> Member:
         """Stops a member, and starts it on the same or another data directory."""
         await stop(self[id_])
         return await self.start(id_, directory, level)

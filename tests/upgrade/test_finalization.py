@@ -10,7 +10,7 @@ from typing import Final
 
 import pytest
 
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.testing import NotReadyError
 from tests.cluster.calls import await_agreement
 from tests.members import Cluster, Member, running, running_cluster, rusd_command, wait_for
@@ -80,7 +80,9 @@ def test_an_upgrade_is_finalized_when_all_members_are_upgraded(
         wait_for(lambda: "is finalized" in upgrade(first, "finalize"), SECONDS, "the finalization")
         assert "is finalized" in upgrade(second, "status")
         wait_for(lambda: has_base(cluster), SECONDS, "the archive")
-        assert {format_of(member) for member in cluster.members} == {f"format {LEVEL + 1}"}
+        assert {format_of(member) for member in cluster.members} == {
+            f"format {MAX_FEATURE_LEVEL + 1}"
+        }
         first.stop()
         first.command, first.flags = release.command(), ()
         with pytest.raises(NotReadyError, match="made by rusd"):

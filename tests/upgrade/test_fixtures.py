@@ -22,7 +22,7 @@ from rusd.mvcc.backend import Backend, scan
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers import protocol
 from rusd.peers.protocol import FrameKind
-from rusd.runtime.feature_levels import RELEASES as LEVELS
+from rusd.runtime.feature_levels import RELEASE_BY_LEVEL as LEVELS
 from rusd.statemachine.feature_level import Level, level_row
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import current

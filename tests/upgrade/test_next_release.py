@@ -15,7 +15,7 @@ import pytest
 
 import rusd
 from rusd.pb import rpc_pb2 as rpc
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.cluster.calls import ask, await_agreement, status
 from tests.members import Cluster, Member, running_cluster, rusd_command
 
@@ -108,18 +108,18 @@ def next_release(folder: Path, change: Change, line: str) -> tuple[str, ...]:
         ("rusd/__init__.py", f'"{rusd.__version__}"', '"99.0.0"'),
         (
             "rusd/runtime/feature_levels.py",
-            f"LEVEL: Final = {LEVEL}\n",
-            f"LEVEL: Final = {LEVEL + 1}\n",
+            f"LEVEL: Final = {MAX_FEATURE_LEVEL}\n",
+            f"LEVEL: Final = {MAX_FEATURE_LEVEL + 1}\n",
         ),
         (
             "rusd/runtime/feature_levels.py",
-            "RELEASES: Final = {",
-            f'RELEASES: Final = {{{LEVEL + 1}: "99.0.0", ',
+            "RELEASE_BY_LEVEL: Final = {",
+            f'RELEASE_BY_LEVEL: Final = {{{MAX_FEATURE_LEVEL + 1}: "99.0.0", ',
         ),
         (
             "rusd/runtime/feature_levels.py",
-            "SINCE: Final[Mapping[str, int]] = {\n",
-            f"SINCE: Final[Mapping[str, int]] = {{\n{line}",
+            "FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {\n",
+            f"FEATURE_MIN_LEVELS: Final[Mapping[str, int]] = {{\n{line}",
         ),
     )
     for name, before, after in edits:
@@ -155,7 +155,9 @@ def value(member: Member) -> bytes:
 @pytest.mark.soak
 def test_new_entry_kind_is_gated_until_upgrade_is_finalized(tmp_path: Path) -> None:
     change = CHANGES["entry"]
-    upgraded = next_release(tmp_path / "next", change, f'    "{change.line}": {LEVEL + 1},\n')
+    upgraded = next_release(
+        tmp_path / "next", change, f'    "{change.line}": {MAX_FEATURE_LEVEL + 1},\n'
+    )
     with running_cluster(rusd_command(), tmp_path) as cluster:
         for member in cluster.members:
             member.stop()

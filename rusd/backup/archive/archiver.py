@@ -29,7 +29,7 @@ from rusd.pb.overview_pb2 import Archive
 from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.runtime.version_guard import VersionMismatchError, import_same_version
 from rusd.statemachine.archive import SETTINGS_ROW, TIMELINE_ROW, Update
 from rusd.storage.objectstore.connect import INSTALL_HINT, check_settings
@@ -129,7 +129,7 @@ class Archiver:
         """When each follower first and last offered to take over, since writing began to fail."""
         self._has_proposed = asyncio.Event()
         """Set once this member has tried to bring its own flags into effect."""
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         self._is_started = False
         self._changed = asyncio.Event()
         """Set when the leader or the replicated state has changed."""

@@ -16,7 +16,7 @@ from rusd.console.upgrade_status import (
     upgrade_steps,
 )
 from rusd.pb import overview_pb2 as pb
-from rusd.runtime.feature_levels import RELEASES
+from rusd.runtime.feature_levels import RELEASE_BY_LEVEL
 
 MEMBERS: Final = Method("/rusd.Overview/Members", pb.MembersRequest, pb.MembersResponse, True)
 _FINALIZE: Final = Method("/rusd.Overview/Finalize", pb.FinalizeRequest, pb.FinalizeResponse)
@@ -41,7 +41,7 @@ def status(session: CommandSession, args: tuple[str, ...]) -> None:  # noqa: ARG
     """Show each member's version, and the steps that remain until the upgrade is finalized."""
     response = session.call(MEMBERS, pb.MembersRequest())
     versions = [each.rusd_version for each in response.members if each.rusd_version]
-    release = newest_version(versions or [RELEASES[1]])
+    release = newest_version(versions or [RELEASE_BY_LEVEL[1]])
     session.printer.print_response(response, lambda: _format_status(response, release))
 
 

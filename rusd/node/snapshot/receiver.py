@@ -19,7 +19,7 @@ from rusd.node.snapshot.stats import SnapshotTransferStats
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Message, MessageKind, Snapshot
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import remove_leftovers
@@ -68,7 +68,7 @@ class SnapshotReceiver:
         """Holds the files received so far, across connections, until the snapshot is complete."""
         self._receiving: tuple[int, asyncio.Task[Any]] | None = None
         """The Raft term and the task of the transfer in progress."""
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         self._stopped = False
         for path in remove_leftovers(self._member_dir):
             log.info("removed leftover snapshot files", path=str(path))

@@ -27,7 +27,7 @@ from rusd.peers.errors import PeerProtocolError
 from rusd.raft.history import History
 from rusd.raft.message import Message, Snapshot
 from rusd.runtime.log import Logger
-from rusd.runtime.tasks import Tasks
+from rusd.runtime.tasks import BackgroundTasks
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.membership import Membership
 from rusd.storage.datadir import checkpoint_folder
@@ -100,7 +100,7 @@ class SnapshotSender:
         self._rate_limiter = SnapshotRateLimiter(self.limits, self._request_count, environment.now)
         self._active_transfers: dict[int, _ActiveTransfer] = {}
         """The transfers in progress by receiver ID."""
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         """The tasks of all transfers, including cancelled ones that have not finished yet."""
         self._retained_indexes: list[int] = []
         self._stopped = False

@@ -21,7 +21,7 @@ from rusd.node.snapshot.protocol import FileInfo, SnapshotError
 from rusd.peers.errors import PeerProtocolError
 from rusd.raft.message import Snapshot
 from rusd.runtime import syscalls
-from rusd.runtime.feature_levels import release_for
+from rusd.runtime.feature_levels import release_for_level
 from rusd.statemachine.epochs import load_epochs
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.lessor import ROW_PREFIX, Lessor
@@ -176,7 +176,7 @@ class StagingDir:
         """
         level = Level(engine.tables.state.get(Level.ROW)).number
         if level > self._max_feature_level:
-            raise SnapshotError(f"its feature level {level} needs {release_for(level)}")
+            raise SnapshotError(f"its feature level {level} needs {release_for_level(level)}")
         raise_format(self.directory.parent.parent, level)
 
     def _close_current_file(self) -> None:

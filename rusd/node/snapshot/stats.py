@@ -3,9 +3,9 @@
 from dataclasses import dataclass, field
 from typing import Final
 
-from rusd.runtime.histogram import Histogram, exponential
+from rusd.runtime.histogram import Histogram, exponential_buckets
 
-_DURATION_BUCKETS_S: Final = exponential(0.1, 2, 10)
+_DURATION_BUCKETS_S: Final = exponential_buckets(0.1, 2, 10)
 
 
 @dataclass(slots=True)

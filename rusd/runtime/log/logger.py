@@ -15,15 +15,15 @@ import threading
 import time
 from collections.abc import Sequence
 
-from rusd.runtime.log.sinks import Rotation, open_output
+from rusd.runtime.log.sinks import RotationConfig, open_sink
 
-LONGEST_BYTES_FIELD = 512
+MAX_FIELD_BYTES = 512
 """A field of type bytes, such as a key or a request, is truncated to this length."""
 
-LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 5}
+LOG_LEVELS = {"debug": 0, "info": 1, "warn": 2, "error": 3, "panic": 4, "fatal": 5}
 _DEBUG, _INFO, _WARN, _ERROR, _FATAL, _SILENT = 0, 1, 2, 3, 5, 6
 # Every line begins with these fields. A caller's field of the same name is prefixed with `_`.
-_FIRST = frozenset(("level", "ts", "caller", "msg"))
+_RESERVED_FIELDS = frozenset(("level", "ts", "caller", "msg"))
 
 
 class Logger:
@@ -38,18 +38,18 @@ class Logger:
         level: str = "info",
         line_format: str = "json",
         outputs: Sequence[str] = ("stderr",),
-        rotation: Rotation | None = None,
+        rotation: RotationConfig | None = None,
     ) -> None:
-        self._threshold = LEVELS[level] if outputs else _SILENT
-        self._line = {"json": _json_line, "console": _console_line}[line_format]
+        self._threshold = LOG_LEVELS[level] if outputs else _SILENT
+        self._format_line = {"json": _json_line, "console": _console_line}[line_format]
         self._lock = threading.Lock()
-        self._outputs = [open_output(name, rotation) for name in outputs]
+        self._outputs = [open_sink(name, rotation) for name in outputs]
 
     def enabled(self, level: str) -> bool:
         """Returns whether an event of `level` would be written. Check it before computing costly
         fields.
         """
-        return LEVELS[level] >= self._threshold
+        return LOG_LEVELS[level] >= self._threshold
 
     def debug(self, msg: str, /, **fields: object) -> None:
         """Logs a detail for developers."""
@@ -95,13 +95,13 @@ class Logger:
         now = time.time_ns() // 1000
         # strftime costs more than the rest of the line, so its text is kept for a whole second.
         seconds, micros = divmod(now, 1_000_000)
-        ts = f"{_second(seconds)}.{micros:06d}Z"
+        ts = f"{_format_second(seconds)}.{micros:06d}Z"
         caller = f"{_short_path(filename)}:{line_number}"
         shown = {
-            f"_{name}" if name in _FIRST else name.replace("_", "-"): value
+            f"_{name}" if name in _RESERVED_FIELDS else name.replace("_", "-"): value
             for name, value in fields.items()
         }
-        line = self._line(level, ts, caller, msg, shown).encode("utf-8", "backslashreplace")
+        line = self._format_line(level, ts, caller, msg, shown).encode("utf-8", "backslashreplace")
         with self._lock:
             for output in self._outputs:
                 output.write(line, level)
@@ -113,7 +113,7 @@ class Logger:
 _last_second: tuple[int, str] = (0, "1970-01-01T00:00:00")
 
 
-def _second(seconds: int) -> str:
+def _format_second(seconds: int) -> str:
     global _last_second
     last, text = _last_second
     if last != seconds:
@@ -133,11 +133,11 @@ def _short_path(filename: str) -> str:
     return short
 
 
-def _value(value: object) -> object:
+def _json_default(value: object) -> object:
     """Returns a JSON-encodable replacement for a value that JSON cannot represent."""
     if isinstance(value, (bytes, bytearray, memoryview)):
-        shown = repr(bytes(value[:LONGEST_BYTES_FIELD]))[2:-1]
-        rest = len(value) - LONGEST_BYTES_FIELD
+        shown = repr(bytes(value[:MAX_FIELD_BYTES]))[2:-1]
+        rest = len(value) - MAX_FIELD_BYTES
         return f"{shown}...(+{rest} bytes)" if rest > 0 else shown
     if isinstance(value, BaseException):
         return str(value) or repr(value)
@@ -146,38 +146,40 @@ def _value(value: object) -> object:
     return str(value)
 
 
-_encode = json.JSONEncoder(
-    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_value
+_encode_json = json.JSONEncoder(
+    ensure_ascii=False, allow_nan=False, separators=(",", ":"), default=_json_default
 ).encode
 
 
-def _json(fields: dict[str, object]) -> str:
+def _fields_to_json(fields: dict[str, object]) -> str:
     try:
-        return _encode(fields)
+        return _encode_json(fields)
     except Exception:  # a key that is not text, NaN, a cycle, a __str__ that raises: keep the rest
-        return _encode({name: _encodable(value) for name, value in fields.items()})
+        return _encode_json({name: _encodable(value) for name, value in fields.items()})
 
 
 def _encodable(value: object) -> object:
     """Returns `value` if JSON can represent it, or else its repr, or else the name of its type."""
-    for show in (_encode, repr):
+    for show in (_encode_json, repr):
         try:
             text = show(value)
         except Exception:
             continue
-        return value if show is _encode else text
+        return value if show is _encode_json else text
     return f"<{type(value).__name__} that cannot be shown>"
 
 
 def _json_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, object]) -> str:
-    return _json({"level": level, "ts": ts, "caller": caller, "msg": msg, **fields}) + "\n"
+    return (
+        _fields_to_json({"level": level, "ts": ts, "caller": caller, "msg": msg, **fields}) + "\n"
+    )
 
 
 def _console_line(level: str, ts: str, caller: str, msg: str, fields: dict[str, object]) -> str:
     line = f"{ts}\t{level}\t{caller}\t{msg}"
     line = line.replace("\n", "\\n").replace("\r", "\\r")  # one event, one line
-    return f"{line}\t{_json(fields)}\n" if fields else line + "\n"
+    return f"{line}\t{_fields_to_json(fields)}\n" if fields else line + "\n"
 
 
-SILENT = Logger(outputs=())
+NULL_LOGGER = Logger(outputs=())
 """A logger without outputs: the default for components that run without a member, as in tests."""

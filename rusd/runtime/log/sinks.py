@@ -18,15 +18,15 @@ from collections import deque
 from dataclasses import dataclass
 from typing import Final, Protocol
 
-BACKLOG: Final = 1 << 20
+MAX_BACKLOG_BYTES: Final = 1 << 20
 """Maximum bytes buffered in memory for one slow sink."""
-JOURNAL: Final = "/run/systemd/journal/socket"
+JOURNAL_SOCKET_PATH: Final = "/run/systemd/journal/socket"
 """The path of journald's socket."""
-_SYSLOG: Final = {"debug": 7, "info": 6, "warn": 4, "error": 3, "panic": 2, "fatal": 2}
+_SYSLOG_PRIORITIES: Final = {"debug": 7, "info": 6, "warn": 4, "error": 3, "panic": 2, "fatal": 2}
 
 
 @dataclass(frozen=True, slots=True)
-class Rotation:
+class RotationConfig:
     """The log rotation settings of `--log-rotation-config-json`."""
 
     maxsize: int = 100
@@ -40,7 +40,7 @@ class Rotation:
     compress: bool = False
 
 
-class Output(Protocol):
+class LogSink(Protocol):
     """A destination for log lines. One thread at a time calls it, with whole lines in order."""
 
     def write(self, line: bytes, level: str) -> None:
@@ -50,17 +50,17 @@ class Output(Protocol):
         """Waits up to a second for buffered lines, and releases the sink."""
 
 
-def open_output(name: str, rotation: Rotation | None) -> Output:
+def open_sink(name: str, rotation: RotationConfig | None) -> LogSink:
     """Opens the sink for one value of `--log-outputs`. Raises OSError."""
     if name == "stdout":
         return _standard_stream(1)
     if name in ("default", "stderr"):
         return _standard_stream(2)
     if name == "systemd/journal":
-        return _Journal(JOURNAL)
+        return _JournalSink(JOURNAL_SOCKET_PATH)
     if rotation is not None:
-        return _RotatingFile(name, rotation)
-    return _Stream(_open_file(name), own=True)
+        return _RotatingFileSink(name, rotation)
+    return _StreamSink(_open_file(name), owns_fd=True)
 
 
 def _open_file(path: str, mode: int = 0o644) -> int:
@@ -69,7 +69,7 @@ def _open_file(path: str, mode: int = 0o644) -> int:
     return os.open(path, flags, mode)
 
 
-def _standard_stream(fd: int) -> "_Stream":
+def _standard_stream(fd: int) -> "_StreamSink":
     """Reopens stdout or stderr, because setting O_NONBLOCK would affect every process that shares
     the descriptor.
     """
@@ -77,90 +77,93 @@ def _standard_stream(fd: int) -> "_Stream":
         mode = os.fstat(fd).st_mode
         if stat.S_ISFIFO(mode) or stat.S_ISCHR(mode):
             flags = os.O_WRONLY | os.O_NONBLOCK | os.O_NOCTTY | os.O_CLOEXEC
-            return _Stream(os.open(f"/proc/self/fd/{fd}", flags), own=True)
+            return _StreamSink(os.open(f"/proc/self/fd/{fd}", flags), owns_fd=True)
     except OSError:
         pass  # closed, no /proc, or no permission: use the shared one, with poll() before writes
-    return _Stream(fd, own=False)
+    return _StreamSink(fd, owns_fd=False)
 
 
-class _Stream:
+class _StreamSink:
     """A sink on a file descriptor (pipe, terminal, socket or file) that never waits for its
     reader.
     """
 
-    def __init__(self, fd: int, own: bool) -> None:
+    def __init__(self, fd: int, owns_fd: bool) -> None:
         self._fd = fd
-        self._own = own
-        self._waiting: deque[bytes] = deque()
-        self._waiting_bytes = 0
-        self._dropped = 0
-        self._writable = select.poll()
-        self._writable.register(fd, select.POLLOUT)
+        self._owns_fd = owns_fd
+        self._backlog: deque[bytes] = deque()
+        self._backlog_bytes = 0
+        self._dropped_lines = 0
+        self._poller = select.poll()
+        self._poller.register(fd, select.POLLOUT)
 
     def write(self, line: bytes, level: str) -> None:  # noqa: ARG002
-        if self._waiting_bytes + len(line) > BACKLOG:
+        if self._backlog_bytes + len(line) > MAX_BACKLOG_BYTES:
             self._drain()
-            if self._waiting_bytes + len(line) > BACKLOG:
-                self._dropped += 1
+            if self._backlog_bytes + len(line) > MAX_BACKLOG_BYTES:
+                self._dropped_lines += 1
                 return
-        if self._dropped:
-            notice = b'{"level":"warn","msg":"log lines were dropped","count":%d}\n' % self._dropped
-            self._dropped = 0
-            self._waiting.append(notice)
-            self._waiting_bytes += len(notice)
-        self._waiting.append(line)
-        self._waiting_bytes += len(line)
+        if self._dropped_lines:
+            notice = (
+                b'{"level":"warn","msg":"log lines were dropped","count":%d}\n'
+                % self._dropped_lines
+            )
+            self._dropped_lines = 0
+            self._backlog.append(notice)
+            self._backlog_bytes += len(notice)
+        self._backlog.append(line)
+        self._backlog_bytes += len(line)
         self._drain()
 
     def close(self) -> None:
         deadline = time.monotonic() + 1.0
         self._drain()
-        while self._waiting and time.monotonic() < deadline:
-            self._writable.poll(50)
+        while self._backlog and time.monotonic() < deadline:
+            self._poller.poll(50)
             self._drain()
-        if self._own:
+        if self._owns_fd:
             os.close(self._fd)
 
     def _drain(self) -> None:
-        while self._waiting:
-            line = self._waiting[0]
+        while self._backlog:
+            line = self._backlog[0]
             try:
                 sent = self._send(line)
             except BlockingIOError:
                 return
             except OSError:  # the reader has closed the pipe, or the disk is full
                 sent = len(line)
-                self._dropped += 1
-            self._waiting_bytes -= sent
+                self._dropped_lines += 1
+            self._backlog_bytes -= sent
             if sent < len(line):
-                self._waiting[0] = line[sent:]
+                self._backlog[0] = line[sent:]
             else:
-                self._waiting.popleft()
+                self._backlog.popleft()
 
     def _send(self, line: bytes) -> int:
         """Writes as much of `line` as fits, and returns the bytes written. Raises BlockingIOError
         if nothing fits.
         """
-        if self._own:
+        if self._owns_fd:
             return os.write(self._fd, line)
-        if not self._writable.poll(0):
+        if not self._poller.poll(0):
             raise BlockingIOError
         return os.write(self._fd, line[: select.PIPE_BUF])
 
 
-class _RotatingFile:
+class _RotatingFileSink:
     """A log file that is renamed to `name-<time>.ext` before it grows over `maxsize`. At most
     `maxbackups` of these are kept, for `maxage` days, compressed if `compress` is set.
     """
 
-    def __init__(self, path: str, rotation: Rotation) -> None:
+    def __init__(self, path: str, rotation: RotationConfig) -> None:
         self._path = path
         self._rotation = rotation
         os.makedirs(os.path.dirname(path) or ".", mode=0o755, exist_ok=True)
-        self._stream = _Stream(_open_file(path, 0o600), own=True)  # as in etcd
+        self._stream = _StreamSink(_open_file(path, 0o600), owns_fd=True)  # as in etcd
         self._size = os.path.getsize(path)
-        self._tidying = threading.Lock()
-        self._tidier: threading.Thread | None = None
+        self._cleanup_lock = threading.Lock()
+        self._cleanup_thread: threading.Thread | None = None
 
     def write(self, line: bytes, level: str) -> None:
         if self._size and self._size + len(line) > self._rotation.maxsize << 20:
@@ -170,39 +173,45 @@ class _RotatingFile:
 
     def close(self) -> None:
         self._stream.close()
-        if self._tidier is not None:
-            self._tidier.join()
+        if self._cleanup_thread is not None:
+            self._cleanup_thread.join()
 
     def _rotate(self) -> None:
         now = time.time()
-        moment = time.localtime(now) if self._rotation.localtime else time.gmtime(now)
+        timestamp = time.localtime(now) if self._rotation.localtime else time.gmtime(now)
         stem, extension = os.path.splitext(self._path)
         millis = int(now * 1000) % 1000
-        aside = f"{stem}-{time.strftime('%Y-%m-%dT%H-%M-%S', moment)}.{millis:03d}{extension}"
+        rotated_path = (
+            f"{stem}-{time.strftime('%Y-%m-%dT%H-%M-%S', timestamp)}.{millis:03d}{extension}"
+        )
         try:
             mode = stat.S_IMODE(os.stat(self._path).st_mode)
-            os.rename(self._path, aside)
-            following = _open_file(self._path)
-            os.fchmod(following, mode)
+            os.rename(self._path, rotated_path)
+            new_fd = _open_file(self._path)
+            os.fchmod(new_fd, mode)
         except OSError:
             self._size = 0  # keep writing to the open file, and try again after another `maxsize`
             return
         self._stream.close()
-        self._stream = _Stream(following, own=True)
+        self._stream = _StreamSink(new_fd, owns_fd=True)
         self._size = 0
-        self._tidier = threading.Thread(target=self._tidy, name="log rotation")
-        self._tidier.start()
+        self._cleanup_thread = threading.Thread(
+            target=self._clean_up_rotated_files, name="log rotation"
+        )
+        self._cleanup_thread.start()
 
-    def _tidy(self) -> None:
+    def _clean_up_rotated_files(self) -> None:
         """Compresses the rotated files, and deletes those beyond `maxbackups` or `maxage`."""
         stem, extension = os.path.splitext(os.path.basename(self._path))
-        folder = os.path.dirname(self._path) or "."
+        directory = os.path.dirname(self._path) or "."
         time_format = r"-\d{4}-\d\d-\d\dT\d\d-\d\d-\d\d\.\d{3}"
-        ours = re.compile(re.escape(stem) + time_format + re.escape(extension) + r"(\.gz)?")
-        with self._tidying:
-            names = sorted((n for n in os.listdir(folder) if ours.fullmatch(n)), reverse=True)
+        rotated_name = re.compile(re.escape(stem) + time_format + re.escape(extension) + r"(\.gz)?")
+        with self._cleanup_lock:
+            names = sorted(
+                (n for n in os.listdir(directory) if rotated_name.fullmatch(n)), reverse=True
+            )
             for rank, name in enumerate(names):
-                path = os.path.join(folder, name)
+                path = os.path.join(directory, name)
                 try:
                     age = time.time() - os.path.getmtime(path)
                     old = 0 < self._rotation.maxage * 86400 < age
@@ -228,26 +237,28 @@ def _compress(path: str) -> None:
     os.unlink(path)
 
 
-class _Journal:
+class _JournalSink:
     """A sink for the systemd journal, with one datagram per entry
     (systemd.io/JOURNAL_NATIVE_PROTOCOL).
     """
 
     def __init__(self, path: str) -> None:
         self._socket = socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK)
-        self._dropped = 0
+        self._dropped_lines = 0
         try:
-            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, BACKLOG)
+            self._socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, MAX_BACKLOG_BYTES)
             self._socket.connect(path)
         except OSError as error:
             self._socket.close()
             raise OSError(error.errno, error.strerror, path) from None
 
     def write(self, line: bytes, level: str) -> None:
-        if self._dropped and self._send(b"%d log lines were dropped" % self._dropped, "warn"):
-            self._dropped = 0
+        if self._dropped_lines and self._send(
+            b"%d log lines were dropped" % self._dropped_lines, "warn"
+        ):
+            self._dropped_lines = 0
         if not self._send(line.rstrip(b"\n"), level):
-            self._dropped += 1
+            self._dropped_lines += 1
 
     def close(self) -> None:
         self._socket.close()
@@ -256,7 +267,7 @@ class _Journal:
         """Sends a message, truncated if it is too long. Returns False if journald cannot accept it
         now.
         """
-        head = b"SYSLOG_IDENTIFIER=etcd\nPRIORITY=%d\nMESSAGE=" % _SYSLOG[level]
+        head = b"SYSLOG_IDENTIFIER=etcd\nPRIORITY=%d\nMESSAGE=" % _SYSLOG_PRIORITIES[level]
         while True:
             try:
                 self._socket.send(head + message + b"\n")

@@ -11,7 +11,7 @@ from typing import Any, TextIO
 from rusd.runtime.log.logger import Logger
 
 
-class _Bridge(logging.Handler):
+class _ForwardingHandler(logging.Handler):
     """A `logging` handler that forwards records, with their extra fields, to a `Logger`."""
 
     def __init__(self, log: Logger) -> None:
@@ -24,20 +24,24 @@ class _Bridge(logging.Handler):
         )
         if not self._log.enabled(level):
             return
-        fields = {name: value for name, value in vars(record).items() if name not in _OF_RECORD}
+        fields = {
+            name: value
+            for name, value in vars(record).items()
+            if name not in _STANDARD_RECORD_FIELDS
+        }
         if record.exc_info and record.exc_info[1] is not None:
             fields["error"] = record.exc_info[1]
             fields["stacktrace"] = "".join(traceback.format_exception(record.exc_info[1]))
         self._log.write(level, record.getMessage(), fields, record.pathname, record.lineno)
 
 
-_OF_RECORD = frozenset(vars(logging.makeLogRecord({})))
+_STANDARD_RECORD_FIELDS = frozenset(vars(logging.makeLogRecord({})))
 
 
 def standard_logger(log: Logger, name: str) -> logging.Logger:
     """Returns the `logging` logger `name`, configured to write to `log`."""
     logger = logging.getLogger(name)
-    logger.handlers = [_Bridge(log)]
+    logger.handlers = [_ForwardingHandler(log)]
     logger.setLevel(logging.DEBUG if log.enabled("debug") else logging.INFO)
     logger.propagate = False
     return logger

@@ -14,7 +14,7 @@ from rusd.peers.errors import PeerCallError, PeerUnreachableError
 from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.histogram import Histogram
-from rusd.runtime.tasks import PeriodicTask, Tasks
+from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
 from rusd.server.metrics.family import Family, Kind, counter, histogram
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
@@ -155,7 +155,7 @@ class EachRecent:
     def __init__(self, recent: Recent, peers: PeerTransport, local_id: int) -> None:
         """Registers the RECENT peer RPC."""
         self._recent, self._peers, self._local_id = recent, peers, local_id
-        self._tasks = Tasks()
+        self._tasks = BackgroundTasks()
         peers.register_rpc_handler(PeerMethod.RECENT, self._serve)
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:

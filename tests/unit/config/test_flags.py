@@ -5,7 +5,7 @@ import pytest
 from rusd.config.flag_types import InitialMember
 from rusd.config.flags import DEFAULTS, FLAGS
 from rusd.config.url import Url, parse_url
-from rusd.runtime.log.sinks import Rotation
+from rusd.runtime.log.sinks import RotationConfig
 from tests.unit.config.loading import ADVERTISED, config
 
 
@@ -20,7 +20,7 @@ def test_without_flags_the_defaults_are_etcds() -> None:
     assert made.initial_cluster == (
         InitialMember("default", (parse_url("http://localhost:2380"),)),
     )
-    assert made.log_rotation_config_json == Rotation()
+    assert made.log_rotation_config_json == RotationConfig()
     assert (made.ignored, made.notices) == ((), ())
 
 
@@ -93,4 +93,4 @@ def test_any_url_or_flag_of_tls_turns_it_on(arg: str) -> None:
 
 def test_rotation_has_defaults_for_what_is_not_given() -> None:
     made = config('--log-rotation-config-json={"maxsize": 0, "MaxBackups": 3, "compress": true}')
-    assert made.log_rotation_config_json == Rotation(100, 0, 3, False, True)
+    assert made.log_rotation_config_json == RotationConfig(100, 0, 3, False, True)

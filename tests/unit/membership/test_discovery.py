@@ -10,7 +10,7 @@ from cluster.tls.authority import CertificateAuthority
 from rusd.config import Config, ConfigError, load
 from rusd.membership.discovery import discover_initial_cluster
 from rusd.node.identity import bootstrap_identity
-from rusd.runtime.log import SILENT
+from rusd.runtime.log import NULL_LOGGER
 from tests.certificates import Certificates
 from tests.members import Cluster
 from tests.unit.dns_server import Zone, answering
@@ -37,14 +37,16 @@ async def test_members_agree_on_the_cluster_in_dns(zone: Callable[[Zone], None])
     """The cluster ID is derived from the URLs of all members."""
     zone({PLAIN: [ONE, TWO], "_etcd-server-two._tcp.example.test": [TWO]})
     one, two = [
-        bootstrap_identity(await discover_initial_cluster(member(f"127.0.0.{n}"), SILENT))
+        bootstrap_identity(await discover_initial_cluster(member(f"127.0.0.{n}"), NULL_LOGGER))
         for n in (1, 2)
     ]
     assert one.cluster_id == two.cluster_id
     assert [each.peerURLs for each in one.other_members] == [["http://127.0.0.2:2380"]]
     assert (one.member, one.other_members[0].ID) != (two.member, two.member.ID)
     assert [one.other_members[0].ID, two.other_members[0].ID] == [two.member.ID, one.member.ID]
-    alone = await discover_initial_cluster(member("127.0.0.2", "--discovery-srv-name=two"), SILENT)
+    alone = await discover_initial_cluster(
+        member("127.0.0.2", "--discovery-srv-name=two"), NULL_LOGGER
+    )
     assert bootstrap_identity(alone).other_members == ()
 
 
@@ -52,7 +54,7 @@ async def test_where_a_cluster_is_listed_twice_the_own_url_decides(
     zone: Callable[[Zone], None],
 ) -> None:
     zone({PLAIN: [ONE, TWO], SECURE: [ONE, TWO]})
-    found = (await discover_initial_cluster(member("127.0.0.1"), SILENT)).initial_cluster
+    found = (await discover_initial_cluster(member("127.0.0.1"), NULL_LOGGER)).initial_cluster
     assert [str(each.peer_urls[0]) for each in found] == [
         "http://127.0.0.1:2380",
         "http://127.0.0.2:2380",
@@ -76,7 +78,7 @@ async def test_a_member_that_dns_does_not_name_does_not_start(
 ) -> None:
     zone(records)
     with pytest.raises(ConfigError, match=f"--discovery-srv: error setting up .*{reason}"):
-        await discover_initial_cluster(member("127.0.0.1"), SILENT)
+        await discover_initial_cluster(member("127.0.0.1"), NULL_LOGGER)
 
 
 def test_members_that_dns_names_form_a_cluster(

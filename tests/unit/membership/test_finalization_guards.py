@@ -12,19 +12,19 @@ from rusd.membership.upgrade_finalizer import FinalizationError
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.peers.errors import PeerCallError
 from rusd.peers.protocol import PeerMethod
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.storage.format_version import claim
 from tests.unit.running import Running, running, until
 from tests.unit.trio import IDS, Trio, stop, three
 
-NEXT = LEVEL + 1
+NEXT = MAX_FEATURE_LEVEL + 1
 
 
 def assert_can_roll_back(*members: Running) -> None:
     """Asserts that the level is unchanged, and that the previous version accepts each directory."""
     for member in members:
-        assert member.applier.level.number == LEVEL
-        claim(member.directory, LEVEL)
+        assert member.applier.level.number == MAX_FEATURE_LEVEL
+        claim(member.directory, MAX_FEATURE_LEVEL)
 
 
 @asynccontextmanager
@@ -35,7 +35,7 @@ async def upgraded(root: Path, *ids: int) -> AsyncIterator[Trio]:
             await trio.restart(id_, root / str(id_), NEXT)
         await until(
             lambda: all(
-                member.peers.supported_level(other) == (NEXT if other in ids else LEVEL)
+                member.peers.supported_level(other) == (NEXT if other in ids else MAX_FEATURE_LEVEL)
                 for member in trio
                 for other in set(IDS) - {member.id}
             ),
@@ -100,7 +100,7 @@ async def test_level_is_not_raised_unless_every_data_directory_is_marked(
         with pytest.raises(FinalizationError):
             await trio[1].finalization.finalize()
         await trio.level()
-        assert {member.applier.level.number for member in trio} == {LEVEL}
+        assert {member.applier.level.number for member in trio} == {MAX_FEATURE_LEVEL}
 
 
 async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path) -> None:
@@ -120,4 +120,4 @@ async def test_level_is_not_raised_if_a_member_is_added_meanwhile(tmp_path: Path
         ):
             await leader.finalization.finalize()
         assert len(leader.membership.members) == 4
-        assert leader.applier.level.number == LEVEL
+        assert leader.applier.level.number == MAX_FEATURE_LEVEL

@@ -10,16 +10,18 @@ from rusd.api.errors import NOT_FINALIZED
 from rusd.node.environment import REAL_ENVIRONMENT
 from rusd.pb.rpc_pb2 import CompactionRequest, CompactionResponse, PutRequest
 from rusd.runtime import feature_levels
-from rusd.runtime.feature_levels import LEVEL
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from tests.unit.running import running
 
-NEXT = LEVEL + 1
+NEXT = MAX_FEATURE_LEVEL + 1
 UPGRADED = replace(REAL_ENVIRONMENT, max_feature_level=NEXT)
 
 
 @contextmanager
 def new_in_the_next_level(name: str) -> Iterator[None]:
-    with patch.object(feature_levels, "SINCE", {**feature_levels.SINCE, name: NEXT}):
+    with patch.object(
+        feature_levels, "FEATURE_MIN_LEVELS", {**feature_levels.FEATURE_MIN_LEVELS, name: NEXT}
+    ):
         yield
 
 

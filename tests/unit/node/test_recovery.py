@@ -16,7 +16,7 @@ from rusd.node.recovery import RecoveredState, recover
 from rusd.pb.rpc_pb2 import Member, PutRequest
 from rusd.raft.confchange import ConfChange
 from rusd.raft.message import ConfState, Entry, EntryKind, HardState, Snapshot
-from rusd.runtime.log import SILENT
+from rusd.runtime.log import NULL_LOGGER
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.entry import EntryRequest, Kind, encode
 from rusd.statemachine.epochs import EMPTY_EPOCH
@@ -63,7 +63,7 @@ class Directory:
                 wal,
                 Lessor(lambda: 0.0),
                 identity,
-                SILENT,
+                NULL_LOGGER,
                 force_new_cluster=force_new_cluster,
             )
             try:

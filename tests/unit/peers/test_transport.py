@@ -25,7 +25,7 @@ from rusd.peers.protocol import (
     encode_peer_frame,
 )
 from rusd.raft.message import Entry, Message, MessageKind
-from rusd.runtime.feature_levels import LEVEL, release_for
+from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL, release_for_level
 from tests.members import free_ports
 from tests.unit.peers.harness import (
     CLUSTER,
@@ -356,12 +356,12 @@ async def test_a_member_of_another_protocol_version_is_refused() -> None:
 
 async def test_members_that_do_not_know_the_clusters_level_hear_which_release_they_need() -> None:
     """Covers the hello, its response, and a joining member's call. Version 0.1.0 sends no level."""
-    needed = f"need {release_for(LEVEL)}, and not rusd 0.1.0"
+    needed = f"need {release_for_level(MAX_FEATURE_LEVEL)}, and not rusd 0.1.0"
     server, url = await serve_bytes(
         encode_hello_response(HelloResponse(CLUSTER, 2, "0.1.0", level=0))
     )
     async with expecting(2) as one:
-        one.peers.set_cluster_level(LEVEL)
+        one.peers.set_cluster_level(MAX_FEATURE_LEVEL)
         for hello in (
             Hello(ConnectionType.CONTROL, CLUSTER, 2, 1, "0.1.0", level=0),
             Hello(ConnectionType.ASK, version="0.1.0", level=0),
@@ -370,7 +370,7 @@ async def test_members_that_do_not_know_the_clusters_level_hear_which_release_th
         one.peers.update_members({2: [url]}, ())
         await eventually(lambda: one.logged(needed))
         assert one.peers.supported_level(2) is None
-        one.peers.set_cluster_level(LEVEL + 1)
+        one.peers.set_cluster_level(MAX_FEATURE_LEVEL + 1)
         with pytest.raises(HandshakeRejectedError, match="need a later rusd"):
             await call_as_non_member([one.url], PeerMethod.MEMBERS, b"", DEADLINE)
     server.close()

@@ -7,7 +7,7 @@ from typing import Final
 
 import pytest
 
-from rusd.runtime.feature_levels import LEVEL, RELEASES, SINCE
+from rusd.runtime.feature_levels import FEATURE_MIN_LEVELS, MAX_FEATURE_LEVEL, RELEASE_BY_LEVEL
 from tests.upgrade.vocabulary import vocabulary
 
 _RELEASED: Final = Path(__file__).parents[2] / "upgrade" / "releases"
@@ -26,25 +26,29 @@ def test_what_a_release_has_written_keeps_its_meaning(release: str) -> None:
 
 
 def test_all_that_is_new_has_a_level() -> None:
-    """A new entry kind, field or message needs a row in `SINCE`, so that older members never see
+    """A new entry kind, field or message needs a row in `FEATURE_MIN_LEVELS`, so that older members never see
     it.
     """
-    released = [level for level in RELEASES if (_RELEASED / RELEASES[level]).is_dir()]
-    known = known_to(RELEASES[max(released)])
+    released = [
+        level for level in RELEASE_BY_LEVEL if (_RELEASED / RELEASE_BY_LEVEL[level]).is_dir()
+    ]
+    known = known_to(RELEASE_BY_LEVEL[max(released)])
     new = {line.split(" = ")[0] for line in _TODAY if line not in known}
-    assert new <= SINCE.keys(), (
+    assert new <= FEATURE_MIN_LEVELS.keys(), (
         "add these to SINCE in rusd/runtime/feature_levels.py, with the level LEVEL"
     )
     assert all(
-        since == 1 or max(released) < since <= LEVEL for since in map(SINCE.get, new) if since
+        since == 1 or max(released) < since <= MAX_FEATURE_LEVEL
+        for since in map(FEATURE_MIN_LEVELS.get, new)
+        if since
     )
 
 
 def test_the_table_names_what_there_is() -> None:
     present = {line.split(" = ")[0] for line in _TODAY}
-    assert SINCE.keys() <= present
+    assert FEATURE_MIN_LEVELS.keys() <= present
 
 
 def test_every_level_has_its_release() -> None:
-    assert [*RELEASES] == list(range(1, LEVEL + 1))
-    assert max(SINCE.values()) <= LEVEL
+    assert [*RELEASE_BY_LEVEL] == list(range(1, MAX_FEATURE_LEVEL + 1))
+    assert max(FEATURE_MIN_LEVELS.values()) <= MAX_FEATURE_LEVEL

@@ -3,7 +3,7 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.runtime.histogram import DISK_SECONDS, Histogram, exponential
+from rusd.runtime.histogram import DISK_LATENCY_BUCKETS_S, Histogram, exponential_buckets
 
 
 def test_a_bound_is_in_its_bucket_and_what_is_larger_in_the_next() -> None:
@@ -16,10 +16,10 @@ def test_a_bound_is_in_its_bucket_and_what_is_larger_in_the_next() -> None:
 
 @given(st.lists(st.floats(-1e9, 1e9)))
 def test_cumulative_counts_are_those_of_values_up_to_the_bound(values: list[float]) -> None:
-    histogram = Histogram(DISK_SECONDS)
+    histogram = Histogram(DISK_LATENCY_BUCKETS_S)
     for value in values:
         histogram.observe(value)
-    for position, bound in enumerate(DISK_SECONDS):
+    for position, bound in enumerate(DISK_LATENCY_BUCKETS_S):
         assert sum(histogram.counts[: position + 1]) == sum(value <= bound for value in values)
     assert sum(histogram.counts) == len(values)
 
@@ -33,5 +33,5 @@ def test_a_copy_stays_as_it_was() -> None:
 
 
 def test_bounds_have_no_rounding_errors() -> None:
-    assert exponential(0.0001, 2, 4) == (0.0001, 0.0002, 0.0004, 0.0008)
-    assert exponential(0.1, 2, 13)[-1] == 409.6
+    assert exponential_buckets(0.0001, 2, 4) == (0.0001, 0.0002, 0.0004, 0.0008)
+    assert exponential_buckets(0.1, 2, 13)[-1] == 409.6

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.runtime.sd_notify import READY, STOPPING, tell
+from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from tests.members import Member, rusd_command
 
 _SECONDS = 60.0
@@ -56,10 +56,10 @@ def test_an_abstract_address_is_told_too(monkeypatch: pytest.MonkeyPatch) -> Non
         heard.bind(f"\0{name}")
         heard.settimeout(_SECONDS)
         monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}")
-        tell(READY)
+        sd_notify(READY)
         assert heard.recv(4096) == READY.encode()
 
 
 def test_without_a_manager_nobody_is_told(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)
-    tell(READY)
+    sd_notify(READY)

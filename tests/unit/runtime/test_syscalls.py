@@ -19,7 +19,7 @@ def calls(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> st
     if request.param == "macos":
         for name in LINUX:
             monkeypatch.delattr(os, name, raising=False)
-        monkeypatch.setattr(syscalls, "_PREALLOCATE", UNKNOWN)
+        monkeypatch.setattr(syscalls, "_F_PREALLOCATE", UNKNOWN)
     return str(request.param)
 
 
@@ -52,7 +52,7 @@ def test_a_short_write_is_finished_and_synced(
 
 
 def test_the_processors_are_counted(calls: str) -> None:
-    assert syscalls.cores() >= 1, calls
+    assert syscalls.cpu_count() >= 1, calls
 
 
 @pytest.mark.parametrize(("command", "syncs"), [(fcntl.F_GETFD, 0), (UNKNOWN, 1)])
@@ -64,7 +64,7 @@ def test_macos_is_asked_for_its_honest_sync_and_else_for_fsync(
     """
     synced: list[int] = []
     monkeypatch.setattr(os, "fsync", synced.append)
-    monkeypatch.setattr(syscalls, "_FULL_SYNC", command)
+    monkeypatch.setattr(syscalls, "_F_FULLFSYNC", command)
     with (tmp_path / "file").open("w") as file:
         syscalls.sync(file.fileno())
     assert len(synced) == syncs

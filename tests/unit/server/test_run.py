@@ -75,7 +75,7 @@ def test_a_server_stops_from_its_clients_to_its_disk(
 
     async def test() -> None:
         ready: list[str] = []
-        monkeypatch.setattr(run, "tell", ready.append)
+        monkeypatch.setattr(run, "sd_notify", ready.append)
         served = asyncio.ensure_future(running.serve())
         await until(lambda: ready or served.done(), "it is ready")
         running.stops[0](OSError("a failed write") if code else 0)

@@ -7,7 +7,7 @@ from typing import Any
 
 from cluster.tls.authority import CertificateAuthority, Credential
 from rusd.config import Config, load
-from rusd.runtime.log import SILENT, Logger
+from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.tls.config import Settings, client_settings, peer_settings
 from rusd.tls.context import dial_context
 from rusd.tls.dialer import Dialing
@@ -18,7 +18,7 @@ SECONDS = 20.0
 """Maximum wait for an expected event."""
 
 
-def dialing(settings: Settings, log: Logger = SILENT) -> Dialing:
+def dialing(settings: Settings, log: Logger = NULL_LOGGER) -> Dialing:
     """Returns a TLS dialer that uses `settings`."""
     contexts = Reloaded(lambda: dial_context(settings), settings.files, log)
     return Dialing(contexts, Admission(settings, log))

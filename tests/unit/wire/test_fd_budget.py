@@ -8,7 +8,7 @@ from pathlib import Path
 
 import pytest
 
-from rusd.runtime.log import SILENT, Logger
+from rusd.runtime.log import NULL_LOGGER, Logger
 from rusd.wire.fd_budget import Descriptors, database_files
 
 
@@ -22,7 +22,7 @@ def limited(monkeypatch: pytest.MonkeyPatch, request: pytest.FixtureRequest) -> 
 
 @pytest.mark.parametrize("limited", [151, 256, 1024, 20_000, 2**20], indirect=True)
 def test_clients_leave_enough_for_all_others(limited: int) -> None:
-    shares = Descriptors(SILENT)
+    shares = Descriptors(NULL_LOGGER)
     assert limited / 2 <= shares.clients.below
     assert shares.clients.below < shares.monitoring.below < shares.peers.below
     # An incoming snapshot is a second database.
@@ -34,7 +34,7 @@ def test_clients_leave_enough_for_all_others(limited: int) -> None:
 @pytest.mark.usefixtures("limited")
 def test_a_member_does_not_start_with_too_few() -> None:
     with pytest.raises(OSError, match=r"file descriptor limit .* too low.*it is 150"):
-        Descriptors(SILENT)
+        Descriptors(NULL_LOGGER)
 
 
 def test_a_full_listener_is_logged_once_a_minute(tmp_path: Path) -> None:

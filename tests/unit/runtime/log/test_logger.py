@@ -14,8 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from rusd.runtime.log import SILENT, Logger
-from rusd.runtime.log.logger import LEVELS, LONGEST_BYTES_FIELD
+from rusd.runtime.log import NULL_LOGGER, Logger
+from rusd.runtime.log.logger import LOG_LEVELS, MAX_FIELD_BYTES
 from tests.unit.runtime.log.log_files import events
 
 
@@ -49,7 +49,7 @@ def test_bytes_exceptions_and_long_values_are_shown(path: Path) -> None:
         "slow",
         key=b"foo\x00\xff\n",
         view=memoryview(b"abc"),
-        long=b"x" * (LONGEST_BYTES_FIELD + 5),
+        long=b"x" * (MAX_FIELD_BYTES + 5),
         error=ValueError("bad"),
         empty=ValueError(),
         where={2, 1},
@@ -58,7 +58,7 @@ def test_bytes_exceptions_and_long_values_are_shown(path: Path) -> None:
     (event,) = events(path)
     assert event["key"] == r"foo\x00\xff\n"
     assert event["view"] == "abc"
-    assert event["long"] == "x" * LONGEST_BYTES_FIELD + "...(+5 bytes)"
+    assert event["long"] == "x" * MAX_FIELD_BYTES + "...(+5 bytes)"
     assert (event["error"], event["empty"]) == ("bad", "ValueError()")
     assert event["where"] == ["1", "2"]
     assert event["none"] is None
@@ -144,7 +144,7 @@ def test_console_lines_have_tabs_and_the_fields_as_json(path: Path) -> None:
 # Levels
 
 
-@pytest.mark.parametrize("level", LEVELS)
+@pytest.mark.parametrize("level", LOG_LEVELS)
 def test_what_is_below_the_level_is_not_written(path: Path, level: str) -> None:
     log = Logger(level=level, outputs=[str(path)])
     methods: dict[str, Callable[[str], None]] = {
@@ -153,14 +153,14 @@ def test_what_is_below_the_level_is_not_written(path: Path, level: str) -> None:
     }  # fmt: skip
     for method in methods.values():
         method("x")
-    wanted = [name for name in methods if LEVELS[name] >= LEVELS[level]]
+    wanted = [name for name in methods if LOG_LEVELS[name] >= LOG_LEVELS[level]]
     assert [event["level"] for event in events(path)] == wanted
     assert [name for name in methods if log.enabled(name)] == wanted
 
 
 def test_the_silent_logger_writes_nothing(capfd: pytest.CaptureFixture[str]) -> None:
-    SILENT.fatal("x")
-    assert not SILENT.enabled("fatal")
+    NULL_LOGGER.fatal("x")
+    assert not NULL_LOGGER.enabled("fatal")
     assert capfd.readouterr() == ("", "")
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 
 from rusd.runtime.log import Logger, sinks
-from rusd.runtime.log.sinks import BACKLOG, Rotation
+from rusd.runtime.log.sinks import MAX_BACKLOG_BYTES, RotationConfig
 from tests.unit.runtime.log.log_files import events
 
 
@@ -117,7 +117,7 @@ def test_a_reader_that_stops_loses_lines_but_never_blocks_the_writer(
 ) -> None:
     if not reopened:
         _refuse_reopening(monkeypatch)
-    count = BACKLOG // 500 + 2000
+    count = MAX_BACKLOG_BYTES // 500 + 2000
     with stderr_to(make) as reader:
         log = Logger(outputs=["stderr"])
         for number in range(count):
@@ -188,7 +188,7 @@ def _fill(log: Logger, megabytes: int) -> None:
 
 
 def test_a_file_is_set_aside_at_its_size_and_no_line_is_lost(path: Path) -> None:
-    log = Logger(outputs=[str(path)], rotation=Rotation(maxsize=1))
+    log = Logger(outputs=[str(path)], rotation=RotationConfig(maxsize=1))
     _fill(log, 3)
     log.close()
     files = sorted(path.parent.iterdir())
@@ -204,7 +204,9 @@ def test_a_file_is_set_aside_at_its_size_and_no_line_is_lost(path: Path) -> None
 def test_files_set_aside_are_compressed_and_counted(path: Path) -> None:
     other = path.with_name("member-notes.log")
     other.touch()
-    log = Logger(outputs=[str(path)], rotation=Rotation(maxsize=1, maxbackups=1, compress=True))
+    log = Logger(
+        outputs=[str(path)], rotation=RotationConfig(maxsize=1, maxbackups=1, compress=True)
+    )
     _fill(log, 3)
     log.close()
     (aside,) = set(path.parent.iterdir()) - {path, other}
@@ -218,7 +220,7 @@ def test_old_files_are_removed(path: Path) -> None:
     old = path.with_name("member-2001-01-01T00-00-00.000.log")
     old.touch()
     os.utime(old, (0, 0))
-    log = Logger(outputs=[str(path)], rotation=Rotation(maxsize=1, maxage=1))
+    log = Logger(outputs=[str(path)], rotation=RotationConfig(maxsize=1, maxage=1))
     _fill(log, 2)
     log.close()
     assert not old.exists()
@@ -227,7 +229,7 @@ def test_old_files_are_removed(path: Path) -> None:
 
 def test_a_rotating_file_makes_its_folder_and_keeps_its_mode(path: Path) -> None:
     path = path.parent / "some" / "logs" / path.name
-    log = Logger(outputs=[str(path)], rotation=Rotation(maxsize=1, compress=True))
+    log = Logger(outputs=[str(path)], rotation=RotationConfig(maxsize=1, compress=True))
     path.chmod(0o640)
     _fill(log, 2)
     log.close()
@@ -243,7 +245,7 @@ def test_a_rotating_file_makes_its_folder_and_keeps_its_mode(path: Path) -> None
 def journal(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Iterator[socket.socket]:
     """A socket that stands in for journald."""
     where = str(tmp_path / "journal")
-    monkeypatch.setattr(sinks, "JOURNAL", where)
+    monkeypatch.setattr(sinks, "JOURNAL_SOCKET_PATH", where)
     with socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as listener:
         listener.bind(where)
         yield listener
@@ -292,7 +294,7 @@ def test_a_journal_that_does_not_exist_is_an_error(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     missing = str(tmp_path / "none")
-    monkeypatch.setattr(sinks, "JOURNAL", missing)
+    monkeypatch.setattr(sinks, "JOURNAL_SOCKET_PATH", missing)
     with pytest.raises(FileNotFoundError) as caught:
         Logger(outputs=["systemd/journal"])
     assert caught.value.filename == missing
