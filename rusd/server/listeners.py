@@ -23,13 +23,13 @@ from rusd.peers.protocol import BAD_CERTIFICATE_FRAME
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
-from rusd.server.member import GRPC_OVERHEAD, Member
+from rusd.server.member import GRPC_OVERHEAD_BYTES, Member
 from rusd.server.metrics.archive import archive_families
-from rusd.server.metrics.disk import corruption_families, disk_families, space_family
-from rusd.server.metrics.family import Family
-from rusd.server.metrics.grpc import CallMetrics, check_families
-from rusd.server.metrics.handler import Exposition
-from rusd.server.metrics.history import EachRecent, Recent, request_families
+from rusd.server.metrics.disk import corruption_families, disk_families, free_space_family
+from rusd.server.metrics.family import MetricFamily
+from rusd.server.metrics.grpc import GrpcMetrics, health_check_families
+from rusd.server.metrics.handler import MetricsHandler
+from rusd.server.metrics.history import MetricsHistory, MetricsHistoryProxy, request_families
 from rusd.server.metrics.keyspace import keyspace_families
 from rusd.server.metrics.listeners import listener_families
 from rusd.server.metrics.member import member_families, membership_families
@@ -48,13 +48,13 @@ from rusd.wire.server import Protocols, Server
 from rusd.wire.service import ServerStream, StreamHandler, StreamMethod
 
 if TYPE_CHECKING:
-    from rusd.server.tracing import Tracing
+    from rusd.server.tracing import GrpcTracer
 
-_DRAIN_SECONDS: Final = 5.0
+_DRAIN_TIMEOUT_S: Final = 5.0
 """How long in-flight calls may continue during a graceful shutdown."""
 
 
-class Ports:
+class Listeners:
     """A member's client, peer and metrics listeners, with the services and HTTP pages
     behind them.
     """
@@ -65,77 +65,84 @@ class Ports:
         config: Config,
         tls: Tls,
         tokens: TokenProviderFactory,
-        tracing: "Tracing | None",
+        tracing: "GrpcTracer | None",
         log: Logger,
     ) -> None:
         self._member, self._config, self._tls, self._log = member, config, tls, log
-        self._tokens, self._tracing = tokens, tracing
-        self._descriptors = Descriptors(log)
+        self._token_factory, self._tracing = tokens, tracing
+        self._fd_budget = Descriptors(log)
         self._services = services = Services(
-            member, config, log, None if tracing is None else tracing.calls
+            member, config, log, None if tracing is None else tracing.trace_calls
         )
-        self._exposition = Exposition(
-            self._families(),
-            [*process_families(), space_family(_folders(config))],
+        self._metrics_handler = MetricsHandler(
+            self._metric_families(),
+            [*process_families(), free_space_family(_data_directories(config))],
             lambda error: log.error("failed to gather metrics", error=error),
         )
-        monitored = {**services.checks.routes(), "/metrics": self._exposition.handle}
+        monitoring_routes = {
+            **services.health_checks.routes(),
+            "/metrics": self._metrics_handler.handle,
+        }
         thread = ThreadPoolExecutor(1, thread_name_prefix="gateway")
-        self._recent = recent = Recent()
+        self._metrics_history = metrics_history = MetricsHistory()
         if tls.expiry is not None:
             member.diagnostics.append(partial(check_certificates, tls.expiry.expiring))
         has_console = config.enable_console and config.enable_grpc_gateway
         console: dict[str, HttpHandler] = {}
         if has_console:
-            samples = EachRecent(recent, member.peers, member.membership.local_id)
-            console = {**_console(thread, log), "/metrics/recent": get_only(samples.handle)}
+            samples = MetricsHistoryProxy(metrics_history, member.peers, member.membership.local_id)
+            console = {**_console_routes(thread, log), "/metrics/recent": get_only(samples.handle)}
         pages = {
-            **monitored,
+            **monitoring_routes,
             **console,
             "/version": handle_version,
-            "/debug/vars": debug_vars_handler(member.raw),
+            "/debug/vars": debug_vars_handler(member.raw_node),
         }
-        self.pages = tuple(pages)
+        self.http_paths = tuple(pages)
         """The HTTP paths of the client port, excluding those of the JSON gateway."""
-        methods = services.guarded()
-        self._server = server = Server(
-            methods if tracing is None else tracing.streams(methods),
-            _front(config, HttpRouter(pages).handle, services.loopback, thread, log).handle,
-            _limits(config),
+        methods = services.guarded_methods()
+        self._client_server = server = Server(
+            methods if tracing is None else tracing.wrap_streams(methods),
+            _client_http_handler(
+                config, HttpRouter(pages).handle, services.local_channel, thread, log
+            ).handle,
+            _server_limits(config),
             standard_logger(log, "rusd.wire"),
-            services.loopback,
+            services.local_channel,
         )
         paths = [method.path for method in services.methods]
-        self._exposition.register(CallMetrics(server, paths, server.turn.timer).families())
+        self._metrics_handler.register(GrpcMetrics(server, paths, server.turn.timer).families())
         if has_console:
             requests = request_families(
                 member.entry_applier.write_latency,
                 member.reads.read_latency,
                 server.turn.tally.failed,
             )
-            recent.start([*self._exposition.families, *requests])
-        self._monitoring = Server((), HttpRouter(monitored).handle, _limits(config), server.log)
+            metrics_history.start([*self._metrics_handler.families, *requests])
+        self._metrics_server = Server(
+            (), HttpRouter(monitoring_routes).handle, _server_limits(config), server.log
+        )
 
-    def _families(self) -> list[Family]:
+    def _metric_families(self) -> list[MetricFamily]:
         member, services, config = self._member, self._services, self._config
         return [
             *member_families(
-                member.pipeline,
+                member.proposer,
                 member.entry_applier,
                 member.replica,
                 member.applier,
                 member.membership,
                 member.alarms,
-                member.level,
+                member.feature_level,
                 member.reads,
-                member.reconfiguration,
-                member.acts,
+                member.membership_changer,
+                member.remediation_log,
                 config.quota_backend_bytes,
                 config.feature_gates,
             ),
             *keyspace_families(
                 member.keyspace,
-                member.authority.store,
+                member.auth_applier.store,
                 member.watchers,
                 services.watch,
                 member.lessor,
@@ -143,44 +150,46 @@ class Ports:
                 services.maintenance,
             ),
             *disk_families(
-                member.wal, member.engine, member.applier, member.defragmentation, services.backup
+                member.wal, member.engine, member.applier, member.defragmenter, services.snapshot
             ),
-            *corruption_families(member.damage, member.scrubber),
-            *membership_families(member.monitor, member.replica),
+            *corruption_families(member.corruption_reporter, member.scrubber),
+            *membership_families(member.history_monitor, member.replica),
             *archive_families(member.archiver),
             *peer_families(member.peers, member.membership.local_id),
             *snapshot_families(
                 member.snapshot_sender.transfers, member.snapshot_receiver.transfers
             ),
-            *check_families(services.checks),
-            *listener_families(self._descriptors, self._tls.expiry),
+            *health_check_families(services.health_checks),
+            *listener_families(self._fd_budget, self._tls.expiry),
         ]
 
-    async def listen_to_others(self) -> None:
+    async def listen_for_peers_and_metrics(self) -> None:
         """Opens the peer and metrics listeners. Raises OSError."""
-        config, tls, descriptors, log = self._config, self._tls, self._descriptors, self._log
-        await listen_to_members(config, tls, self._member.peers, descriptors.peers)
-        for place in resolve_listen_addresses(config.listen_peer_urls):
-            log.info("listening for peers", address=str(place))
-        for place in resolve_listen_addresses(config.listen_metrics_urls):
-            await _serve_at(place, self._monitoring, tls, Protocols.HTTP, descriptors.monitoring)
-            log.info("serving metrics", address=str(place))
+        config, tls, fd_budget, log = self._config, self._tls, self._fd_budget, self._log
+        await listen_for_peers(config, tls, self._member.peers, fd_budget.peers)
+        for address in resolve_listen_addresses(config.listen_peer_urls):
+            log.info("listening for peers", address=str(address))
+        for address in resolve_listen_addresses(config.listen_metrics_urls):
+            await _serve_at(
+                address, self._metrics_server, tls, Protocols.HTTP, fd_budget.monitoring
+            )
+            log.info("serving metrics", address=str(address))
 
-    async def listen_to_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
+    async def listen_for_clients(self, sockets: Mapping[ListenAddress, socket]) -> None:
         """Activates auth tokens and opens the client listeners. Raises OSError.
 
         `sockets` has the listening sockets that were bound during startup, by address.
         """
-        authority, replica = self._member.authority, self._member.replica
+        authority, replica = self._member.auth_applier, self._member.replica
         authority.activate_tokens(
-            self._tokens.create(authority.store, lambda: replica.applied_index)
+            self._token_factory.create(authority.store, lambda: replica.applied_index)
         )
-        for place, protocols in _client_places(self._config):
+        for address, protocols in _client_addresses(self._config):
             await _serve_at(
-                place, self._server, self._tls, protocols, self._descriptors.clients, sockets
+                address, self._client_server, self._tls, protocols, self._fd_budget.clients, sockets
             )
-            how = "insecurely; this is strongly discouraged!" if place.is_plain else "securely"
-            self._log.info(f"serving client traffic {how}", address=str(place))
+            how = "insecurely; this is strongly discouraged!" if address.is_plain else "securely"
+            self._log.info(f"serving client traffic {how}", address=str(address))
 
     async def stop(self, *, failed: bool) -> None:
         """Shuts down the listeners, the services and the member.
@@ -195,18 +204,18 @@ class Ports:
         """
         member = self._member
         if not failed:
-            await member.resign()
+            await member.step_down()
         # GOAWAY comes before the streams end, or clients would reopen them on this member.
-        self._server.send_away()
+        self._client_server.send_away()
         await self._services.stop()
         self._tls.stop()
-        member.rest()
-        await self._server.drain(0 if failed else _DRAIN_SECONDS)
-        await self._monitoring.close()
-        self._exposition.stop()
-        self._recent.stop()
+        member.stop_background_jobs()
+        await self._client_server.drain(0 if failed else _DRAIN_TIMEOUT_S)
+        await self._metrics_server.close()
+        self._metrics_handler.stop()
+        self._metrics_history.stop()
         if not failed:
-            await member.settle(_DRAIN_SECONDS)
+            await member.drain(_DRAIN_TIMEOUT_S)
         await member.disconnect()
         if self._tracing is not None:
             await asyncio.to_thread(self._tracing.stop)
@@ -214,16 +223,16 @@ class Ports:
         await member.close(failed)
 
 
-async def listen_to_members(
-    config: Config, tls: Tls, peers: PeerTransport, share: Share | None = None
+async def listen_for_peers(
+    config: Config, tls: Tls, peers: PeerTransport, fd_quota: Share | None = None
 ) -> None:
     """Opens the listeners of `--listen-peer-urls`. Raises OSError."""
-    for place in resolve_listen_addresses(config.listen_peer_urls):
-        secure, plain = tls.for_peers(place, BAD_CERTIFICATE_FRAME), place.is_plain
-        await peers.listen(place.host, place.port, secure, plain=plain, fd_quota=share)
+    for address in resolve_listen_addresses(config.listen_peer_urls):
+        secure, plain = tls.for_peers(address, BAD_CERTIFICATE_FRAME), address.is_plain
+        await peers.listen(address.host, address.port, secure, plain=plain, fd_quota=fd_quota)
 
 
-class StartupPorts:
+class StartupListeners:
     """The metrics and client listeners of a process that cannot serve yet.
 
     Once it waits for its peers, its client ports accept connections, as etcd's do. They stay in the
@@ -237,24 +246,24 @@ class StartupPorts:
         """The listening client sockets, to be passed to `Listeners.listen_for_clients`."""
         self._wait = Wait("")
         self._servers: list[Server] = []
-        self._is_explaining = False
+        self._is_serving_reason = False
 
-    async def serve_monitoring(self) -> None:
+    async def serve_metrics(self) -> None:
         """Serves `--listen-metrics-urls`. Raises OSError."""
-        server = self._server()
-        for place in resolve_listen_addresses(self._config.listen_metrics_urls):
-            await _serve_at(place, server, self._tls, Protocols.HTTP, Share())
+        server = self._create_server()
+        for address in resolve_listen_addresses(self._config.listen_metrics_urls):
+            await _serve_at(address, server, self._tls, Protocols.HTTP, Share())
 
-    async def waiting(self, wait: Wait) -> None:
+    async def on_wait(self, wait: Wait) -> None:
         """Records why the process is waiting, and binds its client ports. Raises OSError."""
         self._wait = wait
-        for place, _ in _client_places(self._config):
-            if place not in self.sockets and not is_path(place.host):
-                self.sockets[place] = bind_tcp(place.host, place.port)
-        if wait.needs_attention and not self._is_explaining:
-            self._is_explaining, server = True, self._server()
-            for place, protocols in _client_places(self._config):
-                await _serve_at(place, server, self._tls, protocols, Share(), self.sockets)
+        for address, _ in _client_addresses(self._config):
+            if address not in self.sockets and not is_path(address.host):
+                self.sockets[address] = bind_tcp(address.host, address.port)
+        if wait.needs_attention and not self._is_serving_reason:
+            self._is_serving_reason, server = True, self._create_server()
+            for address, protocols in _client_addresses(self._config):
+                await _serve_at(address, server, self._tls, protocols, Share(), self.sockets)
 
     async def stop_serving(self) -> None:
         """Stops responding. The client sockets keep queueing connections."""
@@ -266,7 +275,7 @@ class StartupPorts:
         while self.sockets:
             self.sockets.popitem()[1].close()
 
-    def _server(self) -> Server:
+    def _create_server(self) -> Server:
         def reject(stream: ServerStream) -> StreamHandler:
             stream.finish(Status(Code.UNAVAILABLE, f"rusd: not serving: {self._wait.reason}"))
             return RejectedStreamHandler()
@@ -274,17 +283,19 @@ class StartupPorts:
         pages = startup_routes(lambda: (self._wait.reason, self._wait.needs_attention))
         methods = [StreamMethod(path, reject) for path in ACCESS_LEVELS]
         log = standard_logger(self._log, "rusd.wire")
-        self._servers.append(Server(methods, HttpRouter(pages).handle, _limits(self._config), log))
+        self._servers.append(
+            Server(methods, HttpRouter(pages).handle, _server_limits(self._config), log)
+        )
         return self._servers[-1]
 
 
-def _folders(config: Config) -> dict[str, str]:
+def _data_directories(config: Config) -> dict[str, str]:
     """Returns the data directory and any separate WAL directory, by metric label."""
-    folders = {"data": config.data_dir, "wal": config.wal_dir}
-    return {name: folder for name, folder in folders.items() if folder}
+    directories = {"data": config.data_dir, "wal": config.wal_dir}
+    return {name: directory for name, directory in directories.items() if directory}
 
 
-def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
+def _console_routes(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
     """Returns the console's routes. Its files are loaded on the first request."""
 
     def load() -> Callable[[], HttpHandler]:
@@ -300,31 +311,33 @@ def _console(thread: Executor, log: Logger) -> dict[str, HttpHandler]:
     return {"/": redirect_browsers_to("console"), "/console": handle, "/console/": handle}
 
 
-def _front(
+def _client_http_handler(
     config: Config,
-    others: HttpHandler,
+    pages: HttpHandler,
     channel: Loopback,
     thread: Executor,
     log: Logger,
 ) -> HostAndCorsFilter:
     """Returns the client port's handler for plain HTTP: host and CORS checks, then the JSON gateway
-    or `pages`.
+    or `http_paths`.
     """
 
     def load() -> Callable[[], HttpHandler]:
         from rusd.api.http.gateway import JsonGateway
 
-        return lambda: JsonGateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD).handle
+        return lambda: (
+            JsonGateway(channel, thread, config.max_request_bytes + GRPC_OVERHEAD_BYTES).handle
+        )
 
     def failed(error: Exception) -> None:
         log.error("failed to load the JSON gateway", error=error)
 
     gateway = LazyHandler(load, thread, failed).handle if config.enable_grpc_gateway else None
     names = {url.host for url in config.advertise_client_urls}
-    return HostAndCorsFilter(config.host_whitelist, config.cors, gateway, others, names)
+    return HostAndCorsFilter(config.host_whitelist, config.cors, gateway, pages, names)
 
 
-def tracing_for(config: Config, log: Logger) -> "Tracing | None":
+def create_tracer(config: Config, log: Logger) -> "GrpcTracer | None":
     """Returns the tracer if `--enable-distributed-tracing` is set, and otherwise None.
 
     Raises ConfigError if the tracing extra is not installed.
@@ -332,13 +345,13 @@ def tracing_for(config: Config, log: Logger) -> "Tracing | None":
     if not config.enable_distributed_tracing:
         return None
     try:
-        from rusd.server.tracing import Tracing
+        from rusd.server.tracing import GrpcTracer
     except ImportError as error:
         raise ConfigError(
             f"--enable-distributed-tracing needs an extra: pip install 'rusd[tracing]' ({error})"
         ) from None
     standard_logger(log, "opentelemetry")
-    return Tracing(
+    return GrpcTracer(
         config.distributed_tracing_address,
         config.distributed_tracing_service_name,
         config.distributed_tracing_instance_id,
@@ -346,46 +359,50 @@ def tracing_for(config: Config, log: Logger) -> "Tracing | None":
     )
 
 
-def _client_places(config: Config) -> list[tuple[ListenAddress, Protocols]]:
+def _client_addresses(config: Config) -> list[tuple[ListenAddress, Protocols]]:
     """Returns the client listen addresses, each with the protocols that it accepts."""
     if not config.listen_client_http_urls:
         return [
-            (place, Protocols.ALL) for place in resolve_listen_addresses(config.listen_client_urls)
+            (address, Protocols.ALL)
+            for address in resolve_listen_addresses(config.listen_client_urls)
         ]
     return [
-        *((place, Protocols.GRPC) for place in resolve_listen_addresses(config.listen_client_urls)),
         *(
-            (place, Protocols.HTTP)
-            for place in resolve_listen_addresses(config.listen_client_http_urls)
+            (address, Protocols.GRPC)
+            for address in resolve_listen_addresses(config.listen_client_urls)
+        ),
+        *(
+            (address, Protocols.HTTP)
+            for address in resolve_listen_addresses(config.listen_client_http_urls)
         ),
     ]
 
 
 async def _serve_at(
-    place: ListenAddress,
+    address: ListenAddress,
     server: Server,
     tls: Tls,
     protocols: Protocols,
-    share: Share,
+    fd_quota: Share,
     sockets: Mapping[ListenAddress, socket] | None = None,
 ) -> None:
-    secure, plain = tls.for_clients(place), place.is_plain
+    secure, plain = tls.for_clients(address), address.is_plain
     await server.listen(
-        place.host,
-        place.port,
+        address.host,
+        address.port,
         secure,
         plain=plain,
         protocols=protocols,
-        share=share,
-        bound=(sockets or {}).get(place),
+        share=fd_quota,
+        bound=(sockets or {}).get(address),
     )
 
 
-def _limits(config: Config) -> Limits:
+def _server_limits(config: Config) -> Limits:
     return Limits(
-        max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD,
+        max_message_bytes=config.max_request_bytes + GRPC_OVERHEAD_BYTES,
         # JSON makes a message at least a third longer.
-        max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD),
+        max_http1_body_bytes=2 * (config.max_request_bytes + GRPC_OVERHEAD_BYTES),
         max_concurrent_streams=config.max_concurrent_streams,
         keepalive_min_time=config.grpc_keepalive_min_time,
         keepalive_interval=config.grpc_keepalive_interval,

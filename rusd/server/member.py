@@ -105,13 +105,13 @@ if TYPE_CHECKING:
     from rusd.tls.dialer import Dialing
 
 
-_FORCED: Final = "FORCED"
+_FORCED_MARKER_FILE: Final = "FORCED"
 """A marker file in the data directory, which records that `--force-new-cluster` was applied.
 Without it, a service that keeps the flag would remove the newer members at each restart.
 """
 
 
-class Ends(NamedTuple):
+class ShutdownCallbacks(NamedTuple):
     """The callbacks through which a member asks its owner to shut it down."""
 
     failed: Callable[[Exception], None]
@@ -132,7 +132,7 @@ class Member:
         cls,
         config: Config,
         log: Logger,
-        ends: Ends,
+        shutdown_callbacks: ShutdownCallbacks,
         status_of: Callable[[Exception], Status],
         dial: "Dialing | None" = None,
         environment: Environment = REAL_ENVIRONMENT,
@@ -150,42 +150,46 @@ class Member:
         Raises OSError, DamagedLogError, CorruptDataDirError, BootstrapError, ConfigError or
         RestartError, after closing whatever it has opened.
         """
-        data, restart = Path(config.data_dir), restart or RestartRequest()
+        data_dir, restart = Path(config.data_dir), restart or RestartRequest()
         keyring = load_keyring(config)  # before anything is created or joined
         with ExitStack() as opened:
-            opened.callback(os.close, lock_directory(data))
-            keep_private(data, log)
-            older = claim(data, environment.max_feature_level)
-            if older is not None:
-                log.info("opened a data directory of an older format", format=older)
-            forced = data / _FORCED
-            force = restart.force_new_cluster or (config.force_new_cluster and not forced.exists())
+            opened.callback(os.close, lock_directory(data_dir))
+            keep_private(data_dir, log)
+            older_format = claim(data_dir, environment.max_feature_level)
+            if older_format is not None:
+                log.info("opened a data directory of an older format", format=older_format)
+            forced_marker = data_dir / _FORCED_MARKER_FILE
+            force = restart.force_new_cluster or (
+                config.force_new_cluster and not forced_marker.exists()
+            )
             local = inspect_data_dir(config, restart, environment.time())
             if force and local.disk is DataDirState.RESTORED:
                 local = LocalState(DataDirState.ACTIVE)
-            found = config
+            discovered_config = config
             if local.disk in (DataDirState.EMPTY, DataDirState.QUARANTINED):
-                found = await discover_initial_cluster(config, log)
+                discovered_config = await discover_initial_cluster(config, log)
                 if dial and config.discovery_srv and not config.peer_trusted_ca_file:
                     # As in etcd. Forged DNS records can name hosts with valid certificates, but
                     # not for the domain. Later starts have the hosts from the data directory.
                     dial = dial.expecting(config.discovery_srv.removesuffix("."))
-            own = _dialing(environment, config, dial)
-            identity = await StartupProcedure(local, found, own, hooks or StartupHooks(), log).run()
+            peer_environment = _with_peer_dialer(environment, config, dial)
+            identity = await StartupProcedure(
+                local, discovered_config, peer_environment, hooks or StartupHooks(), log
+            ).run()
             force = force and identity is None
             if force or restart.resume or identity is not None:
-                quarantine.forget_divergence(data)
+                quarantine.forget_divergence(data_dir)
             if identity is not None and identity.is_joining:
-                set_format(data, 1)  # until a snapshot tells the cluster's feature level
-            engine = Engine(data / "member", is_small=0 < config.quota_backend_bytes < SMALL)
+                set_format(data_dir, 1)  # until a snapshot tells the cluster's feature level
+            engine = Engine(data_dir / "member", is_small=0 < config.quota_backend_bytes < SMALL)
             opened.callback(engine.close)
-            put = environment.write if config.unsafe_no_fsync else environment.write_synced
+            write_wal = environment.write if config.unsafe_no_fsync else environment.write_synced
             remover = environment.create_executor(1, "log-remover")
-            folder = find_log(data, config.wal_dir)
-            wal = Wal(folder, put, remover, environment.disk_space)
+            wal_dir = find_log(data_dir, config.wal_dir)
+            wal = Wal(wal_dir, write_wal, remover, environment.disk_space)
             opened.callback(wal.close)
             if not config.force_new_cluster:
-                forced.unlink(missing_ok=True)
+                forced_marker.unlink(missing_ok=True)
             elif not force:
                 reason = "an earlier start applied it; to apply it again, start once without it"
                 log.warn(
@@ -203,16 +207,16 @@ class Member:
                 level=environment.max_feature_level,
                 random=environment.random,
             )
-            pair_log(data, config.wal_dir)
+            pair_log(data_dir, config.wal_dir)
             if config.force_new_cluster:
-                replace_file(forced, "")
-            limits = limits or _limits(config)
+                replace_file(forced_marker, "")
+            limits = limits or _proposal_limits(config)
             return cls(
                 config,
                 log,
-                ends,
+                shutdown_callbacks,
                 status_of,
-                own,
+                peer_environment,
                 limits,
                 engine,
                 wal,
@@ -226,7 +230,7 @@ class Member:
         self,
         config: Config,
         log: Logger,
-        ends: Ends,
+        shutdown_callbacks: ShutdownCallbacks,
         status_of: Callable[[Exception], Status],
         environment: Environment,
         limits: ProposalLimits,
@@ -238,11 +242,11 @@ class Member:
         opened: ExitStack,
     ) -> None:
         """Use `open` instead. `opened` releases the directory lock, the database and the WAL."""
-        self._config, self._log, self._ends = config, log, ends
+        self._config, self._log, self._shutdown_callbacks = config, log, shutdown_callbacks
         self._environment = environment
         self._loop = asyncio.get_running_loop()
-        self._leaving: asyncio.Task[None] | None = None
-        self._refused_by: set[int] = set()
+        self._removal_task: asyncio.Task[None] | None = None
+        self._rejected_by: set[int] = set()
         """The IDs of the peers that have rejected this member as removed."""
         self.engine, self.wal = engine, wal
         # The state machine. Installing a snapshot replaces the contents of these objects, never
@@ -250,39 +254,39 @@ class Member:
         self.applier = applier = recovered.applier
         self.keyspace, self.lessor = keyspace, lessor = applier.keyspace, applier.lessor
         self.membership = membership = applier.membership
-        self.alarms, self.level = applier.alarms, applier.level
-        self.authority, self.rights = applier.authority, applier.rights
-        self.damage = CorruptionReporter(log, environment.now)
-        keyspace.subscribe_to_corruption(self.damage.report)
-        self.threads = environment.create_executor(2, "background")
+        self.alarms, self.feature_level = applier.alarms, applier.level
+        self.auth_applier, self.authorizer = applier.authority, applier.rights
+        self.corruption_reporter = CorruptionReporter(log, environment.now)
+        keyspace.subscribe_to_corruption(self.corruption_reporter.report)
+        self.background_executor = environment.create_executor(2, "background")
         self.scrubber = Scrubber(
             engine,
             lambda: keyspace.consistent_index.position,
-            self.damage,
+            self.corruption_reporter,
             config.scrub_interval,
             log,
             environment,
         )
 
         # Raft and the peer connections.
-        data = Path(config.data_dir)
-        persisted = replace(recovered.raft_state, divergence=quarantine.kept_divergence(data))
-        self.raw = raw = RawNode(self._raft(), persisted)
+        data_dir = Path(config.data_dir)
+        persisted = replace(recovered.raft_state, divergence=quarantine.kept_divergence(data_dir))
+        self.raw_node = raw = RawNode(self._raft_config(), persisted)
         self.headers = headers = ResponseHeaderCache(
             membership.cluster_id, membership.local_id, raw.term
         )
         create_parts = partial(self._create_replica_parts, status_of, limits)
         tick = config.heartbeat_interval if environment.has_tick_timer else 0
         self.replica = replica = Replica(
-            raw, wal, log, tick, ends.failed, create_parts, environment
+            raw, wal, log, tick, shutdown_callbacks.failed, create_parts, environment
         )
-        pipeline, peers, timeout = self.pipeline, self.peers, limits.request_timeout_s
+        proposer, peers, timeout = self.proposer, self.peers, limits.request_timeout_s
         replica.on_leader_change.append(lambda: headers.set_term(raw.term))
-        replica.on_leader_change.append(self._look_whether_removed)
-        replica.on_conf_change.append(self._follow_members)
-        self._follow_members()
-        self.level.on_change.append(self._follow_level)
-        self._follow_level()
+        replica.on_leader_change.append(self._exit_later_if_removed)
+        replica.on_conf_change.append(self._on_membership_change)
+        self._on_membership_change()
+        self.feature_level.on_change.append(self._on_feature_level_change)
+        self._on_feature_level_change()
         self.snapshot_receiver = SnapshotReceiver(
             applier,
             keyspace,
@@ -295,9 +299,11 @@ class Member:
         )
         peers.register_stream_handler(ConnectionType.SNAPSHOT, self.snapshot_receiver.receive)
         self.reads = reads = ReadIndexBatcher(replica, timeout, environment)
-        self.transfer = LeaderTransfer(replica, membership, timeout, self.connections.is_reachable)
-        self.reconfiguration = MembershipChanger(
-            pipeline,
+        self.leader_transfer = LeaderTransfer(
+            replica, membership, timeout, self.raft_transport.is_reachable
+        )
+        self.membership_changer = MembershipChanger(
+            proposer,
             replica,
             membership,
             peers,
@@ -308,47 +314,51 @@ class Member:
             environment.random,
         )
 
-        replica.on_divergence.append(partial(report_divergence, pipeline, reads, raw.id, data, log))
+        replica.on_divergence.append(
+            partial(report_divergence, proposer, reads, raw.id, data_dir, log)
+        )
 
         # Components that work on their own.
-        self.acts = RemediationLog(log, environment.time)
-        self.leases = LeaseExpirer(
-            pipeline, replica, membership, lessor, config.election_timeout, environment.now
+        self.remediation_log = RemediationLog(log, environment.time)
+        self.lease_expirer = LeaseExpirer(
+            proposer, replica, membership, lessor, config.election_timeout, environment.now
         )
-        self.renewals = LeaseRenewer(replica, reads, peers, lessor, self.leases, timeout)
+        self.lease_renewer = LeaseRenewer(
+            replica, reads, peers, lessor, self.lease_expirer, timeout
+        )
         self._jobs: list[BackgroundJob] = [
             *self._create_maintenance_jobs(),
             *self._create_membership_jobs(restart),
         ]
         """The background jobs, in start order. `stop_background_jobs` stops them in reverse."""
-        self.archiver = self._archiver(data, keyring)
+        self.archiver = self._create_archiver(data_dir, keyring)
         self.diagnostics = self._create_diagnostics()
         """The sources of this member's findings, for `rusd doctor` and the console."""
         self.watchers = WatchHub(keyspace, environment.now)
         self.snapshot_receiver.on_swap += [
             lambda _: self.compactor.restart(),
-            lambda _: self.times.reset(),
+            lambda _: self.revision_times.reset(),
             self.watchers.on_snapshot_installed,
         ]
         after_entry = self.entry_applier.after_entry
-        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.truncation.check)
-        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota.check)
+        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.log_truncator.check)
+        after_entry.subscribe(AfterEntryPhase.MAINTAIN, self.quota_monitor.check)
         after_entry.subscribe(AfterEntryPhase.NOTIFY_WATCHERS, self.watchers.notify)
-        self._opened = opened.pop_all()
+        self._resources = opened.pop_all()
 
     def _create_replica_parts(
         self, status_of: Callable[[Exception], Status], limits: ProposalLimits, replica: Replica
     ) -> tuple[Proposer, EntryApplier, RaftTransport]:
         """Creates the parts that the replica calls and that need the replica themselves."""
-        self.peers, self.snapshot_sender = self._reach_others(replica)
-        self.connections = RaftTransport(replica, self.peers, self.snapshot_sender)
+        self.peers, self.snapshot_sender = self._create_peer_transport(replica)
+        self.raft_transport = RaftTransport(replica, self.peers, self.snapshot_sender)
         pending = PendingProposals()
-        self.pipeline = Proposer(
+        self.proposer = Proposer(
             replica,
             pending,
-            self.connections,
-            self.rights.store,
-            self.level,
+            self.raft_transport,
+            self.authorizer.store,
+            self.feature_level,
             self.membership,
             self.keyspace.consistent_index.term,
             status_of,
@@ -358,7 +368,7 @@ class Member:
         )
         self.entry_applier = EntryApplier(
             self.applier,
-            self.raw,
+            self.raw_node,
             pending,
             replica.notify_conf_change,
             self.headers,
@@ -367,7 +377,7 @@ class Member:
             limits,
             self._environment.now,
         )
-        return self.pipeline, self.entry_applier, self.connections
+        return self.proposer, self.entry_applier, self.raft_transport
 
     def _create_maintenance_jobs(self) -> list[BackgroundJob]:
         """Creates the components that maintain the log, the database and the disk.
@@ -375,13 +385,13 @@ class Member:
         Returns those that `start` runs as background jobs.
         """
         config, environment, log = self._config, self._environment, self._log
-        pipeline, replica, keyspace = self.pipeline, self.replica, self.keyspace
-        self.truncation = LogTruncator(
+        proposer, replica, keyspace = self.proposer, self.replica, self.keyspace
+        self.log_truncator = LogTruncator(
             replica,
             keyspace,
             self.membership,
             self.engine.flush,
-            self.threads,
+            self.background_executor,
             log,
             config.snapshot_count,
             lambda: self.snapshot_sender.retained_index,
@@ -390,20 +400,22 @@ class Member:
             keyspace,
             config.compaction_sleep_interval,
             log,
-            self._ends.failed,
+            self._shutdown_callbacks.failed,
             config.compaction_batch_limit,
             environment,
         )
         self.applier.on_compact.append(self.compactor.start)
-        self.defragmentation = Defragmenter(self.engine, self.damage, self.threads, log)
-        policy = _policy(config, self._loop.time())
-        auto_compaction = (
-            None if policy is None else AutoCompactor(policy, pipeline, replica, keyspace, log)
+        self.defragmenter = Defragmenter(
+            self.engine, self.corruption_reporter, self.background_executor, log
         )
-        self._create_quota(auto_compaction)
+        policy = _compaction_policy(config, self._loop.time())
+        auto_compactor = (
+            None if policy is None else AutoCompactor(policy, proposer, replica, keyspace, log)
+        )
+        self._create_quota(auto_compactor)
         checks_compactions = COMPACT_HASH_CHECK in config.feature_gates
-        self.comparison = CorruptionChecker(
-            pipeline,
+        self.corruption_checker = CorruptionChecker(
+            proposer,
             replica,
             keyspace,
             self.membership,
@@ -414,21 +426,24 @@ class Member:
             config.compact_hash_check_time if checks_compactions else 0,
             log,
         )
-        self.times = RevisionTimeIndex(
-            Path(config.data_dir, "member", "times"), keyspace, self.threads, environment.time
+        self.revision_times = RevisionTimeIndex(
+            Path(config.data_dir, "member", "times"),
+            keyspace,
+            self.background_executor,
+            environment.time,
         )
-        self.slow_disk = DiskStallMonitor(
-            replica, self.transfer, config.election_timeout, self.acts, log
+        self.disk_stall_monitor = DiskStallMonitor(
+            replica, self.leader_transfer, config.election_timeout, self.remediation_log, log
         )
-        self._disk_space = DiskFullHandler(pipeline, replica, self.transfer, log)
-        jobs: list[BackgroundJob] = [self.times, self.slow_disk, self.scrubber]
-        return jobs if auto_compaction is None else [*jobs, auto_compaction]
+        self._disk_full_handler = DiskFullHandler(proposer, replica, self.leader_transfer, log)
+        jobs: list[BackgroundJob] = [self.revision_times, self.disk_stall_monitor, self.scrubber]
+        return jobs if auto_compactor is None else [*jobs, auto_compactor]
 
-    def _create_quota(self, auto_compaction: AutoCompactor | None) -> None:
+    def _create_quota(self, auto_compactor: AutoCompactor | None) -> None:
         """Creates the quota monitor and, unless it is disabled, the recovery from its alarm."""
-        config, pipeline, replica = self._config, self.pipeline, self.replica
-        self.quota = QuotaMonitor(
-            pipeline,
+        config, proposer, replica = self._config, self.proposer, self.replica
+        self.quota_monitor = QuotaMonitor(
+            proposer,
             replica,
             self.keyspace,
             self.alarms,
@@ -436,41 +451,41 @@ class Member:
             config.quota_backend_bytes,
             self._log,
         )
-        self._reclaiming: QuotaRecovery | None = None
+        self._quota_recovery: QuotaRecovery | None = None
         if config.reclaim_space:
-            self._reclaiming = QuotaRecovery(
-                self.quota,
-                pipeline,
+            self._quota_recovery = QuotaRecovery(
+                self.quota_monitor,
+                proposer,
                 replica,
                 self.alarms,
-                self.connections,
-                self.defragmentation,
-                auto_compaction,
-                self.acts,
+                self.raft_transport,
+                self.defragmenter,
+                auto_compactor,
+                self.remediation_log,
                 self._log,
             )
-            self.compactor.on_finished.append(self._reclaiming.defragment_if_needed)
+            self.compactor.on_finished.append(self._quota_recovery.defragment_if_needed)
 
     def _create_membership_jobs(self, restart: RestartRequest) -> list[BackgroundJob]:
         """Creates the components that finalize upgrades, detect history conflicts, and replace and
         promote members. Returns those that `start` runs as background jobs.
         """
         config, environment, log = self._config, self._environment, self._log
-        replica, peers, changes = self.replica, self.peers, self.reconfiguration
-        self.finalization = UpgradeFinalizer(
+        replica, peers, membership_changer = self.replica, self.peers, self.membership_changer
+        self.upgrade_finalizer = UpgradeFinalizer(
             Path(config.data_dir),
             environment.max_feature_level,
             config.upgrade_finalize,
-            self.pipeline,
+            self.proposer,
             replica,
             self.membership,
-            self.level,
+            self.feature_level,
             peers,
-            partial(self._loop.run_in_executor, self.threads),
+            partial(self._loop.run_in_executor, self.background_executor),
             log,
         )
-        health = DataHealth(self.damage, self.scrubber, self.times)
-        self.monitor = monitor = HistoryMonitor(
+        health = DataHealth(self.corruption_reporter, self.scrubber, self.revision_times)
+        self.history_monitor = monitor = HistoryMonitor(
             config,
             replica,
             self.keyspace,
@@ -478,34 +493,40 @@ class Member:
             peers,
             health,
             restart.superseded,
-            self._ends.restart,
+            self._shutdown_callbacks.restart,
             environment,
             log,
         )
         RejoinServer(
-            changes,
+            membership_changer,
             self.membership,
             replica,
             self.reads,
             peers,
             environment.call_peer,
-            self.acts,
+            self.remediation_log,
             config.auto_rejoin,
             monitor.is_invited,
         )
         promoter = LearnerPromoter(
-            changes, self.pipeline, self.membership, self.alarms, replica, peers, self.acts
+            membership_changer,
+            self.proposer,
+            self.membership,
+            self.alarms,
+            replica,
+            peers,
+            self.remediation_log,
         )
         repair = CorruptionRepair(
             config,
             replica,
             self.membership,
             peers,
-            changes,
-            self.transfer,
+            membership_changer,
+            self.leader_transfer,
             monitor,
             health,
-            self.acts,
+            self.remediation_log,
             environment,
             log,
         )
@@ -514,48 +535,50 @@ class Member:
         )
         self.entry_applier.on_epoch.append(self._identity_file.update)
         replica.on_conf_change.append(self._identity_file.update)
-        return [self.finalization, monitor, promoter, repair]
+        return [self.upgrade_finalizer, monitor, promoter, repair]
 
     def _create_diagnostics(self) -> list[FindingSource]:
         config, membership, now = self._config, self.membership, self._environment.time
         return [
-            self.monitor.findings,
-            partial(member_checks.check_history, self.raw, membership),
-            partial(member_checks.check_checksums, self.damage),
+            self.history_monitor.findings,
+            partial(member_checks.check_history, self.raw_node, membership),
+            partial(member_checks.check_checksums, self.corruption_reporter),
             partial(member_checks.check_quarantine, config),
             partial(member_checks.check_disk, config, self.wal.syncs),
-            partial(member_checks.check_quota, self.quota),
-            partial(member_checks.check_compaction, config, self.keyspace, self.times, now),
+            partial(member_checks.check_quota, self.quota_monitor),
+            partial(
+                member_checks.check_compaction, config, self.keyspace, self.revision_times, now
+            ),
             partial(member_checks.check_bootstrap_flags, config, membership),
             partial(member_checks.check_peer_urls, config, self.peers, membership),
-            partial(member_checks.check_peer_auth, config, self.authority.store),
+            partial(member_checks.check_peer_auth, config, self.auth_applier.store),
             self.archiver.findings,
         ]
 
-    def _archiver(self, data: Path, keyring: "Keyring | None") -> Archiver:
+    def _create_archiver(self, data_dir: Path, keyring: "Keyring | None") -> Archiver:
         config, environment = self._config, self._environment
         context = ArchiveContext(
             self.keyspace,
             self.lessor,
             self.membership,
-            self.authority.store,
-            self.level,
+            self.auth_applier.store,
+            self.feature_level,
             self.applier.archive,
             self.engine,
-            self.pipeline,
+            self.proposer,
             self.replica,
             self.reads,
             CommitTimes(self.keyspace, environment.now),
             environment,
             environment.create_executor(_ARCHIVE_THREADS, "archive"),
-            data / "archive",
+            data_dir / "archive",
             config.archive_spool,
             config.archive_key_file,
             ArchiveCounters(),
-            self.acts,
+            self.remediation_log,
             self._log,
         )
-        return Archiver(config, keyring, context, self.peers, self.transfer)
+        return Archiver(config, keyring, context, self.peers, self.leader_transfer)
 
     @property
     def min_lease_ttl(self) -> int:
@@ -569,12 +592,12 @@ class Member:
     def start(self) -> None:
         """Starts the background jobs. The member does not need a leader yet."""
         self.compactor.start()
-        self.leases.start()
+        self.lease_expirer.start()
         for job in self._jobs:
             job.start()
         self.archiver.start()
 
-    async def join(self) -> None:
+    async def wait_until_ready(self) -> None:
         """Waits until the member can serve: it has a leader, has applied the committed log, and has
         published its client URLs.
 
@@ -590,20 +613,20 @@ class Member:
             replica.advance_ticks(self._election_ticks - 2)
         replica.run()
         urls = [url.text for url in config.advertise_client_urls]
-        await publish_member_attributes(self.pipeline, replica, self.membership, config.name, urls)
+        await publish_member_attributes(self.proposer, replica, self.membership, config.name, urls)
         await self.reads.barrier()
-        if self._reclaiming is not None:
-            self._add_job(self._reclaiming)
+        if self._quota_recovery is not None:
+            self._add_job(self._quota_recovery)
         if INITIAL_CORRUPT_CHECK in config.feature_gates:
-            await self.comparison.check_before_serving()
-        self._add_job(self.comparison)
+            await self.corruption_checker.check_before_serving()
+        self._add_job(self.corruption_checker)
 
     def _add_job(self, job: BackgroundJob) -> None:
         """Starts a job that needs an up-to-date member, and adds it to the jobs to stop."""
         self._jobs.append(job)
         job.start()
 
-    async def resign(self) -> None:
+    async def step_down(self) -> None:
         """Begins a graceful shutdown: waits until clients have another member to use, then
         transfers leadership.
 
@@ -611,40 +634,40 @@ class Member:
         one.
         """
         if self.replica.divergence is None:
-            await self._stay_with_clients()
-        await self.transfer.transfer_to_best_voter()
-        self.replica.on_leader_change.append(self._give_up)
-        self._give_up()
+            await self._wait_for_client_failover()
+        await self.leader_transfer.transfer_to_best_voter()
+        self.replica.on_leader_change.append(self._fail_requests_without_leader)
+        self._fail_requests_without_leader()
 
-    async def _stay_with_clients(self) -> None:
+    async def _wait_for_client_failover(self) -> None:
         """Keeps serving for a limited time while clients may know no other live member.
 
         In a rolling restart, they may still be in backoff before they reconnect to the first
         member.
         """
-        until = self._loop.time() + _MOST_STAY
-        if self.connections.client_reconnect_wait_s:
+        deadline = self._loop.time() + _MAX_SHUTDOWN_DELAY_S
+        if self.raft_transport.client_reconnect_wait_s:
             self._log.info("delaying shutdown until clients can reconnect to restarted members")
-        while self.connections.client_reconnect_wait_s and self._loop.time() < until:
-            await asyncio.sleep(_LOOK)
+        while self.raft_transport.client_reconnect_wait_s and self._loop.time() < deadline:
+            await asyncio.sleep(_SHUTDOWN_POLL_INTERVAL_S)
 
-    def _give_up(self) -> None:
+    def _fail_requests_without_leader(self) -> None:
         if not self.replica.leader:
-            self.pipeline.fail_all()
+            self.proposer.fail_all()
             self.reads.fail_all()
 
-    def rest(self) -> None:
+    def stop_background_jobs(self) -> None:
         """Stops the background jobs, except lease expiry, the archiver and the compactor."""
         for job in reversed(self._jobs):
             job.stop()
-        self._disk_space.stop()
+        self._disk_full_handler.stop()
 
-    async def settle(self, seconds: float) -> None:
+    async def drain(self, timeout_s: float) -> None:
         """Checkpoints the remaining lease TTLs, waits up to `timeout_s` for pending proposals, and
         stops the archiver.
         """
-        self.leases.stop()
-        await self.pipeline.stop(seconds)
+        self.lease_expirer.stop()
+        await self.proposer.stop(timeout_s)
         await self.archiver.stop()
 
     async def disconnect(self) -> None:
@@ -662,10 +685,10 @@ class Member:
         await self.scrubber.close()
         await self._identity_file.close()
         if not failed:
-            await self._loop.run_in_executor(self.threads, self.engine.flush)
-        self.defragmentation.stop()
-        self.threads.shutdown()
-        self._opened.close()
+            await self._loop.run_in_executor(self.background_executor, self.engine.flush)
+        self.defragmenter.stop()
+        self.background_executor.shutdown()
+        self._resources.close()
 
     # Peers and membership.
 
@@ -673,7 +696,7 @@ class Member:
     def _election_ticks(self) -> int:
         return round(self._config.election_timeout / self._config.heartbeat_interval)
 
-    def _raft(self) -> RaftConfig:
+    def _raft_config(self) -> RaftConfig:
         return RaftConfig(
             self.membership.local_id,
             election_ticks=self._election_ticks,
@@ -682,17 +705,17 @@ class Member:
             random_ticks=self._environment.random.randrange,
         )
 
-    def _reach_others(self, replica: Replica) -> tuple[PeerTransport, SnapshotSender]:
+    def _create_peer_transport(self, replica: Replica) -> tuple[PeerTransport, SnapshotSender]:
         """Creates the peer transport and the snapshot sender for a replica."""
         config, membership = self._config, self.membership
         peers = self._environment.create_peer_transport(
             membership.cluster_id,
             membership.local_id,
             replica.receive,
-            self._lose,
+            self._on_peer_unreachable,
             self._log,
-            on_removed=self._hear_of_removal,
-            on_connect=self._find,
+            on_removed=self._on_rejected_as_removed,
+            on_connect=self._on_peer_connected,
             on_end=replica.report_member_exited,
             peer_urls=[url.text for url in config.initial_advertise_peer_urls],
             source=config.peer_source_address,
@@ -706,7 +729,7 @@ class Member:
             self.keyspace,
             self.engine,
             partial(peers.open_stream, purpose=ConnectionType.SNAPSHOT),
-            lambda message: not self.damage.found and replica.wants_snapshot(message),
+            lambda message: not self.corruption_reporter.found and replica.wants_snapshot(message),
             replica.report_snapshot,
             self._log,
             environment=self._environment,
@@ -714,15 +737,15 @@ class Member:
         sender.on_corrupt.append(self.scrubber.request_urgent_pass)
         return peers, sender
 
-    def _lose(self, member: int) -> None:
-        self.connections.record_lost(member)
+    def _on_peer_unreachable(self, member: int) -> None:
+        self.raft_transport.record_lost(member)
         self.replica.report_unreachable(member)
 
-    def _find(self, member: int) -> None:
-        self.connections.record_connected(member)
+    def _on_peer_connected(self, member: int) -> None:
+        self.raft_transport.record_connected(member)
         self.replica.report_member_connected(member)
 
-    def _follow_members(self) -> None:
+    def _on_membership_change(self) -> None:
         """Updates the peer connections to the current member list, and checks whether this member
         was removed.
         """
@@ -733,58 +756,60 @@ class Member:
             if membership.local_id != member.ID
         }
         self.peers.update_members(others, membership.removed)
-        self._look_whether_removed()
+        self._exit_later_if_removed()
 
-    def _follow_level(self) -> None:
+    def _on_feature_level_change(self) -> None:
         """Enables what the cluster's feature level permits, and requires that level of peers."""
-        level = self.level.number
+        level = self.feature_level.number
         self.peers.set_cluster_level(level)
-        if self.level.has("row logged"):
-            self.raw.apply_unwritten()
-        if self.level.has("raft entry EPOCH"):
-            self.raw.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
+        if self.feature_level.has("row logged"):
+            self.raw_node.apply_unwritten()
+        if self.feature_level.has("raft entry EPOCH"):
+            self.raw_node.enable_epochs(partial(self._environment.random.randbytes, EPOCH_ID_BYTES))
 
-    def _look_whether_removed(self) -> None:
+    def _exit_later_if_removed(self) -> None:
         # Until the other members know of the removal, they may need this member's vote to elect a
         # leader. Once they know, they reject its connections, and it exits immediately.
         if self.membership.is_removed and not self.replica.is_leader:
-            self._loop.call_later(3 * self._config.election_timeout, self._end_removed)
+            self._loop.call_later(3 * self._config.election_timeout, self._start_removal_task)
 
-    def _hear_of_removal(self, member: int) -> None:
+    def _on_rejected_as_removed(self, member: int) -> None:
         """Handles a peer that permanently rejects this member as removed.
 
         One peer is not enough evidence. It may have been forced into a cluster of its own, while
         the rest of this member's cluster continues, now or later.
         """
-        self._refused_by.add(member)
+        self._rejected_by.add(member)
         if self.membership.is_removed:
-            self._end_removed()
-        elif len(self._refused_by) >= min(2, len(self.membership.members) - 1):
-            self._loop.call_later(2 * self._config.election_timeout, self._end_without_leader)
+            self._start_removal_task()
+        elif len(self._rejected_by) >= min(2, len(self.membership.members) - 1):
+            self._loop.call_later(2 * self._config.election_timeout, self._exit_if_leaderless)
 
-    def _end_without_leader(self) -> None:
+    def _exit_if_leaderless(self) -> None:
         leader = self.replica.leader
-        if self.replica.is_leader or (leader and self.connections.is_reachable(leader)):
-            self._refused_by.clear()
+        if self.replica.is_leader or (leader and self.raft_transport.is_reachable(leader)):
+            self._rejected_by.clear()
         else:
-            self._end_removed()
+            self._start_removal_task()
 
-    def _end_removed(self) -> None:
-        if self._leaving is None:
-            self._leaving = self._loop.create_task(self._leave())
+    def _start_removal_task(self) -> None:
+        if self._removal_task is None:
+            self._removal_task = self._loop.create_task(self._handle_removal())
 
-    async def _leave(self) -> None:
+    async def _handle_removal(self) -> None:
         """Exits, unless this member was replaced or the removal belongs to another history."""
-        if await self.monitor.handle_removal():
-            self._leaving = None
+        if await self.history_monitor.handle_removal():
+            self._removal_task = None
             return
         error = "the member has been permanently removed from the cluster"
         self._log.warn("server error", error=error)
         self._log.warn("data-dir used by this member must be removed")
-        self._ends.removed()
+        self._shutdown_callbacks.removed()
 
 
-def _dialing(environment: Environment, config: Config, dial: "Dialing | None") -> Environment:
+def _with_peer_dialer(
+    environment: Environment, config: Config, dial: "Dialing | None"
+) -> Environment:
     """Returns the environment with peer connections that use `dial` for TLS."""
     return replace(
         environment,
@@ -793,7 +818,7 @@ def _dialing(environment: Environment, config: Config, dial: "Dialing | None") -
     )
 
 
-def _limits(config: Config) -> ProposalLimits:
+def _proposal_limits(config: Config) -> ProposalLimits:
     return ProposalLimits(
         request_timeout_s=5.0 + 2 * config.election_timeout,  # as in etcd
         slow_apply_s=config.warning_apply_duration,
@@ -801,7 +826,7 @@ def _limits(config: Config) -> ProposalLimits:
     )
 
 
-def _policy(config: Config, now: float) -> CompactionPolicy | None:
+def _compaction_policy(config: Config, now: float) -> CompactionPolicy | None:
     """Returns the auto-compaction policy that the flags select; None if it is off."""
     if config.auto_compaction_period:
         return PeriodicPolicy(config.auto_compaction_period, now)
@@ -810,13 +835,13 @@ def _policy(config: Config, now: float) -> CompactionPolicy | None:
     return None
 
 
-_MOST_STAY: Final = 5.0
+_MAX_SHUTDOWN_DELAY_S: Final = 5.0
 """The longest delay of a shutdown for clients' sake. Docker kills a container ten seconds after
 asking it to stop.
 """
-_LOOK: Final = 0.1
+_SHUTDOWN_POLL_INTERVAL_S: Final = 0.1
 _ARCHIVE_THREADS: Final = 8
 """Uploads, checks, retention and a base backup may all wait for the store, beside compression."""
 
-GRPC_OVERHEAD: Final = 512 * 1024
+GRPC_OVERHEAD_BYTES: Final = 512 * 1024
 """Bytes by which a gRPC message may exceed `--max-request-bytes`."""

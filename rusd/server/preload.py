@@ -13,7 +13,7 @@ from rusd.backup.archive.archiver import LEADER_MODULES
 from rusd.config import Config
 from rusd.node.environment import silence_grpc
 
-_ALWAYS: Final = (
+_ALWAYS_PRELOADED: Final = (
     "prometheus_client",
     "rusd.api.http.gateway",
     "rusd.backup.export_worker",
@@ -25,7 +25,7 @@ _ALWAYS: Final = (
 
 def preload() -> None:
     """Imports the modules that every member may need."""
-    for module in _ALWAYS:
+    for module in _ALWAYS_PRELOADED:
         import_module(module)
 
 

@@ -28,8 +28,8 @@ from rusd.runtime.log.stdlib_handler import log_loop_exceptions, log_warnings
 from rusd.runtime.sd_notify import READY, STOPPING, sd_notify
 from rusd.runtime.signals import stop_on_signals
 from rusd.runtime.syscalls import private_files
-from rusd.server.listeners import Ports, StartupPorts, listen_to_members, tracing_for
-from rusd.server.member import Ends, Member
+from rusd.server.listeners import Listeners, StartupListeners, create_tracer, listen_for_peers
+from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.preload import preload, preload_for_flags
 from rusd.storage.errors import DamagedLogError
 from rusd.storage.format_version import is_etcds
@@ -37,13 +37,13 @@ from rusd.tls.errors import TlsError
 from rusd.tls.listeners import open_tls
 from rusd.wire.fd_budget import raise_limit
 
-_SOON: Final = 1.0
+_SLOW_STARTUP_S: Final = 1.0
 """If opening the member takes longer than this, the metrics listeners open early to report that it
 is starting.
 """
 
 
-def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
+def run(config: Config, on_ready: Callable[[], None] = lambda: None) -> int:
     """Runs a member until SIGTERM, SIGINT or a fatal error, and returns the exit code.
 
     After a signal, that is the negated signal number, as in `subprocess`. `on_ready` is called once
@@ -58,16 +58,16 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
         preload()
         preload_for_flags(config)
         with private_files():  # not the log, which monitoring may read as another user
-            data = Path(config.data_dir)
-            if is_etcds(data):
+            data_dir = Path(config.data_dir)
+            if is_etcds(data_dir):
                 from rusd.backup.etcd_import import (
                     convert_etcd_data_dir,  # here, because few starts need it
                 )
 
-                convert_etcd_data_dir(data, config.wal_dir, log)
+                convert_etcd_data_dir(data_dir, config.wal_dir, log)
             outcome: int | RestartRequest = RestartRequest()
             while isinstance(outcome, RestartRequest):
-                outcome = _run_once(config, log, greet, outcome)
+                outcome = _run_once(config, log, on_ready, outcome)
                 # The database closes only when the last reference to it is freed.
                 if isinstance(outcome, RestartRequest):
                     gc.unfreeze()
@@ -89,18 +89,20 @@ def run(config: Config, greet: Callable[[], None] = lambda: None) -> int:
 
 
 def _run_once(
-    config: Config, log: Logger, greet: Callable[[], None], restart: RestartRequest
+    config: Config, log: Logger, on_ready: Callable[[], None], restart: RestartRequest
 ) -> int | RestartRequest:
     """Runs `_serve` in a new event loop. Also returns a restart request if opening the member fails
     in a way that a restart can handle.
     """
     try:
-        return uvloop.run(_serve(config, log, greet, restart))
+        return uvloop.run(_serve(config, log, on_ready, restart))
     except Exception as error:
-        again = restart_request_for(error, None)
-        if again is None or (again.disk is not None and again.disk is restart.disk):
+        next_restart = restart_request_for(error, None)
+        if next_restart is None or (
+            next_restart.disk is not None and next_restart.disk is restart.disk
+        ):
             raise
-        return again
+        return next_restart
 
 
 def _open_log(config: Config) -> Logger:
@@ -115,7 +117,7 @@ def _open_log(config: Config) -> Logger:
 async def _serve(
     config: Config,
     log: Logger,
-    greet: Callable[[], None] = lambda: None,
+    on_ready: Callable[[], None] = lambda: None,
     restart: RestartRequest | None = None,
 ) -> int | RestartRequest:
     """Opens the member, serves, and shuts it down. Returns the exit code or a restart request."""
@@ -142,52 +144,54 @@ async def _serve(
 
     stop_on_signals(loop, log, stop)
     # Invalid flags are rejected before the data directory is created.
-    tracing, tls = tracing_for(config, log), open_tls(config, log)
-    tokens = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
-    for notice in tokens.warnings:
+    tracing, tls = create_tracer(config, log), open_tls(config, log)
+    token_factory = parse_auth_token_flag(config.auth_token, config.auth_token_ttl)
+    for notice in token_factory.warnings:
         log.warn(notice)
-    ends = Ends(fail, lambda: stop(0), stop)
-    with closing(StartupPorts(config, tls, log)) as early:
-        hooks = StartupHooks(partial(listen_to_members, config, tls), early.waiting)
+    shutdown_callbacks = ShutdownCallbacks(fail, lambda: stop(0), stop)
+    with closing(StartupListeners(config, tls, log)) as startup_listeners:
+        hooks = StartupHooks(partial(listen_for_peers, config, tls), startup_listeners.on_wait)
         opening = loop.create_task(
-            Member.open(config, log, ends, status_of, tls.dial, hooks=hooks, restart=restart)
+            Member.open(
+                config, log, shutdown_callbacks, status_of, tls.dial, hooks=hooks, restart=restart
+            )
         )
         stopped.add_done_callback(lambda _: opening.cancel())  # it may wait for other members
         try:
-            await asyncio.wait((opening,), timeout=_SOON)
+            await asyncio.wait((opening,), timeout=_SLOW_STARTUP_S)
             if not opening.done():
-                await early.serve_monitoring()
+                await startup_listeners.serve_metrics()
             member = await opening
         except asyncio.CancelledError:
             return signals[0] if signals else 1
         finally:
-            await early.stop_serving()
-        ports = Ports(member, config, tls, tokens, tracing, log)
+            await startup_listeners.stop_serving()
+        listeners = Listeners(member, config, tls, token_factory, tracing, log)
         failed = True
         try:
             member.start()
-            await ports.listen_to_others()
+            await listeners.listen_for_peers_and_metrics()
             _tune_process()
-            await _serve_clients(member, ports, early, stopped, greet, log)
+            await _serve_clients(member, listeners, startup_listeners, stopped, on_ready, log)
             reason = await stopped
             failed = isinstance(reason, Exception)
             if isinstance(reason, Exception):
-                reason = restart_request_for(reason, member.monitor.summary()) or 1
+                reason = restart_request_for(reason, member.history_monitor.summary()) or 1
             log.info("closing etcd server")
             if not isinstance(reason, RestartRequest):
-                _tell(STOPPING, log)
+                _notify_systemd(STOPPING, log)
         finally:
-            await ports.stop(failed=failed)
+            await listeners.stop(failed=failed)
     log.info("closed etcd server")
     return signals[0] if signals else reason
 
 
 async def _serve_clients(
     member: Member,
-    ports: Ports,
-    early: StartupPorts,
+    listeners: Listeners,
+    startup_listeners: StartupListeners,
     stopped: "asyncio.Future[Any]",
-    greet: Callable[[], None],
+    on_ready: Callable[[], None],
     log: Logger,
 ) -> None:
     """Opens the client listeners when the member is ready. Returns when it is ready, diverged or
@@ -196,39 +200,39 @@ async def _serve_clients(
     They open earlier if the member needs an operator, so that health checks and `rusd doctor` get
     the reason.
     """
-    joined = asyncio.create_task(member.join())
-    blocked = asyncio.create_task(member.monitor.blocked.wait())
+    ready = asyncio.create_task(member.wait_until_ready())
+    blocked = asyncio.create_task(member.history_monitor.blocked.wait())
     try:
-        await asyncio.wait((joined, blocked, stopped), return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait((ready, blocked, stopped), return_when=asyncio.FIRST_COMPLETED)
         if stopped.done():
             return
-        if joined.done():
+        if ready.done():
             with suppress(DivergedError):
-                joined.result()  # raises before the listeners open if the corruption check failed
-        await ports.listen_to_clients(early.sockets)
-        early.close()
-        await asyncio.wait((joined, stopped), return_when=asyncio.FIRST_COMPLETED)
+                ready.result()  # raises before the listeners open if the corruption check failed
+        await listeners.listen_for_clients(startup_listeners.sockets)
+        startup_listeners.close()
+        await asyncio.wait((ready, stopped), return_when=asyncio.FIRST_COMPLETED)
         if stopped.done():
             return
         with suppress(DivergedError):  # its clients get the reason
-            joined.result()
+            ready.result()
         if member.replica.divergence is None:
             log.info("ready to serve client requests")
-            greet()
-        _tell(READY, log)
+            on_ready()
+        _notify_systemd(READY, log)
     finally:
         blocked.cancel()
-        if not joined.cancel():
-            joined.exception()  # retrieved, so that asyncio does not log it
+        if not ready.cancel():
+            ready.exception()  # retrieved, so that asyncio does not log it
 
 
 def _tune_process() -> None:
-    _calm_garbage_collector()
-    _share_the_interpreter()
-    _keep_freed_memory()
+    _tune_garbage_collector()
+    _shorten_gil_switch_interval()
+    _tune_malloc()
 
 
-def _tell(state: str, log: Logger) -> None:
+def _notify_systemd(state: str, log: Logger) -> None:
     try:
         sd_notify(state)
     except OSError as error:
@@ -253,14 +257,14 @@ def _log_start(config: Config, log: Logger) -> None:
         log.warn("ignoring a flag that has no effect in rusd", flag=f"--{name}")
 
 
-def _calm_garbage_collector() -> None:
+def _tune_garbage_collector() -> None:
     """Freezes the objects that live as long as the process, and makes collections rare."""
     gc.collect()
     gc.freeze()
     gc.set_threshold(50_000, 50, 1000)
 
 
-def _share_the_interpreter() -> None:
+def _shorten_gil_switch_interval() -> None:
     """Lets the WAL thread get the GIL soon after an fsync, instead of after 5 ms.
 
     This gains about 5% for puts and 10% for transactions on 64 connections.
@@ -268,16 +272,16 @@ def _share_the_interpreter() -> None:
     sys.setswitchinterval(0.0001)
 
 
-def _keep_freed_memory() -> None:
+def _tune_malloc() -> None:
     """Makes glibc reuse the memory of a large response for the next one. Zeroing fresh pages would
     take a tenth of the event loop's time.
     """
     with suppress(AttributeError, OSError):  # other C libraries have no mallopt
         mallopt = ctypes.CDLL(None).mallopt
-        mallopt(_M_TRIM_THRESHOLD, _KEPT_BYTES)
-        mallopt(_M_MMAP_THRESHOLD, _KEPT_BYTES)
+        mallopt(_M_TRIM_THRESHOLD, _MALLOC_THRESHOLD_BYTES)
+        mallopt(_M_MMAP_THRESHOLD, _MALLOC_THRESHOLD_BYTES)
 
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3  # malloc.h
-_KEPT_BYTES = 32 << 20
+_MALLOC_THRESHOLD_BYTES = 32 << 20
 """The largest mmap threshold that glibc accepts."""

@@ -35,7 +35,7 @@ from rusd.node.after_entry import AfterEntryPhase
 from rusd.raft.message import Divergence
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
-from rusd.server.member import GRPC_OVERHEAD, Member
+from rusd.server.member import GRPC_OVERHEAD_BYTES, Member
 from rusd.wire.dispatcher import CallTracer, Turn
 from rusd.wire.inprocess import Loopback
 from rusd.wire.latency import Timer
@@ -49,22 +49,22 @@ class Services:
         self, member: Member, config: Config, log: Logger, tracer: CallTracer | None = None
     ) -> None:
         """`tracer` traces unary calls; None without distributed tracing."""
-        pipeline, reads, replica = member.pipeline, member.reads, member.replica
+        proposer, reads, replica = member.proposer, member.reads, member.replica
         keyspace, membership, headers = member.keyspace, member.membership, member.headers
         self._replica = replica
         timer = Timer() if config.metrics == "extensive" else None
         dispatcher = Turn((), standard_logger(log, "rusd.wire"), tracer, timer)
-        self.loopback = Loopback(dispatcher, {})
+        self.local_channel = Loopback(dispatcher, {})
         """The channel for calls to these services from within the process. Pass it to the `Server`,
         which registers the methods with it.
         """
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, dispatcher.flush)
         reads.on_released.append(dispatcher.flush)
-        self.identities = identities = Authenticator(
-            member.rights, member.authority, replica, dispatcher.add
+        self.authenticator = authenticator = Authenticator(
+            member.authorizer, member.auth_applier, replica, dispatcher.add
         )
         self.kv = KVService(
-            pipeline,
+            proposer,
             replica,
             keyspace,
             reads,
@@ -73,91 +73,101 @@ class Services:
             SlowReadLog(config.warning_unary_request_duration, log),
             config.max_request_bytes,
             config.max_txn_ops,
-            identities,
+            authenticator,
         )
         self.watch = WatchService(
             keyspace,
             member.watchers,
             headers,
-            config.max_request_bytes + GRPC_OVERHEAD,
+            config.max_request_bytes + GRPC_OVERHEAD_BYTES,
             config.watch_progress_notify_interval,
-            identities,
+            authenticator,
         )
         self.lease = LeaseService(
-            pipeline,
+            proposer,
             replica,
             keyspace,
             reads,
-            member.renewals,
+            member.lease_renewer,
             member.lessor,
-            member.leases,
+            member.lease_expirer,
             headers,
             member.min_lease_ttl,
-            identities,
+            authenticator,
         )
         self.maintenance = MaintenanceService(
-            pipeline,
+            proposer,
             replica,
             keyspace,
             membership,
             member.alarms,
             member.engine,
             member.compactor,
-            member.defragmentation,
-            member.transfer,
+            member.defragmenter,
+            member.leader_transfer,
             headers,
             config.quota_backend_bytes,
         )
         sampler = RequestSampler(dispatcher, member.entry_applier.after_entry, keyspace)
         self.insight = InsightService(
-            sampler, replica, keyspace, reads, member.times, self.watch, headers, identities
+            sampler,
+            replica,
+            keyspace,
+            reads,
+            member.revision_times,
+            self.watch,
+            headers,
+            authenticator,
         )
-        self.backup = SnapshotService(
+        self.snapshot = SnapshotService(
             BackupProducer(member.engine), Path(config.data_dir, "member", "last-backup"), log
         )
-        self._objects = YamlService()
+        self._yaml_service = YamlService()
         queries = QueryClient(member.archiver, config.archive_key_file)
-        self._past = ArchiveQueryService(queries, keyspace, headers, identities)
-        self.passwords = PasswordHasher(_bcrypt_cost(config, log))
-        self._locks, self._elections = LockService(self.loopback), ElectionService(self.loopback)
+        self._archive_query_service = ArchiveQueryService(queries, keyspace, headers, authenticator)
+        self.password_hasher = PasswordHasher(_bcrypt_cost(config, log))
+        self._locks, self._elections = (
+            LockService(self.local_channel),
+            ElectionService(self.local_channel),
+        )
         self._health = HealthService()
-        self.checks = HealthChecks(
+        self.health_checks = HealthChecks(
             keyspace,
             membership,
             member.alarms,
             replica,
             reads,
-            member.damage,
-            lambda: member.monitor.blocking_problem,
+            member.corruption_reporter,
+            lambda: member.history_monitor.blocking_problem,
         )
-        self._gate = AdmissionInterceptor(
-            replica, reads, membership, identities, dispatcher, config.election_timeout
+        self._admission = AdmissionInterceptor(
+            replica, reads, membership, authenticator, dispatcher, config.election_timeout
         )
-        replica.on_divergence.append(self._diverged)
+        replica.on_divergence.append(self._on_divergence)
         self.methods: Sequence[UnaryMethod | StreamMethod] = [
             *self.kv.methods(),
             *self.watch.methods(),
             *self.lease.methods(),
             *self.maintenance.methods(),
-            *self.backup.methods(),
+            *self.snapshot.methods(),
             *self.insight.methods(),
-            *self._objects.methods(),
-            *self._past.methods(),
+            *self._yaml_service.methods(),
+            *self._archive_query_service.methods(),
             *ClusterStatusService(
                 self.maintenance,
                 membership,
                 member.peers,
                 headers,
-                member.finalization,
-                member.level,
-                member.acts,
+                member.upgrade_finalizer,
+                member.feature_level,
+                member.remediation_log,
                 member.diagnostics,
-                self.backup,
+                self.snapshot,
                 member.archiver,
             ).methods(),
-            *ClusterService(member.reconfiguration, reads, headers).methods(),
+            *ClusterService(member.membership_changer, reads, headers).methods(),
             *AuthService(
-                pipeline, keyspace, reads, member.authority, self.passwords, headers, log
+                proposer, keyspace, reads, member.auth_applier, self.password_hasher, headers, log
             ).methods(),
             *self._locks.methods(),
             *self._elections.methods(),
@@ -165,11 +175,11 @@ class Services:
         ]
         """All gRPC methods: etcd's, those of the gRPC health service, and rusd's own."""
 
-    def guarded(self) -> Sequence[UnaryMethod | StreamMethod]:
+    def guarded_methods(self) -> Sequence[UnaryMethod | StreamMethod]:
         """Returns the methods to serve, with admission checks on the streaming ones."""
-        return self._gate.intercept_streams(self.methods)
+        return self._admission.intercept_streams(self.methods)
 
-    def _diverged(self, divergence: Divergence) -> None:
+    def _on_divergence(self, divergence: Divergence) -> None:
         if divergence.member == self._replica.id:
             self._health.set_not_serving()
             self._end_streams()
@@ -183,15 +193,15 @@ class Services:
     async def stop(self) -> None:
         """Ends all streams, so that their clients reconnect to another member or retry later."""
         self._health.stop()
-        self._gate.stop()
+        self._admission.stop()
         self._end_streams()
-        await self.backup.stop()
+        await self.snapshot.stop()
 
     def close(self) -> None:
         """Stops the services' workers for password hashing, YAML and archive queries."""
-        self.passwords.stop()
-        self._objects.stop()
-        self._past.stop()
+        self.password_hasher.stop()
+        self._yaml_service.stop()
+        self._archive_query_service.stop()
 
 
 def _bcrypt_cost(config: Config, log: Logger) -> int:

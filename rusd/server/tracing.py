@@ -30,14 +30,14 @@ from rusd.wire.service import (
     UnaryMethod,
 )
 
-_PARENT: Final = b"traceparent"
-_STATE: Final = b"tracestate"
-_NOT_SAMPLED: Final = b"-00"
+_TRACEPARENT_HEADER: Final = b"traceparent"
+_TRACESTATE_HEADER: Final = b"tracestate"
+_NOT_SAMPLED_SUFFIX: Final = b"-00"
 _MILLION: Final = 1_000_000
-_EXPORT_SECONDS: Final = 5
-_STOP_SECONDS: Final = 2.0
+_EXPORT_TIMEOUT_S: Final = 5
+_SHUTDOWN_TIMEOUT_S: Final = 2.0
 """How long shutdown waits for the last spans to be exported."""
-_FAULTS: Final = frozenset(
+_SPAN_ERROR_CODES: Final = frozenset(
     (
         Code.UNKNOWN,
         Code.DEADLINE_EXCEEDED,
@@ -52,7 +52,7 @@ for gRPC. The others are client errors.
 """
 
 
-class Tracing:
+class GrpcTracer:
     """Creates spans for gRPC calls, and exports them to the collector on a background thread."""
 
     def __init__(self, address: str, service: str, instance: str, per_million: int) -> None:
@@ -69,66 +69,66 @@ class Tracing:
             resource=Resource(resource),
             shutdown_on_exit=False,
         )
-        exporter = OTLPSpanExporter(endpoint=address, insecure=True, timeout=_EXPORT_SECONDS)
+        exporter = OTLPSpanExporter(endpoint=address, insecure=True, timeout=_EXPORT_TIMEOUT_S)
         self._provider.add_span_processor(BatchSpanProcessor(exporter))
         self._tracer = self._provider.get_tracer("rusd", rusd.__version__)
         self._propagator = TraceContextTextMapPropagator()
-        self._roots = per_million > 0
+        self._samples_root_spans = per_million > 0
 
     def stop(self) -> None:
         """Exports the remaining spans. Blocks for up to `_SHUTDOWN_TIMEOUT_S`."""
         # On a thread, because the exporter may repeat its attempts for longer than that.
         thread = threading.Thread(target=self._provider.shutdown, daemon=True)
         thread.start()
-        thread.join(_STOP_SECONDS)
+        thread.join(_SHUTDOWN_TIMEOUT_S)
 
-    def streams(self, methods: Sequence[UnaryMethod | StreamMethod]) -> list[Any]:
+    def wrap_streams(self, methods: Sequence[UnaryMethod | StreamMethod]) -> list[Any]:
         """Returns the methods with the streaming ones wrapped in spans. `trace_calls` handles unary
         calls.
         """
         return [
-            StreamMethod(method.path, partial(self._open, method))
+            StreamMethod(method.path, partial(self._open_traced_stream, method))
             if isinstance(method, StreamMethod)
             else method
             for method in methods
         ]
 
-    def calls(self, path: bytes, calls: list[Call]) -> list[Call]:
+    def trace_calls(self, path: bytes, calls: list[Call]) -> list[Call]:
         """Starts spans for a batch of unary calls, and returns the calls.
 
         A sampled call gets a wrapped connection, which ends the span when the response is sent.
         """
-        if not self._roots:
+        if not self._samples_root_spans:
             last: RequestHead | None = None
             for _, _, head, _ in calls:  # a client's calls mostly share one set of headers
                 if head is not last:
                     last = head
-                    if _PARENT in head.metadata:
+                    if _TRACEPARENT_HEADER in head.metadata:
                         break
             else:
                 return calls
-        return [self._call(path, call) for call in calls]
+        return [self._trace_call(path, call) for call in calls]
 
-    def _call(self, path: bytes, call: Call) -> Call:
+    def _trace_call(self, path: bytes, call: Call) -> Call:
         connection, stream_id, head, message = call
-        span = self._span(path, head, connection)
+        span = self._start_span(path, head, connection)
         if span is None:
             return call
-        return ObservedClient(connection, partial(_answered, span)), stream_id, head, message
+        return ObservedClient(connection, partial(_end_unary_span, span)), stream_id, head, message
 
-    def _open(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
-        span = self._span(method.path.encode(), stream.head, stream.connection)
+    def _open_traced_stream(self, method: StreamMethod, stream: ServerStream) -> StreamHandler:
+        span = self._start_span(method.path.encode(), stream.head, stream.connection)
         if span is None:
             return method.open(stream)
-        return _Handler(stream, span, method.open(_Stream(stream, span)))
+        return _TracedStreamHandler(stream, span, method.open(_TracedStream(stream, span)))
 
-    def _span(self, path: bytes, head: RequestHead, connection: Named) -> Span | None:
+    def _start_span(self, path: bytes, head: RequestHead, connection: Named) -> Span | None:
         """Starts a span for a call; returns None if the call is not sampled."""
-        parent = head.metadata.get(_PARENT)
+        parent = head.metadata.get(_TRACEPARENT_HEADER)
         if parent is None:
-            if not self._roots:
+            if not self._samples_root_spans:
                 return None
-        elif parent.endswith(_NOT_SAMPLED):
+        elif parent.endswith(_NOT_SAMPLED_SUFFIX):
             return None
         name = path[1:].decode()
         attributes: dict[str, str | int] = {"rpc.system.name": "grpc", "rpc.method": name}
@@ -136,35 +136,35 @@ class Tracing:
         if local is not None:
             attributes["server.address"], attributes["server.port"] = local
         span = self._tracer.start_span(
-            name, self._context(head.metadata), SpanKind.SERVER, attributes
+            name, self._parent_context(head.metadata), SpanKind.SERVER, attributes
         )
         return span if span.is_recording() else None
 
-    def _context(self, metadata: Mapping[bytes, bytes]) -> Context:
+    def _parent_context(self, metadata: Mapping[bytes, bytes]) -> Context:
         carrier = {
             name.decode(): metadata[name].decode("latin-1")
-            for name in (_PARENT, _STATE)
+            for name in (_TRACEPARENT_HEADER, _TRACESTATE_HEADER)
             if name in metadata
         }
         return self._propagator.extract(carrier, Context())
 
 
-def _end(span: Span, code: int, message: str = "") -> None:
+def _end_span(span: Span, code: int, message: str = "") -> None:
     span.set_attribute("rpc.response.status_code", Code(code).name)
-    if code in _FAULTS:
+    if code in _SPAN_ERROR_CODES:
         span.set_status(StatusCode.ERROR, message)
     span.end()
 
 
-def _answered(span: Span, answer: bytes | Status) -> None:
+def _end_unary_span(span: Span, response: bytes | Status) -> None:
     """Ends a unary call's span with the status of its response."""
-    if isinstance(answer, Status):
-        _end(span, answer.code, answer.message)
+    if isinstance(response, Status):
+        _end_span(span, response.code, response.message)
     else:
-        _end(span, Code.OK)
+        _end_span(span, Code.OK)
 
 
-class _Stream:
+class _TracedStream:
     """Wraps a server stream, and ends its span when the service finishes the stream."""
 
     __slots__ = ("_span", "_stream", "connection", "head", "send", "send_alike")
@@ -177,7 +177,7 @@ class _Stream:
     def finish(self, status: Status | None = None) -> None:
         if self.closed or self.ending is not None:
             return
-        _end(self._span, *(status or (Code.OK,)))
+        _end_span(self._span, *(status or (Code.OK,)))
         self._stream.finish(status)
 
     @property
@@ -193,7 +193,7 @@ class _Stream:
         return self._stream.congested
 
 
-class _Handler:
+class _TracedStreamHandler:
     """Passes a stream's events to the service, and ends the span when the client ends the call."""
 
     def __init__(self, stream: ServerStream, span: Span, handler: StreamHandler) -> None:
@@ -204,5 +204,5 @@ class _Handler:
 
     def closed(self) -> None:
         code = getattr(self._stream, "code", Code.CANCELLED)  # calls of the gateway have none
-        _end(self._span, code)
+        _end_span(self._span, code)
         self._handler.closed()

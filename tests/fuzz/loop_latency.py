@@ -37,8 +37,8 @@ from rusd.peers.protocol import PeerMethod as PeerMethod
 from rusd.raft.message import Message as RaftMessage
 from rusd.raft.message import MessageKind
 from rusd.runtime.log import Logger
-from rusd.server.listeners import Ports
-from rusd.server.member import Ends, Member
+from rusd.server.listeners import Listeners
+from rusd.server.member import Member, ShutdownCallbacks
 from rusd.tls.listeners import open_tls
 from rusd.wire.http2 import frames
 from tests.fuzz.calls import Method
@@ -198,14 +198,14 @@ def measured(directory: Path) -> Iterator[Steps]:
             open_tls(config, log),
             parse_auth_token_flag(config.auth_token, config.auth_token_ttl),
         )
-        ends = Ends(serving.append, stop.set)
+        ends = ShutdownCallbacks(serving.append, stop.set)
         member = await Member.open(config, log, ends, status_of, tls.dial)
-        ports = Ports(member, config, tls, tokens, None, log)
+        ports = Listeners(member, config, tls, tokens, None, log)
         member.start()
-        await ports.listen_to_others()
-        await member.join()
-        await ports.listen_to_clients({})
-        serving[:] = stop, member, ports.pages
+        await ports.listen_for_peers_and_metrics()
+        await member.wait_until_ready()
+        await ports.listen_for_clients({})
+        serving[:] = stop, member, ports.http_paths
         ready.set()
         await stop.wait()
         await ports.stop(failed=False)

@@ -131,10 +131,10 @@ class Served:
             lambda error: self._faults.append(f"corruption: {error}")
         )
         # Other members replay the WAL from its start, so it must not be truncated.
-        member.entry_applier.after_entry.unsubscribe(member.truncation.check)
-        member.entry_applier.after_entry.unsubscribe(member.quota.check)
+        member.entry_applier.after_entry.unsubscribe(member.log_truncator.check)
+        member.entry_applier.after_entry.unsubscribe(member.quota_monitor.check)
         # Time passes only in `advance_clock`.
-        member.leases.stop()
+        member.lease_expirer.stop()
         applier.authority.activate_tokens(
             SimpleTokens(applier.rights.store, lambda: replica.applied_index, member.clock)
         )
@@ -211,10 +211,10 @@ class Served:
         """Advances the clock, and proposes the expiry of leases that are due."""
         member = self.member
         member.clock.now += seconds
-        member.leases.stop()
+        member.lease_expirer.stop()
         for expiry in member.lessor.expired(1000):
-            member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
-        await member.pipeline.wait_idle()
+            member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        await member.proposer.wait_idle()
 
     async def rest(self) -> None:
         """Cancels all streams, and waits until the member is idle."""
@@ -237,7 +237,7 @@ async def _at_rest(member: Running) -> None:
         # For example, a cancelled Lock call still has to delete its key.
         while under_way := {task for task in asyncio.all_tasks() if not _is_permanent(task)}:
             await asyncio.wait(under_way)
-    await member.pipeline.wait_idle()
+    await member.proposer.wait_idle()
     member.compactor.start()
     await until(
         lambda: keyspace.physically_compacted_revision == keyspace.compacted_revision,

@@ -83,7 +83,7 @@ def test_members_leave_others_their_turn(tmp_path: Path) -> None:
 def _introduced(steps: Steps) -> tuple[int, int, int]:
     """Adds a learner. Returns the cluster ID, the local member ID and the learner's ID."""
     member = steps.member
-    added, _ = steps.do(member.reconfiguration.add(["http://127.0.0.1:1"], is_learner=True))
+    added, _ = steps.do(member.membership_changer.add(["http://127.0.0.1:1"], is_learner=True))
     return member.membership.cluster_id, member.membership.local_id, added.ID
 
 

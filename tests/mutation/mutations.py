@@ -184,7 +184,7 @@ MUTATIONS: Final = {
     ),
     "forces-new-cluster-again": Mutation(
         "server/member.py",
-        "config.force_new_cluster and not forced.exists()",
+        "config.force_new_cluster and not forced_marker.exists()",
         "config.force_new_cluster",
         (
             f"{_STARTUP_SLOW}::test_force_new_cluster_left_in_the_flags_does_not_remove_members_again",
@@ -289,7 +289,7 @@ MUTATIONS: Final = {
     ),
     "one-peer-removes": Mutation(
         "server/member.py",
-        "len(self._refused_by) >= min(2, len(self.membership.members) - 1)",
+        "len(self._rejected_by) >= min(2, len(self.membership.members) - 1)",
         "True",
         (f"{_STARTUP_SLOW}::test_member_forced_into_its_own_cluster_does_not_stop_the_others",),
     ),

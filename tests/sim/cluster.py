@@ -415,7 +415,11 @@ class Cluster:
         assert member is not None
         if simulated is self._lost:
             require(member.replica.id != self._emptied, simulated, "votes again without its data")
-            if not self._emptied and member.raw.commit and not member.raw.position().epoch:
+            if (
+                not self._emptied
+                and member.raw_node.commit
+                and not member.raw_node.position().epoch
+            ):
                 self._is_unidentified = True
                 self._empty_when_stopped(simulated, member.replica.id)
         self._seen[simulated.name] = max(1, member.keyspace.compacted_revision)
@@ -711,7 +715,7 @@ class Cluster:
             return False  # its flags name no current member through which it could rejoin
         self._lost, self._emptied, self._is_unidentified = member, 0, False
         self._promised = max(
-            each.member.raw.last_index for each in self.members.values() if each.member
+            each.member.raw_node.last_index for each in self.members.values() if each.member
         )
         member.kill()
         shutil.rmtree(member.directory)
@@ -728,10 +732,10 @@ class Cluster:
         if any(each is None for each in others):
             return False
         members = [each for each in others if each is not None]
-        end = min(self._promised, max(each.raw.last_index for each in members))
+        end = min(self._promised, max(each.raw_node.last_index for each in members))
         return (
-            len({(each.raw.term, each.raw.leader) for each in members}) == 1
-            and any(each.raw.leader == each.replica.id for each in members)
+            len({(each.raw_node.term, each.raw_node.leader) for each in members}) == 1
+            and any(each.raw_node.leader == each.replica.id for each in members)
             and all(each.replica.applied_index >= end for each in members)
         )
 
@@ -943,7 +947,7 @@ def _look(simulated: SimulatedMember) -> str:
         return f"{simulated} is down"
     if member.replica.divergence is not None:
         return f"{simulated} has diverged"
-    raw, applied = member.raw, member.replica.applied_index
+    raw, applied = member.raw_node, member.replica.applied_index
     serves = "serves" if simulated.serving else "does not serve"
     return (
         f"{simulated} {serves}, {raw.role.name} of term {raw.term}, commit {raw.commit}, applied "

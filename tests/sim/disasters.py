@@ -192,7 +192,7 @@ class Disaster(Site):
         sends no snapshot.
         """
         is_held_up = any(
-            not each.up or (each.member and each.member.damage.found)
+            not each.up or (each.member and each.member.corruption_reporter.found)
             for each in self.members.values()
         )
         return all(
@@ -204,7 +204,7 @@ class Disaster(Site):
 def _reports_conflict(simulated: SimulatedMember) -> bool:
     member = simulated.member
     return member is not None and (
-        any(member.monitor.findings()) or member.replica.divergence is not None
+        any(member.history_monitor.findings()) or member.replica.divergence is not None
     )
 
 

@@ -210,7 +210,7 @@ class MatrixRun(Site):
                 each.member is not None
                 and serves(each)
                 and not each.member.membership.is_learner
-                and not each.member.damage.found
+                and not each.member.corruption_reporter.found
                 and not self.judge.copies[each.name].is_unreadable
                 and self._earlier_keys <= set(self.judge.copies[each.name].applied)
                 for each in healing
@@ -244,7 +244,7 @@ class MatrixRun(Site):
                 for name, each in self.members.items()
                 if not serves(each)
                 and not (
-                    each.member.monitor.blocking_problem
+                    each.member.history_monitor.blocking_problem
                     if each.member
                     else each.waiting or each.failure
                 )

@@ -24,7 +24,7 @@ from rusd.node.errors import DivergedError
 from rusd.runtime.feature_levels import MAX_FEATURE_LEVEL
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import log_loop_exceptions
-from rusd.server.member import Ends, Member
+from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
 from rusd.wire.grpc import Code, Status
 from rusd.wire.inprocess import LoopbackStream, Origin, Receiver
@@ -204,7 +204,9 @@ class SimulatedMember:
         try:
             config = load([f"--data-dir={self.directory}", "--bcrypt-cost=4", *self.flags], {})
             reopen = partial(self.network.world.after, 0.0, self._reopen, machine)
-            ends = Ends(partial(self._failed, machine), partial(self._removed, machine), reopen)
+            ends = ShutdownCallbacks(
+                partial(self._failed, machine), partial(self._removed, machine), reopen
+            )
             environment = environment_of(machine, self.network, self.level)
             hooks = StartupHooks(on_wait=waiting)
             self.member = member = await Member.open(
@@ -217,7 +219,7 @@ class SimulatedMember:
                 follow_up(self)
             member.start()
             with suppress(DivergedError):  # the process stays, to report why it does not serve
-                await member.join()
+                await member.wait_until_ready()
                 self.serving = True
         except Exception as error:
             self._failed(machine, error)
@@ -227,7 +229,7 @@ class SimulatedMember:
             self.failure = error
             self.log.write("warn", f"exits: {type(error).__name__}: {error}", {}, "", 0)
             restart = restart_request_for(
-                error, self.member.monitor.summary() if self.member else None
+                error, self.member.history_monitor.summary() if self.member else None
             )
             if restart is None:
                 self.network.world.after(0.0, self._exit, machine)
@@ -276,7 +278,7 @@ class SimulatedMember:
         for member, _, machine in self._graves:
             machine.close()
             if member is not None:
-                member._opened.close()
+                member._resources.close()
 
     # Client requests.
 

@@ -423,9 +423,9 @@ class Restores(Site):
         async def stop(member: Member) -> None:
             with patch.object(member.archiver, "_report_unflushed") as report:
                 report.side_effect = warnings.append
-                await member.resign()
-                member.rest()
-                await member.settle(5.0)
+                await member.step_down()
+                member.stop_background_jobs()
+                await member.drain(5.0)
             index = member.keyspace.consistent_index.position
             stopped.append((index, history_of(member.applier), member.archiver.timeline))
 

@@ -175,10 +175,10 @@ def _check_conflict(one: SimulatedMember, a: Member, other: SimulatedMember, b: 
     if not any(flag.removeprefix("--listen-peer-urls=") in urls for flag in other.flags):
         return  # it cannot know of the other one
     require(
-        a.connections.is_reachable(b.replica.id) is False or a.replica.id == b.replica.id,
+        a.raft_transport.is_reachable(b.replica.id) is False or a.replica.id == b.replica.id,
         one, "and", other, "are connected, with conflicting histories",
     )  # fmt: skip
-    is_reported = a.replica.divergence is not None or any(a.monitor.findings())
+    is_reported = a.replica.divergence is not None or any(a.history_monitor.findings())
     require(is_reported, one, "does not report its conflict with", other)
     if len(a.membership.voters) > max(1, len(b.membership.voters)):
         require(not (serves(one) and serves(other)), one, "and", other, "serve different data")

@@ -210,7 +210,7 @@ class Site:
         return len({member.replica.leader for member in members}) == 1 and all(
             member.membership.members.keys() == ids
             and len(member.membership.voters) >= len(ids) - 1 + len(ids) % 2
-            and not member.damage.found
+            and not member.corruption_reporter.found
             for member in members
         )
 
@@ -368,6 +368,10 @@ def _describe(simulated: SimulatedMember) -> str:
         return f"has exited: {simulated.failure}"
     if member is None:
         return f"waits: {simulated.waiting}"
-    role = "learner" if member.membership.is_learner else member.raw.role.name.lower()
-    state = "serves" if serves(simulated) else f"does not serve ({member.monitor.verdict.name})"
-    return f"{state} as {role} of {len(member.membership.voters)} voters at {member.raw.commit}"
+    role = "learner" if member.membership.is_learner else member.raw_node.role.name.lower()
+    state = (
+        "serves" if serves(simulated) else f"does not serve ({member.history_monitor.verdict.name})"
+    )
+    return (
+        f"{state} as {role} of {len(member.membership.voters)} voters at {member.raw_node.commit}"
+    )

@@ -17,7 +17,7 @@ from rusd.node.proposal import MEMBER_CALLER
 from rusd.pb.rpc_pb2 import DefragmentResponse, PutRequest
 from rusd.runtime.log import Logger
 from rusd.runtime.log.stdlib_handler import standard_logger
-from rusd.server.member import Ends, Member
+from rusd.server.member import Member, ShutdownCallbacks
 from rusd.server.services import Services
 from rusd.statemachine.entry import Kind
 from rusd.wire.grpc import Status
@@ -111,7 +111,7 @@ class Running(Member):
         """
         config = load([f"--data-dir={directory}", "--bcrypt-cost=4", *flags], {})
         log, clock, failures = log or Logger(outputs=()), Clock(), list[Exception]()
-        ends = Ends(failures.append, lambda: None)
+        ends = ShutdownCallbacks(failures.append, lambda: None)
         environment = replace(environment, lease_clock=clock)
         member = await cls.open(config, log, ends, status_of, environment=environment, **parts)
         member.config, member.log, member.clock, member.failures = config, log, clock, failures
@@ -131,7 +131,7 @@ class Running(Member):
     def submit(self, kind: int, request: Any, caller: Any = MEMBER_CALLER, tag: int = 0) -> bool:
         """Proposes a request without waiting. Returns False if it is rejected immediately."""
         message = request.SerializeToString()
-        return self.pipeline.propose(kind, message, request, caller, tag)
+        return self.proposer.propose(kind, message, request, caller, tag)
 
     def put(self, caller: Recorder, tag: int, key: bytes = b"k", value: bytes = b"v") -> bool:
         return self.submit(Kind.PUT, PutRequest(key=key, value=value), caller, tag)
@@ -139,7 +139,7 @@ class Running(Member):
     async def renew(self, lease: int) -> int | Exception:
         """Renews a lease. Returns its TTL in seconds, 0 if it has expired, or the error."""
         done: asyncio.Future[int | Exception] = asyncio.get_running_loop().create_future()
-        self.renewals.renew(lease, done.set_result)
+        self.lease_renewer.renew(lease, done.set_result)
         async with asyncio.timeout(SECONDS):
             return await done
 
@@ -171,7 +171,7 @@ class Running(Member):
             header, membership = read.header, self.membership
             assert header.cluster_id == membership.cluster_id
             assert header.member_id == membership.local_id
-            assert header.raft_term == self.raw.term
+            assert header.raft_term == self.raw_node.term
         return read
 
     def crash_copy(self, target: Path) -> Path:
@@ -183,11 +183,11 @@ class Running(Member):
         """Shuts the member down in the same order as the server does."""
         has_failed = self.replica.failure is not None
         if not has_failed:
-            await self.resign()
+            await self.step_down()
         await self.services.stop()
-        self.rest()
+        self.stop_background_jobs()
         if not has_failed:
-            await self.settle(SECONDS)
+            await self.drain(SECONDS)
         await self.disconnect()
         self.services.close()
         await self.close(has_failed)
@@ -207,7 +207,7 @@ def called_inside(services: Services, log: Logger) -> Server:
         raise AssertionError("unexpected plain HTTP request")
 
     logger = standard_logger(log, "rusd.tests")
-    return Server(services.guarded(), no_http, Limits(), logger, services.loopback)
+    return Server(services.guarded_methods(), no_http, Limits(), logger, services.local_channel)
 
 
 async def until(done: Any, what: str) -> None:
@@ -226,7 +226,7 @@ async def running(directory: Path, *flags: str, **parts: Any) -> AsyncIterator[R
     member = await Running.at(directory, *flags, **parts)
     try:
         member.start()
-        await member.join()
+        await member.wait_until_ready()
         yield member
     finally:
         await member.stop()

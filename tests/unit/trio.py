@@ -115,7 +115,7 @@ class Member(Running):
     @property
     def last_entry(self) -> tuple[int, int]:
         """Term and index of the last entry in its log."""
-        log = self.raw._core.log
+        log = self.raw_node._core.log
         return log.last_term, log.last_index
 
     @property
@@ -131,7 +131,7 @@ class Member(Running):
 
     def hold_up(self) -> None:
         """Blocks the WAL, and applies only entries that are in it, as below feature level 2."""
-        self.raw._core.log.applies_unwritten = False
+        self.raw_node._core.log.applies_unwritten = False
         self.disk.stop()
 
     def has(self, key: bytes) -> bool:
@@ -305,7 +305,7 @@ class Trio:
     async def catch_up_by_snapshot(self, id_: int) -> None:
         """Compacts the log of leader 1, and waits until a lagging member has got a snapshot."""
         leader = self[1]
-        leader.raw.compact(leader.raw.applied)
+        leader.raw_node.compact(leader.raw_node.applied)
         leader.replica.report_unreachable(id_)
         await self.level()
 
@@ -366,13 +366,13 @@ async def _stop_all(trio: Trio) -> None:
 
 async def stop(member: Member) -> None:
     member.disk.go_on()
-    member.pipeline.fail_all()
+    member.proposer.fail_all()
     await member.stop()
 
 
 async def joined(leader: Member, member: Member) -> None:
     """Waits until `member` is ready to serve, while ticking the leader."""
-    joining = asyncio.create_task(member.join())
+    joining = asyncio.create_task(member.wait_until_ready())
 
     def has_joined() -> bool:
         leader.tick()
@@ -395,7 +395,7 @@ async def three(directory: Path, limits: ProposalLimits | None = None) -> AsyncI
             await trio.start(id_, directory / str(id_))
         await until(
             lambda: all(
-                member.connections.is_reachable(other)
+                member.raft_transport.is_reachable(other)
                 for member in trio
                 for other in set(IDS) - {member.id}
             ),

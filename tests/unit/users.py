@@ -109,7 +109,7 @@ class Users:
         """Proposes a request with tag 1, and returns the client that will get the response."""
         caller = Calling(identity)
         message = request.SerializeToString()
-        self.member.pipeline.propose(kind, message, PARSE[kind](message), caller, 1)
+        self.member.proposer.propose(kind, message, PARSE[kind](message), caller, 1)
         return caller
 
     async def _do(self, kind: int, request: Any) -> None:

@@ -5,10 +5,10 @@ from collections.abc import Callable
 from rusd.backup.archive.archiver import Archiver
 from rusd.maintenance.archive_status import recovery_point_age
 from rusd.pb.overview_pb2 import Archive
-from rusd.server.metrics.family import Family, counter, gauge
+from rusd.server.metrics.family import MetricFamily, counter, gauge
 
 
-def archive_families(archiver: Archiver) -> list[Family]:
+def archive_families(archiver: Archiver) -> list[MetricFamily]:
     """Returns the archive's metrics. All are 0 in a cluster without an archive."""
 
     def reported(read: Callable[[Archive], float]) -> Callable[[], float]:

@@ -8,12 +8,12 @@ from rusd.api.snapshot import SnapshotService
 from rusd.maintenance.defrag import Defragmenter
 from rusd.maintenance.scrub import Scrubber
 from rusd.node.error_reporter import CorruptionReporter
-from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
+from rusd.server.metrics.family import MetricFamily, MetricReading, counter, gauge, histogram
 from rusd.statemachine.apply import Applier
 from rusd.storage.engine import Engine
 from rusd.storage.wal import Wal
 
-_PROPERTIES: Final = {
+_COLUMN_FAMILY_PROPERTIES: Final = {
     "rocksdb.estimate-num-keys": (
         "rusd_rocksdb_keys",
         "Estimated number of rows in each column family.",
@@ -45,7 +45,7 @@ _PROPERTIES: Final = {
 }
 """Metric name and help text for each RocksDB property that is reported per column family."""
 
-_OF_ALL: Final = {
+_DATABASE_PROPERTIES: Final = {
     "rocksdb.block-cache-usage": ("rusd_rocksdb_block_cache_bytes", "Block cache usage in bytes."),
     "rocksdb.num-running-flushes": (
         "rusd_rocksdb_running_flushes",
@@ -75,9 +75,9 @@ def disk_families(
     wal: Wal,
     engine: Engine,
     applier: Applier,
-    defragmentation: Defragmenter,
+    defragmenter: Defragmenter,
     backup: SnapshotService,
-) -> list[Family]:
+) -> list[MetricFamily]:
     """Returns the metrics of sizes on disk, of RocksDB, and of the latency of WAL fsync, backend
     commits, defragmentation and backups.
     """
@@ -101,12 +101,12 @@ def disk_families(
         histogram(
             "etcd_disk_backend_defrag_duration_seconds",
             "Duration of backend defragmentation.",
-            lambda: defragmentation.durations,
+            lambda: defragmenter.durations,
         ),
         gauge(
             "etcd_disk_defrag_inflight",
             "Whether a defragmentation is in progress (1) or not (0).",
-            lambda: defragmentation.is_running,
+            lambda: defragmenter.is_running,
         ),
         histogram(
             "etcd_disk_backend_snapshot_duration_seconds",
@@ -122,20 +122,25 @@ def disk_families(
             engine.size_in_use,
         ),
         *(
-            gauge(name, text, _by_table(engine, key), ("table",))
-            for key, (name, text) in _PROPERTIES.items()
+            gauge(name, text, _column_family_reader(engine, key), ("table",))
+            for key, (name, text) in _COLUMN_FAMILY_PROPERTIES.items()
         ),
-        *(gauge(name, text, _of_all(engine, key)) for key, (name, text) in _OF_ALL.items()),
+        *(
+            gauge(name, text, _database_reader(engine, key))
+            for key, (name, text) in _DATABASE_PROPERTIES.items()
+        ),
     ]
 
 
-def corruption_families(damage: CorruptionReporter, scrubber: Scrubber) -> list[Family]:
+def corruption_families(
+    corruption_reporter: CorruptionReporter, scrubber: Scrubber
+) -> list[MetricFamily]:
     """Returns the metrics of checksum failures and of the background scrub."""
     return [
         counter(
             "rusd_checksum_failures_total",
             "Reads, compactions and scrubs that found corrupt data in the member's database.",
-            lambda: damage.count,
+            lambda: corruption_reporter.count,
         ),
         gauge(
             "rusd_scrub_last_success_timestamp_seconds",
@@ -145,14 +150,14 @@ def corruption_families(damage: CorruptionReporter, scrubber: Scrubber) -> list[
     ]
 
 
-def space_family(folders: Mapping[str, str]) -> Family:
+def free_space_family(directories: Mapping[str, str]) -> MetricFamily:
     """Returns the free space metric for `directories`, which maps label values to paths.
 
     Read it on a thread, because a stalled disk blocks the call.
     """
 
-    def read() -> Reading:
-        disks = {name: os.statvfs(folder) for name, folder in folders.items()}
+    def read() -> MetricReading:
+        disks = {name: os.statvfs(directory) for name, directory in directories.items()}
         return {(name,): disk.f_bavail * disk.f_frsize for name, disk in disks.items()}
 
     return gauge(
@@ -163,8 +168,8 @@ def space_family(folders: Mapping[str, str]) -> Family:
     )
 
 
-def _by_table(engine: Engine, key: str) -> Callable[[], Reading]:
-    def read() -> Reading:
+def _column_family_reader(engine: Engine, key: str) -> Callable[[], MetricReading]:
+    def read() -> MetricReading:
         tables = engine.tables  # read each time: a snapshot from the leader replaces the database
         by_name = {
             "state": tables.state,
@@ -177,5 +182,5 @@ def _by_table(engine: Engine, key: str) -> Callable[[], Reading]:
     return read
 
 
-def _of_all(engine: Engine, key: str) -> Callable[[], Reading]:
+def _database_reader(engine: Engine, key: str) -> Callable[[], MetricReading]:
     return lambda: engine.tables.state.property_int_value(key) or 0

@@ -7,12 +7,12 @@ from typing import Final, NamedTuple, TypeAlias
 
 from rusd.runtime.histogram import Histogram
 
-Value: TypeAlias = float | Histogram
-Reading: TypeAlias = Value | Mapping[tuple[str, ...], Value]
+MetricValue: TypeAlias = float | Histogram
+MetricReading: TypeAlias = MetricValue | Mapping[tuple[str, ...], MetricValue]
 """The current value of a metric, or one value for each combination of label values."""
 
 
-class Kind(Enum):
+class MetricType(Enum):
     """The metric types of the Prometheus text format."""
 
     COUNTER = "counter"
@@ -20,22 +20,22 @@ class Kind(Enum):
     HISTOGRAM = "histogram"
 
 
-class Family(NamedTuple):
+class MetricFamily(NamedTuple):
     """A Prometheus metric: its type, name, help text, label names, and a function that reads it."""
 
-    kind: Kind
+    kind: MetricType
     name: str
     help: str
-    read: Callable[[], Reading]
+    read: Callable[[], MetricReading]
     """Returns the current values. It is called at each scrape, mostly on the event loop, so it must
     be fast.
     """
     labels: tuple[str, ...] = ()
 
 
-counter: Final = partial(Family, Kind.COUNTER)
+counter: Final = partial(MetricFamily, MetricType.COUNTER)
 """Defines a counter: a value that starts at 0 with the process and only increases."""
-gauge: Final = partial(Family, Kind.GAUGE)
+gauge: Final = partial(MetricFamily, MetricType.GAUGE)
 """Defines a gauge: a value that can go up and down."""
-histogram: Final = partial(Family, Kind.HISTOGRAM)
+histogram: Final = partial(MetricFamily, MetricType.HISTOGRAM)
 """Defines a histogram: observations, such as durations, counted in buckets."""

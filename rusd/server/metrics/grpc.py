@@ -7,13 +7,20 @@ from google.protobuf.descriptor import MethodDescriptor
 
 from rusd.api.http.health import HealthChecks
 from rusd.pb.pool import POOL
-from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
+from rusd.server.metrics.family import (
+    MetricFamily,
+    MetricReading,
+    MetricValue,
+    counter,
+    gauge,
+    histogram,
+)
 from rusd.wire.grpc import Code
 from rusd.wire.latency import Timer
 from rusd.wire.server import Server
 
-_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
-_NAMES: Final[dict[int, str]] = {
+_METHOD_LABELS: Final = ("grpc_type", "grpc_service", "grpc_method")
+_STATUS_CODE_NAMES: Final[dict[int, str]] = {
     **{code: code.name.title().replace("_", "") for code in Code},
     Code.OK: "OK",
     Code.CANCELLED: "Canceled",
@@ -21,7 +28,7 @@ _NAMES: Final[dict[int, str]] = {
 """The label value for each status code, spelled as in grpc-go."""
 
 
-class CallMetrics:
+class GrpcMetrics:
     """The gRPC server's metrics. The call counts of one scrape come from one consistent
     snapshot.
     """
@@ -29,11 +36,13 @@ class CallMetrics:
     def __init__(self, server: Server, paths: Sequence[str], timer: Timer | None) -> None:
         """`paths` lists all gRPC methods. `timer` is None without `--metrics=extensive`."""
         self._server, self._timer = server, timer
-        self._labels = {path.encode(): _labels(path) for path in paths}
-        self._unary = {path for path, labels in self._labels.items() if labels[0] == "unary"}
+        self._labels_by_path = {path.encode(): _method_labels(path) for path in paths}
+        self._unary_paths = {
+            path for path, labels in self._labels_by_path.items() if labels[0] == "unary"
+        }
         self._counts = server.counts()
 
-    def families(self) -> list[Family]:
+    def families(self) -> list[MetricFamily]:
         """Returns the metrics. Read them in this order: the first takes the snapshot that the
         others report.
         """
@@ -41,44 +50,44 @@ class CallMetrics:
             counter(
                 "grpc_server_started_total",
                 "Total number of RPCs started on the server.",
-                self._started,
-                _LABELS,
+                self._read_started,
+                _METHOD_LABELS,
             ),
             counter(
                 "grpc_server_handled_total",
                 "Total number of RPCs completed on the server, by status code.",
-                self._handled,
-                (*_LABELS, "grpc_code"),
+                self._read_handled,
+                (*_METHOD_LABELS, "grpc_code"),
             ),
             counter(
                 "grpc_server_msg_received_total",
                 "Total number of gRPC messages received from clients.",
-                lambda: self._by_method(self._received()),
-                _LABELS,
+                lambda: self._by_method(self._messages_received()),
+                _METHOD_LABELS,
             ),
             counter(
                 "grpc_server_msg_sent_total",
                 "Total number of gRPC messages sent to clients.",
-                lambda: self._by_method(self._sent()),
-                _LABELS,
+                lambda: self._by_method(self._messages_sent()),
+                _METHOD_LABELS,
             ),
             counter(
                 "etcd_server_client_requests_total",
                 "Total number of client requests. The client API version is always unknown.",
-                self._of_clients,
+                self._read_client_requests,
                 ("type", "client_api_version"),
             ),
             gauge(
                 "rusd_open_calls",
                 "Number of RPCs in flight.",
                 lambda: self._by_method(self._counts.open),
-                _LABELS,
+                _METHOD_LABELS,
             ),
             counter(
                 "rusd_call_batches_total",
                 "Total number of batches in which unary RPCs were dispatched.",
                 lambda: self._by_method(self._server.turn.tally.batches),
-                _LABELS,
+                _METHOD_LABELS,
             ),
             gauge(
                 "rusd_client_connections",
@@ -103,45 +112,47 @@ class CallMetrics:
                 histogram(
                     "grpc_server_handling_seconds",
                     "Latency of RPCs, from the request to the end of the response.",
-                    lambda: {labels: seconds[path] for path, labels in self._labels.items()},
-                    _LABELS,
+                    lambda: {
+                        labels: seconds[path] for path, labels in self._labels_by_path.items()
+                    },
+                    _METHOD_LABELS,
                 )
             )
         return families
 
-    def _started(self) -> Reading:
+    def _read_started(self) -> MetricReading:
         self._counts = self._server.counts()
         return self._by_method(self._counts.started)
 
-    def _of_clients(self) -> Reading:
+    def _read_client_requests(self) -> MetricReading:
         started = self._counts.started
-        unary = sum(started[path] for path in self._unary)
+        unary = sum(started[path] for path in self._unary_paths)
         return {("unary", "unknown"): unary, ("stream", "unknown"): started.total() - unary}
 
-    def _by_method(self, numbers: Mapping[bytes, int]) -> Reading:
-        return {labels: numbers.get(path, 0) for path, labels in self._labels.items()}
+    def _by_method(self, numbers: Mapping[bytes, int]) -> MetricReading:
+        return {labels: numbers.get(path, 0) for path, labels in self._labels_by_path.items()}
 
-    def _handled(self) -> Reading:
+    def _read_handled(self) -> MetricReading:
         ended = self._counts.ended
         return {
             (*labels, name): ended.get((path, code), 0)
-            for path, labels in self._labels.items()
-            for code, name in _NAMES.items()
+            for path, labels in self._labels_by_path.items()
+            for code, name in _STATUS_CODE_NAMES.items()
         }
 
-    def _received(self) -> Mapping[bytes, int]:
+    def _messages_received(self) -> Mapping[bytes, int]:
         """Returns the number of received messages by method path. Each started unary call counts as
         one.
         """
         counts = self._counts
-        return {**counts.received, **{path: counts.started[path] for path in self._unary}}
+        return {**counts.received, **{path: counts.started[path] for path in self._unary_paths}}
 
-    def _sent(self) -> Mapping[bytes, int]:
+    def _messages_sent(self) -> Mapping[bytes, int]:
         counts = self._counts
-        return {**counts.sent, **{path: counts.ended[path, Code.OK] for path in self._unary}}
+        return {**counts.sent, **{path: counts.ended[path, Code.OK] for path in self._unary_paths}}
 
 
-def _labels(path: str) -> tuple[str, str, str]:
+def _method_labels(path: str) -> tuple[str, str, str]:
     service, method = path[1:].split("/")
     descriptor: MethodDescriptor = POOL.FindServiceByName(service).methods_by_name[method]
     client, server = descriptor.client_streaming, descriptor.server_streaming
@@ -154,7 +165,7 @@ def _labels(path: str) -> tuple[str, str, str]:
     return kind[client, server], service, method
 
 
-def check_families(checks: HealthChecks) -> list[Family]:
+def health_check_families(checks: HealthChecks) -> list[MetricFamily]:
     """Returns the metrics of the results of /health, /livez and /readyz."""
     return [
         counter(
@@ -176,12 +187,14 @@ def check_families(checks: HealthChecks) -> list[Family]:
         counter(
             "etcd_server_healthchecks_total",
             "Total number of /livez and /readyz checks, by result.",
-            lambda: dict(_outcomes(checks)),
+            lambda: dict(_health_check_outcomes(checks)),
             ("type", "name", "status"),
         ),
     ]
 
 
-def _outcomes(checks: HealthChecks) -> Iterator[tuple[tuple[str, str, str], Value]]:
+def _health_check_outcomes(
+    checks: HealthChecks,
+) -> Iterator[tuple[tuple[str, str, str], MetricValue]]:
     for (path, name, succeeded), number in checks.check_counts.items():
         yield (path, name, "success" if succeeded else "error"), number

@@ -6,7 +6,7 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import TYPE_CHECKING, Final
 
 from rusd.runtime.histogram import Histogram
-from rusd.server.metrics.family import Family, Reading
+from rusd.server.metrics.family import MetricFamily, MetricReading
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 
 if TYPE_CHECKING:
@@ -16,76 +16,76 @@ if TYPE_CHECKING:
 
 CONTENT_TYPE: Final = "text/plain; version=0.0.4; charset=utf-8; escaping=underscores"
 
-_Readings = list[tuple[Family, Reading]]
+_Readings = list[tuple[MetricFamily, MetricReading]]
 
 
-class Exposition:
+class MetricsHandler:
     """The HTTP handler of /metrics. Requests that arrive during a scrape share the next one."""
 
     def __init__(
         self,
-        families: Sequence[Family],
-        outside: Sequence[Family],
-        log: Callable[[Exception], None],
+        families: Sequence[MetricFamily],
+        thread_families: Sequence[MetricFamily],
+        on_error: Callable[[Exception], None],
     ) -> None:
         """`families` are read on the event loop, and `thread_families` on the formatting thread.
         `on_error` gets the exception if a scrape fails.
         """
         self.families = list(families)
         """The metrics that are read on the event loop."""
-        self._outside, self._log = outside, log
-        self._waiting: list[HttpExchange] = []
-        self._busy = False
+        self._thread_families, self._on_error = thread_families, on_error
+        self._waiting_exchanges: list[HttpExchange] = []
+        self._is_scraping = False
         self._thread = ThreadPoolExecutor(1, thread_name_prefix="metrics")
 
-    def register(self, families: Sequence[Family]) -> None:
+    def register(self, families: Sequence[MetricFamily]) -> None:
         """Adds metrics to be read on the event loop, such as those of this handler's own server."""
         self.families += families
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
         """Queues a request, and responds when the next scrape is formatted."""
-        self._waiting.append(exchange)
-        if not self._busy:
-            self._start()
+        self._waiting_exchanges.append(exchange)
+        if not self._is_scraping:
+            self._start_scrape()
 
     def stop(self) -> None:
         """Shuts the formatting thread down without waiting for it."""
         self._thread.shutdown(wait=False)
 
-    def _start(self) -> None:
-        self._busy = True
-        waiting, self._waiting = self._waiting, []
+    def _start_scrape(self) -> None:
+        self._is_scraping = True
+        waiting, self._waiting_exchanges = self._waiting_exchanges, []
         loop = asyncio.get_running_loop()
 
-        def finish(made: "asyncio.Future[bytes]") -> None:
-            self._busy = False
-            if made.cancelled():
+        def finish(rendered: "asyncio.Future[bytes]") -> None:
+            self._is_scraping = False
+            if rendered.cancelled():
                 return
-            error = made.exception()
+            error = rendered.exception()
             if isinstance(error, Exception):
-                self._log(error)
+                self._on_error(error)
                 response = HttpResponse(500, b"failed to gather metrics\n")
             else:
-                response = HttpResponse(200, made.result(), CONTENT_TYPE)
+                response = HttpResponse(200, rendered.result(), CONTENT_TYPE)
             for exchange in waiting:
                 exchange.respond(response)
-            if self._waiting:
-                self._start()
+            if self._waiting_exchanges:
+                self._start_scrape()
 
-        made: asyncio.Future[bytes]
+        rendered: asyncio.Future[bytes]
         try:
-            readings = [(family, _still(family.read())) for family in self.families]
+            readings = [(family, _copy_reading(family.read())) for family in self.families]
         except Exception as error:
-            made = loop.create_future()
-            made.set_exception(error)
+            rendered = loop.create_future()
+            rendered.set_exception(error)
         else:
-            made = asyncio.ensure_future(
-                loop.run_in_executor(self._thread, render, readings, self._outside)
+            rendered = asyncio.ensure_future(
+                loop.run_in_executor(self._thread, render_metrics, readings, self._thread_families)
             )
-        made.add_done_callback(finish)
+        rendered.add_done_callback(finish)
 
 
-def _still(reading: Reading) -> Reading:
+def _copy_reading(reading: MetricReading) -> MetricReading:
     """Returns a copy that another thread may read while the event loop keeps counting."""
     if isinstance(reading, Histogram):
         return reading.copy()
@@ -97,15 +97,15 @@ def _still(reading: Reading) -> Reading:
     }
 
 
-def render(readings: _Readings, outside: Sequence[Family] = ()) -> bytes:
+def render_metrics(readings: _Readings, thread_families: Sequence[MetricFamily] = ()) -> bytes:
     """Returns the metrics in the Prometheus text format 0.0.4, including the process's. Runs on the
     formatting thread.
     """
     from prometheus_client import generate_latest
 
-    readings = [*readings, *((family, family.read()) for family in outside)]
+    readings = [*readings, *((family, family.read()) for family in thread_families)]
     # The library ends whole numbers in `.0`. Go and so etcd do not, and shell scripts compare them.
-    text = generate_latest(_Registry(readings)).replace(b".0\n", b"\n")
+    text = generate_latest(_ReadingsCollector(readings)).replace(b".0\n", b"\n")
     # The library appends `_total` to names of counters, as in OpenMetrics; some of etcd's lack it.
     for family, _ in readings:
         if family.kind.value == "counter" and not family.name.endswith("_total"):
@@ -115,36 +115,38 @@ def render(readings: _Readings, outside: Sequence[Family] = ()) -> bytes:
     return text
 
 
-class _Registry:
+class _ReadingsCollector:
     def __init__(self, readings: _Readings) -> None:
         self._readings = readings
 
     def collect(self) -> "Iterable[Metric]":
         from prometheus_client import REGISTRY  # process, interpreter and garbage collector
 
-        yield from (metric(family, reading) for family, reading in self._readings)
+        yield from (to_prometheus_metric(family, reading) for family, reading in self._readings)
         yield from REGISTRY.collect()
 
 
-def metric(family: Family, reading: Reading) -> "Metric":
+def to_prometheus_metric(family: MetricFamily, reading: MetricReading) -> "Metric":
     """Converts a metric and its values to prometheus-client's representation."""
     from prometheus_client.metrics_core import Metric
     from prometheus_client.utils import floatToGoString
 
     name, kind = family.name, family.kind.value
-    made = Metric(name.removesuffix("_total") if kind == "counter" else name, family.help, kind)
+    converted = Metric(
+        name.removesuffix("_total") if kind == "counter" else name, family.help, kind
+    )
     if isinstance(reading, float | int | Histogram):
         reading = {(): reading}
     for values, value in reading.items():
         labels = dict(zip(family.labels, values, strict=True))
         if not isinstance(value, Histogram):
-            made.add_sample(name, labels, value)
+            converted.add_sample(name, labels, value)
             continue
         count = 0
         for bound, number in zip((*value.bounds, float("inf")), value.counts, strict=True):
             count += number
             limit = floatToGoString(bound).removesuffix(".0")
-            made.add_sample(f"{name}_bucket", {**labels, "le": limit}, count)
-        made.add_sample(f"{name}_sum", labels, value.total)
-        made.add_sample(f"{name}_count", labels, count)
-    return made
+            converted.add_sample(f"{name}_bucket", {**labels, "le": limit}, count)
+        converted.add_sample(f"{name}_sum", labels, value.total)
+        converted.add_sample(f"{name}_count", labels, count)
+    return converted

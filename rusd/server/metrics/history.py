@@ -15,16 +15,16 @@ from rusd.peers.protocol import PeerMethod
 from rusd.peers.transport import PeerTransport
 from rusd.runtime.histogram import Histogram
 from rusd.runtime.tasks import BackgroundTasks, PeriodicTask
-from rusd.server.metrics.family import Family, Kind, counter, histogram
+from rusd.server.metrics.family import MetricFamily, MetricType, counter, histogram
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpExchange, HttpRequest, HttpResponse
 
-_SECONDS: Final = 10.0
-_SAMPLES: Final = 360
-_PATIENCE: Final = 2.0
+_SAMPLE_INTERVAL_S: Final = 10.0
+_MAX_SAMPLES: Final = 360
+_PEER_TIMEOUT_S: Final = 2.0
 """Timeout for fetching another member's history."""
 
-_METRICS: Final = {
+_METRICS_BY_SERIES: Final = {
     "reads": "etcd_mvcc_range_total",
     "puts": "etcd_mvcc_put_total",
     "deletes": "etcd_mvcc_delete_total",
@@ -59,7 +59,7 @@ _SERVER_ERROR_CODES: Final = frozenset(
 
 def request_families(
     write_latency: Histogram, read_latency: Histogram, failed: Mapping[tuple[bytes, int], int]
-) -> list[Family]:
+) -> list[MetricFamily]:
     """Returns the latency and error metrics that only the console shows; /metrics omits them.
 
     `failed` is a live count of failed calls by method path and gRPC status code. Canceled calls are
@@ -86,29 +86,29 @@ def request_families(
     ]
 
 
-class Recent:
+class MetricsHistory:
     """Samples selected metrics every ten seconds, and serves the last hour as JSON.
 
     Counters are stored as rates per second, and histograms as their mean and p99.
     """
 
     def __init__(self) -> None:
-        self._families: list[Family] = []
-        self._names: list[str] = []
-        self._before: list[float | Histogram] = []
-        self._samples: deque[array[float]] = deque(maxlen=_SAMPLES)
+        self._families: list[MetricFamily] = []
+        self._series_names: list[str] = []
+        self._previous_readings: list[float | Histogram] = []
+        self._samples: deque[array[float]] = deque(maxlen=_MAX_SAMPLES)
         self._loop = asyncio.get_running_loop()
-        self._at = 0.0
-        self._periodic = PeriodicTask(_SECONDS, self._sample, run_at_start=True)
+        self._previous_sample_at = 0.0
+        self._periodic = PeriodicTask(_SAMPLE_INTERVAL_S, self._sample, run_at_start=True)
 
-    def start(self, families: Iterable[Family]) -> None:
+    def start(self, families: Iterable[MetricFamily]) -> None:
         """Starts sampling. `families` must include every metric that is kept."""
         by_name = {family.name: family for family in families}
-        self._families = [by_name[name] for name in _METRICS.values()]
-        self._names = [
+        self._families = [by_name[name] for name in _METRICS_BY_SERIES.values()]
+        self._series_names = [
             name + suffix
-            for name, family in zip(_METRICS, self._families, strict=True)
-            for suffix in (("_mean", "_99") if family.kind is Kind.HISTOGRAM else ("",))
+            for name, family in zip(_METRICS_BY_SERIES, self._families, strict=True)
+            for suffix in (("_mean", "_99") if family.kind is MetricType.HISTOGRAM else ("",))
         ]
         self._periodic.start()
 
@@ -118,79 +118,83 @@ class Recent:
 
     def handle(self, _: HttpRequest, exchange: HttpExchange) -> None:
         """Responds to an HTTP request with this member's history."""
-        exchange.respond(HttpResponse(200, self.written(), "application/json"))
+        exchange.respond(HttpResponse(200, self.to_json(), "application/json"))
 
-    def written(self) -> bytes:
+    def to_json(self) -> bytes:
         """Returns all series as JSON, with the sample interval and the current Unix time."""
-        series = dict(zip(self._names, zip(*self._samples, strict=True), strict=False))
-        return json.dumps({"seconds": _SECONDS, "end": time.time(), "series": series}).encode()
+        series = dict(zip(self._series_names, zip(*self._samples, strict=True), strict=False))
+        return json.dumps(
+            {"seconds": _SAMPLE_INTERVAL_S, "end": time.time(), "series": series}
+        ).encode()
 
     def _sample(self) -> None:
         now = self._loop.time()
-        readings = [_still(family) for family in self._families]
-        if self._before:
-            seconds = now - self._at
-            self._samples.append(array("d", self._values(readings, seconds)))
-        self._before, self._at = readings, now
+        readings = [_read_copy(family) for family in self._families]
+        if self._previous_readings:
+            seconds = now - self._previous_sample_at
+            self._samples.append(array("d", self._sample_values(readings, seconds)))
+        self._previous_readings, self._previous_sample_at = readings, now
 
-    def _values(self, readings: list[float | Histogram], seconds: float) -> Iterator[float]:
-        for family, before, reading in zip(self._families, self._before, readings, strict=True):
+    def _sample_values(self, readings: list[float | Histogram], seconds: float) -> Iterator[float]:
+        for family, before, reading in zip(
+            self._families, self._previous_readings, readings, strict=True
+        ):
             if isinstance(reading, Histogram):
                 assert isinstance(before, Histogram)
                 counts = [new - old for new, old in zip(reading.counts, before.counts, strict=True)]
                 yield (reading.total - before.total) / (sum(counts) or 1)
-                yield within(reading.bounds, counts, 0.99)
-            elif family.kind is Kind.COUNTER:
+                yield quantile_bound(reading.bounds, counts, 0.99)
+            elif family.kind is MetricType.COUNTER:
                 assert not isinstance(before, Histogram)
                 yield (reading - before) / seconds
             else:
                 yield reading
 
 
-class EachRecent:
+class MetricsHistoryProxy:
     """Serves the metrics history of the member that `?member=` names, because a browser often
     reaches only one member.
     """
 
-    def __init__(self, recent: Recent, peers: PeerTransport, local_id: int) -> None:
+    def __init__(self, history: MetricsHistory, peers: PeerTransport, local_id: int) -> None:
         """Registers the RECENT peer RPC."""
-        self._recent, self._peers, self._local_id = recent, peers, local_id
+        self._history, self._peers, self._local_id = history, peers, local_id
         self._tasks = BackgroundTasks()
-        peers.register_rpc_handler(PeerMethod.RECENT, self._serve)
+        peers.register_rpc_handler(PeerMethod.RECENT, self._serve_peer)
 
     def handle(self, request: HttpRequest, exchange: HttpExchange) -> None:
         """Responds with the local history, or fetches that of the requested member first."""
-        (asked,) = parse_qs(request.query).get("member", [str(self._local_id)])[:1]
-        if asked == str(self._local_id):
-            self._recent.handle(request, exchange)
+        (requested_id,) = parse_qs(request.query).get("member", [str(self._local_id)])[:1]
+        if requested_id == str(self._local_id):
+            self._history.handle(request, exchange)
             return
-        member = int(asked) if asked.isascii() and asked.isdigit() else 0
-        self._tasks.start(self._ask(member, exchange))
+        member = int(requested_id) if requested_id.isascii() and requested_id.isdigit() else 0
+        self._tasks.start(self._fetch_from_peer(member, exchange))
 
-    async def _ask(self, member: int, exchange: HttpExchange) -> None:
+    async def _fetch_from_peer(self, member: int, exchange: HttpExchange) -> None:
         try:
-            body = await self._peers.call(member, PeerMethod.RECENT, b"", _PATIENCE)
+            body = await self._peers.call(member, PeerMethod.RECENT, b"", _PEER_TIMEOUT_S)
         except (PeerCallError, PeerUnreachableError, TimeoutError):
             exchange.respond(HttpResponse(503, b"this member does not respond\n"))
         else:
             exchange.respond(HttpResponse(200, body, "application/json"))
 
-    async def _serve(self, _member: int, _body: bytes) -> bytes:
-        return self._recent.written()
+    async def _serve_peer(self, _member: int, _body: bytes) -> bytes:
+        return self._history.to_json()
 
 
-def _still(family: Family) -> float | Histogram:
+def _read_copy(family: MetricFamily) -> float | Histogram:
     reading = family.read()
     assert isinstance(reading, int | float | Histogram), family.name
     return reading.copy() if isinstance(reading, Histogram) else reading
 
 
-def within(bounds: Sequence[float], counts: Sequence[int], part: float) -> float:
+def quantile_bound(bounds: Sequence[float], counts: Sequence[int], quantile: float) -> float:
     """Returns the lowest bucket bound that covers the fraction `quantile` of the observations; 0 if
     there are none.
     """
-    wanted = sum(counts) * part
+    wanted = sum(counts) * quantile
     if not wanted:
         return 0.0
     sums = zip(bounds, accumulate(counts), strict=False)  # the last count is of values beyond them
-    return next((bound for bound, so_far in sums if so_far >= wanted), bounds[-1])
+    return next((bound for bound, cumulative in sums if cumulative >= wanted), bounds[-1])

@@ -6,7 +6,7 @@ from rusd.auth.store import AuthStore
 from rusd.maintenance.compactor import Compactor
 from rusd.mvcc.keyspace import Keyspace
 from rusd.mvcc.watch import WatchHub
-from rusd.server.metrics.family import Family, counter, gauge, histogram
+from rusd.server.metrics.family import MetricFamily, counter, gauge, histogram
 from rusd.statemachine.lessor import Lessor
 
 
@@ -18,7 +18,7 @@ def keyspace_families(
     lessor: Lessor,
     compactor: Compactor,
     maintenance: MaintenanceService,
-) -> list[Family]:
+) -> list[MetricFamily]:
     """Returns the metrics of the key-value store, watchers, leases, compaction and hashing."""
     counters = keyspace.counters
     return [
@@ -70,13 +70,13 @@ def keyspace_families(
             "Latency of the HashKV RPC.",
             lambda: maintenance.hash_kv_durations,
         ),
-        *_watching(watchers, watch),
-        *_leases(lessor),
-        *_compaction(keyspace, compactor),
+        *_watch_families(watchers, watch),
+        *_lease_families(lessor),
+        *_compaction_families(keyspace, compactor),
     ]
 
 
-def _watching(watchers: WatchHub, watch: WatchService) -> list[Family]:
+def _watch_families(watchers: WatchHub, watch: WatchService) -> list[MetricFamily]:
     return [
         gauge("etcd_debugging_mvcc_watcher_total", "Number of watchers.", lambda: len(watchers)),
         gauge(
@@ -97,7 +97,7 @@ def _watching(watchers: WatchHub, watch: WatchService) -> list[Family]:
     ]
 
 
-def _leases(lessor: Lessor) -> list[Family]:
+def _lease_families(lessor: Lessor) -> list[MetricFamily]:
     return [
         counter(
             "etcd_debugging_lease_granted_total",
@@ -128,7 +128,7 @@ def _leases(lessor: Lessor) -> list[Family]:
     ]
 
 
-def _compaction(keyspace: Keyspace, compactor: Compactor) -> list[Family]:
+def _compaction_families(keyspace: Keyspace, compactor: Compactor) -> list[MetricFamily]:
     counters = keyspace.counters
     return [
         gauge(

@@ -2,14 +2,14 @@
 
 from typing import TYPE_CHECKING
 
-from rusd.server.metrics.family import Family, counter, gauge
+from rusd.server.metrics.family import MetricFamily, counter, gauge
 from rusd.wire.fd_budget import Descriptors
 
 if TYPE_CHECKING:
     from rusd.tls.expiry import Expiry  # which a member without TLS does not load
 
 
-def listener_families(descriptors: Descriptors, expiry: "Expiry | None") -> list[Family]:
+def listener_families(descriptors: Descriptors, expiry: "Expiry | None") -> list[MetricFamily]:
     """Returns the metrics of certificate expiry by file, and of file descriptor exhaustion by
     listener (client, metrics, peer). `expiry` is None without TLS.
     """

@@ -15,18 +15,18 @@ from rusd.node.proposer import Proposer
 from rusd.node.remediation_log import RemediationLog
 from rusd.node.replica import Replica
 from rusd.pb.rpc_pb2 import AlarmType
-from rusd.server.metrics.family import Family, counter, gauge, histogram
+from rusd.server.metrics.family import MetricFamily, counter, gauge, histogram
 from rusd.statemachine.alarms import Alarms
 from rusd.statemachine.apply import Applier
 from rusd.statemachine.feature_level import Level
 from rusd.statemachine.membership import Membership
 
-_STAGE: Final = "ALPHA"
+_FEATURE_GATE_STAGE: Final = "ALPHA"
 """The stage that etcd reports for the feature gates that rusd implements."""
 
 
 def member_families(
-    pipeline: Proposer,
+    proposer: Proposer,
     entry_applier: EntryApplier,
     replica: Replica,
     applier: Applier,
@@ -34,17 +34,17 @@ def member_families(
     alarms: Alarms,
     level: Level,
     reads: ReadIndexBatcher,
-    reconfiguration: MembershipChanger,
-    acts: RemediationLog,
+    membership_changer: MembershipChanger,
+    remediation_log: RemediationLog,
     quota: int,
     features: Collection[str],
-) -> list[Family]:
+) -> list[MetricFamily]:
     """Returns the metrics of leadership, versions, alarms, proposals and linearizable reads.
 
     `quota` is `--quota-backend-bytes`, and `features` has the names of the enabled feature gates.
     """
     return [
-        *_identity(replica, level),
+        *_identity_families(replica, level),
         gauge(
             "etcd_server_has_leader",
             "Whether this member has a leader (1) or not (0).",
@@ -68,7 +68,7 @@ def member_families(
         counter(
             "etcd_server_learner_promote_successes",
             "Total number of learners that this member promoted as the leader.",
-            lambda: reconfiguration.promotion_count,
+            lambda: membership_changer.promotion_count,
         ),
         gauge(
             "etcd_server_snapshot_apply_in_progress_total",
@@ -97,11 +97,11 @@ def member_families(
         gauge(
             "etcd_server_feature_enabled",
             "Whether a feature gate is enabled (1) or not (0).",
-            lambda: {(name, _STAGE): name in features for name in IMPLEMENTED_GATES},
+            lambda: {(name, _FEATURE_GATE_STAGE): name in features for name in IMPLEMENTED_GATES},
             ("name", "stage"),
         ),
-        *_proposals(pipeline, entry_applier, replica, applier),
-        *_reads(reads),
+        *_proposal_families(proposer, entry_applier, replica, applier),
+        *_read_families(reads),
         gauge(
             "rusd_log_waits_for_disk_space",
             "Whether writes are blocked because the WAL's disk is full (1) or not (0).",
@@ -110,7 +110,7 @@ def member_families(
         counter(
             "rusd_remediations_total",
             "Total number of automatic remediation events on this member, by kind.",
-            lambda: {(kind,): count for kind, count in acts.counts.items()},
+            lambda: {(kind,): count for kind, count in remediation_log.counts.items()},
             ("kind",),
         ),
         histogram(
@@ -121,7 +121,7 @@ def member_families(
     ]
 
 
-def _identity(replica: Replica, level: Level) -> list[Family]:
+def _identity_families(replica: Replica, level: Level) -> list[MetricFamily]:
     return [
         gauge(
             "etcd_server_id",
@@ -155,9 +155,9 @@ def _identity(replica: Replica, level: Level) -> list[Family]:
     ]
 
 
-def _proposals(
-    pipeline: Proposer, entry_applier: EntryApplier, replica: Replica, applier: Applier
-) -> list[Family]:
+def _proposal_families(
+    proposer: Proposer, entry_applier: EntryApplier, replica: Replica, applier: Applier
+) -> list[MetricFamily]:
     return [
         gauge(
             "etcd_server_proposals_committed_total",
@@ -172,12 +172,12 @@ def _proposals(
         gauge(
             "etcd_server_proposals_pending",
             "Number of this member's write requests that are not applied yet.",
-            lambda: pipeline.queued[0] + pipeline.in_flight[1],
+            lambda: proposer.queued[0] + proposer.in_flight[1],
         ),
         counter(
             "etcd_server_proposals_failed_total",
             "Total number of write requests that timed out, hit a limit, or failed at shutdown.",
-            lambda: pipeline.failed_requests,
+            lambda: proposer.failed_requests,
         ),
         counter(
             "etcd_server_slow_apply_total",
@@ -192,22 +192,22 @@ def _proposals(
         histogram(
             "rusd_batch_requests",
             "Number of requests in each entry that this member proposed.",
-            lambda: pipeline.batch_sizes,
+            lambda: proposer.batch_sizes,
         ),
         gauge(
             "rusd_waiting_requests",
             "Number of write requests queued to be proposed.",
-            lambda: pipeline.queued[0],
+            lambda: proposer.queued[0],
         ),
         gauge(
             "rusd_waiting_request_bytes",
             "Bytes of the write requests queued to be proposed.",
-            lambda: pipeline.queued[1],
+            lambda: proposer.queued[1],
         ),
         gauge(
             "rusd_batches_under_way",
             "Number of entries in flight: proposed by this member and not applied yet.",
-            lambda: pipeline.in_flight[0],
+            lambda: proposer.in_flight[0],
         ),
         counter(
             "rusd_defective_requests_total",
@@ -222,7 +222,7 @@ def _proposals(
     ]
 
 
-def _reads(reads: ReadIndexBatcher) -> list[Family]:
+def _read_families(reads: ReadIndexBatcher) -> list[MetricFamily]:
     return [
         counter(
             "etcd_server_slow_read_indexes_total",
@@ -247,7 +247,7 @@ def _reads(reads: ReadIndexBatcher) -> list[Family]:
     ]
 
 
-def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[Family]:
+def membership_families(monitor: HistoryMonitor, replica: Replica) -> list[MetricFamily]:
     """Returns the metrics of history conflicts."""
     return [
         gauge(

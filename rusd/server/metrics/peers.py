@@ -5,20 +5,29 @@ from collections.abc import Callable, Mapping
 from rusd.node.snapshot.stats import SnapshotTransferStats
 from rusd.peers.stats import PeerStats
 from rusd.peers.transport import PeerTransport
-from rusd.server.metrics.family import Family, Reading, Value, counter, gauge, histogram
+from rusd.server.metrics.family import (
+    MetricFamily,
+    MetricReading,
+    MetricValue,
+    counter,
+    gauge,
+    histogram,
+)
 
 
-def peer_families(peers: PeerTransport, local: int) -> list[Family]:
+def peer_families(peers: PeerTransport, local_id: int) -> list[MetricFamily]:
     """Returns the metrics of the connections to other members. `local_id` is this member's ID."""
 
-    def of_peers(read: Callable[[int, PeerStats], Value]) -> Callable[[], Reading]:
+    def per_peer(read: Callable[[int, PeerStats], MetricValue]) -> Callable[[], MetricReading]:
         return lambda: {
             (f"{member:x}",): read(member, traffic) for member, traffic in peers.stats.items()
         }
 
-    def of_pairs(read: Callable[[int, PeerStats], Value]) -> Callable[[], Reading]:
+    def per_connection(
+        read: Callable[[int, PeerStats], MetricValue],
+    ) -> Callable[[], MetricReading]:
         return lambda: {
-            (f"{local:x}", f"{member:x}"): read(member, traffic)
+            (f"{local_id:x}", f"{member:x}"): read(member, traffic)
             for member, traffic in peers.stats.items()
         }
 
@@ -27,49 +36,49 @@ def peer_families(peers: PeerTransport, local: int) -> list[Family]:
         gauge(
             "etcd_network_known_peers",
             "1 for each peer that this member knows.",
-            of_pairs(lambda *_: 1),
+            per_connection(lambda *_: 1),
             pair,
         ),
         gauge(
             "etcd_network_active_peers",
             "Whether this member is connected to a peer in both directions (1) or not (0).",
-            of_pairs(lambda member, _: peers.active_since(member) is not None),
+            per_connection(lambda member, _: peers.active_since(member) is not None),
             pair,
         ),
         counter(
             "etcd_network_disconnected_peers_total",
             "Total number of times that the connection to a peer was lost.",
-            of_pairs(lambda _, traffic: traffic.disconnects),
+            per_connection(lambda _, traffic: traffic.disconnects),
             pair,
         ),
         counter(
             "etcd_network_peer_sent_bytes_total",
             "Total bytes sent to a peer, excluding snapshots.",
-            of_peers(lambda _, traffic: traffic.sent_bytes),
+            per_peer(lambda _, traffic: traffic.sent_bytes),
             to,
         ),
         counter(
             "etcd_network_peer_received_bytes_total",
             "Total bytes received from a peer, excluding snapshots.",
-            of_peers(lambda _, traffic: traffic.received_bytes),
+            per_peer(lambda _, traffic: traffic.received_bytes),
             sender,
         ),
         counter(
             "etcd_network_peer_sent_failures_total",
             "Total number of messages that could not be sent to a peer.",
-            of_peers(lambda _, traffic: traffic.dropped_messages),
+            per_peer(lambda _, traffic: traffic.dropped_messages),
             to,
         ),
         histogram(
             "etcd_network_peer_round_trip_time_seconds",
             "Round-trip time of pings to a peer.",
-            of_peers(lambda _, traffic: traffic.round_trips),
+            per_peer(lambda _, traffic: traffic.round_trips),
             to,
         ),
         gauge(
             "rusd_peer_waiting_bytes",
             "Bytes queued for sending to a peer.",
-            of_peers(lambda member, _: peers.unsent_bytes(member)),
+            per_peer(lambda member, _: peers.unsent_bytes(member)),
             to,
         ),
     ]
@@ -77,43 +86,48 @@ def peer_families(peers: PeerTransport, local: int) -> list[Family]:
 
 def snapshot_families(
     sent: Mapping[int, SnapshotTransferStats], received: Mapping[int, SnapshotTransferStats]
-) -> list[Family]:
+) -> list[MetricFamily]:
     """Returns the metrics of snapshot transfers. Both mappings are keyed by the peer's
     member ID.
     """
-    return [*_transfers("send", sent, ("To",)), *_transfers("receive", received, ("From",))]
+    return [
+        *_transfer_families("send", sent, ("To",)),
+        *_transfer_families("receive", received, ("From",)),
+    ]
 
 
-def _transfers(
-    way: str, transfers: Mapping[int, SnapshotTransferStats], labels: tuple[str, ...]
-) -> list[Family]:
-    def of(read: Callable[[SnapshotTransferStats], Value]) -> Callable[[], Reading]:
+def _transfer_families(
+    direction: str, transfers: Mapping[int, SnapshotTransferStats], labels: tuple[str, ...]
+) -> list[MetricFamily]:
+    def per_peer(
+        read: Callable[[SnapshotTransferStats], MetricValue],
+    ) -> Callable[[], MetricReading]:
         return lambda: {(f"{member:x}",): read(each) for member, each in transfers.items()}
 
-    name = f"etcd_network_snapshot_{way}"
+    name = f"etcd_network_snapshot_{direction}"
     return [
         counter(
             f"{name}_success",
-            f"Total number of successful snapshot {way}s.",
-            of(lambda each: each.succeeded),
+            f"Total number of successful snapshot {direction}s.",
+            per_peer(lambda each: each.succeeded),
             labels,
         ),
         counter(
             f"{name}_failures",
-            f"Total number of failed snapshot {way}s.",
-            of(lambda each: each.failed),
+            f"Total number of failed snapshot {direction}s.",
+            per_peer(lambda each: each.failed),
             labels,
         ),
         gauge(
             f"{name}_inflights_total",
-            f"Number of snapshot {way}s in progress.",
-            of(lambda each: each.in_flight),
+            f"Number of snapshot {direction}s in progress.",
+            per_peer(lambda each: each.in_flight),
             labels,
         ),
         histogram(
             f"{name}_total_duration_seconds",
-            f"Duration of snapshot {way}s.",
-            of(lambda each: each.durations),
+            f"Duration of snapshot {direction}s.",
+            per_peer(lambda each: each.durations),
             labels,
         ),
     ]

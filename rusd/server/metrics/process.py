@@ -5,56 +5,56 @@ import resource
 from pathlib import Path
 from typing import Final
 
-from rusd.server.metrics.family import Family, counter, gauge
+from rusd.server.metrics.family import MetricFamily, counter, gauge
 
-_PROC: Final = Path("/proc/self")
-_UNLIMITED: Final = 2.0**64 - 1
+_PROC_SELF: Final = Path("/proc/self")
+_UNLIMITED_BYTES: Final = 2.0**64 - 1
 
 
-def process_families() -> list[Family]:
+def process_families() -> list[MetricFamily]:
     """Returns the metrics of file descriptors, memory limit and network traffic. They may be read
     on a thread.
     """
     return [
-        gauge("os_fd_limit", "The file descriptor limit.", _descriptor_limit),
-        gauge("os_fd_used", "The number of used file descriptors.", _descriptors),
+        gauge("os_fd_limit", "The file descriptor limit.", _fd_limit),
+        gauge("os_fd_used", "The number of used file descriptors.", _open_fd_count),
         gauge(
             "process_virtual_memory_max_bytes",
             "Maximum amount of virtual memory available in bytes.",
-            _most_memory,
+            _max_virtual_memory_bytes,
         ),
         counter(
             "process_network_receive_bytes_total",
             "Number of bytes received by the process's network namespace.",
-            lambda: _octets("InOctets"),
+            lambda: _read_netstat_counter("InOctets"),
         ),
         counter(
             "process_network_transmit_bytes_total",
             "Number of bytes sent by the process's network namespace.",
-            lambda: _octets("OutOctets"),
+            lambda: _read_netstat_counter("OutOctets"),
         ),
     ]
 
 
-def _descriptor_limit() -> float:
+def _fd_limit() -> float:
     return float(resource.getrlimit(resource.RLIMIT_NOFILE)[0])
 
 
-def _descriptors() -> float:
+def _open_fd_count() -> float:
     # Without the descriptor that listdir itself opens.
-    return len(os.listdir(_PROC / "fd")) - 1
+    return len(os.listdir(_PROC_SELF / "fd")) - 1
 
 
-def _most_memory() -> float:
+def _max_virtual_memory_bytes() -> float:
     limit = resource.getrlimit(resource.RLIMIT_AS)[0]
-    return _UNLIMITED if limit == resource.RLIM_INFINITY else float(limit)
+    return _UNLIMITED_BYTES if limit == resource.RLIM_INFINITY else float(limit)
 
 
-def _octets(name: str) -> float:
+def _read_netstat_counter(name: str) -> float:
     """Returns an IpExt counter of /proc/self/net/netstat, in which lines of names and of values
     alternate.
     """
-    lines = (_PROC / "net/netstat").read_text().splitlines()
+    lines = (_PROC_SELF / "net/netstat").read_text().splitlines()
     for names, numbers in zip(lines[::2], lines[1::2], strict=True):
         if names.startswith("IpExt:"):
             return float(dict(zip(names.split(), numbers.split(), strict=True)).get(name, 0))

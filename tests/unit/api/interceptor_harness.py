@@ -39,7 +39,7 @@ class Gated:
         paths = (PUT, RANGE, STATUS, DEFRAGMENT, AUTHENTICATE, SECRET)
         self.turn = Turn([UnaryMethod(path, self._handle) for path in paths], logging.getLogger())
         self.identities = Authenticator(
-            member.rights, member.authority, member.replica, self.turn.add
+            member.authorizer, member.auth_applier, member.replica, self.turn.add
         )
         self.gate = AdmissionInterceptor(
             member.replica,

@@ -44,7 +44,7 @@ class Service:
     """The Auth service of a running member."""
 
     def __init__(self, member: Running) -> None:
-        self.member, self.passwords = member, member.services.passwords
+        self.member, self.passwords = member, member.services.password_hasher
         self.authority = member.applier.authority
         self.store = self.authority.store
         self.authority.activate_tokens(
@@ -264,7 +264,7 @@ class Signing(NoTokens):
 async def test_a_token_that_is_signed_needs_no_entry(tmp_path: Path) -> None:
     async with serving(tmp_path) as service:
         await service.do(*ROOT, *ALICE, ENABLE)
-        before = service.member.raw.last_index
+        before = service.member.raw_node.last_index
         service.authority.activate_tokens(Signing("key"))
         assert (await service.log_in("alice", "secret")).token == "key:alice:8"
         assert await service.log_in("alice", "wrong") == errors.AUTH_FAILED
@@ -274,4 +274,4 @@ async def test_a_token_that_is_signed_needs_no_entry(tmp_path: Path) -> None:
         )
         service.authority.activate_tokens(NoTokens())
         assert await service.log_in("alice", "secret") == errors.AUTH_FAILED
-        assert service.member.raw.last_index == before
+        assert service.member.raw_node.last_index == before

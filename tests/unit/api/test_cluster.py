@@ -42,7 +42,7 @@ async def test_a_change_is_answered_with_the_members_after_it(tmp_path: Path) ->
         async def ask(request: Any) -> Any:
             answer = await member.ask(request)
             assert answer.header.revision == 0
-            assert list(answer.members) == member.reconfiguration.members()
+            assert list(answer.members) == member.membership_changer.members()
             return answer
 
         added = (

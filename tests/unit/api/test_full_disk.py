@@ -38,7 +38,7 @@ PROBES = (
 async def get(member: Running, path: str, query: str = "") -> HttpResponse:
     """Returns the response of a health endpoint."""
     exchange = Exchange()
-    member.services.checks.routes()[path](HttpRequest("GET", path, query), exchange)
+    member.services.health_checks.routes()[path](HttpRequest("GET", path, query), exchange)
     response = (await exchange.wait()).response
     assert response is not None
     return response
@@ -52,16 +52,16 @@ class Looks:
         self.service = service
         self.get = partial(get, member)
         families = member_families(
-            member.pipeline,
+            member.proposer,
             member.entry_applier,
             member.replica,
             member.applier,
             member.membership,
             member.alarms,
-            member.level,
+            member.feature_level,
             member.reads,
-            member.reconfiguration,
-            member.acts,
+            member.membership_changer,
+            member.remediation_log,
             0,
             (),
         )

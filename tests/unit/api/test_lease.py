@@ -60,12 +60,12 @@ async def test_a_renewal_that_waits_for_the_log_is_told_what_became_of_the_lease
         for lease in (7, 8):
             await member.ask(LeaseGrantRequest(TTL=100, ID=lease))
         member.clock.now += 60
-        member.leases.stop()  # checkpoints
+        member.lease_expirer.stop()  # checkpoints
         stream, handler = keep_alive(member)
         handler.message(ask(7))
         member.submit(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=7))
         assert [told(each) for each in await stream.messages(1)] == [(7, 0)]
-        await member.pipeline.stop()
+        await member.proposer.stop()
         handler.message(ask(8))
         assert len(stream.sent) == 1
         assert stream.ended == [errors.STOPPED]

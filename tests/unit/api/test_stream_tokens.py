@@ -26,7 +26,7 @@ _CREATE = WatchRequest(create_request={"key": b"a"}).SerializeToString()
 
 
 def _open(member: Running, path: str, token: bytes) -> tuple[RecordedStream, StreamHandler]:
-    (method,) = [each for each in member.services.guarded() if each.path == path]
+    (method,) = [each for each in member.services.guarded_methods() if each.path == path]
     assert isinstance(method, StreamMethod)
     client = RecordedStream({b"token": token})
     return client, method.open(client.stream)

@@ -81,12 +81,12 @@ async def test_what_is_due_is_proposed_unless_a_client_has_compacted_further(
         await member.ask_all(*[PutRequest(key=b"k")] * 20)
         policy = RevisionPolicy(5)
         compaction = AutoCompactor(
-            policy, member.pipeline, member.replica, member.keyspace, member.log
+            policy, member.proposer, member.replica, member.keyspace, member.log
         )
         member.submit(Kind.COMPACT, CompactionRequest(revision=18))
         compaction.compact_if_due(0.0)
         await until(lambda: member.keyspace.compacted_revision == 18, "the client's compaction")
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         compaction.compact_if_due(300.0)
         assert policy.due_revision(300.0, 21) == 0
         await member.ask_all(*[PutRequest(key=b"k")] * 20)

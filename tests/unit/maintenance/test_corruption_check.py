@@ -30,7 +30,7 @@ async def comparing(trio: Trio) -> list[CorruptionChecker]:
         trio[1].put(recorder, number, b"key%d" % number)
     await until(lambda: len(recorder.answers) >= 10, "the puts")
     await trio.level()
-    return [member.comparison for member in trio]
+    return [member.corruption_checker for member in trio]
 
 
 def spoil(member: Member) -> None:

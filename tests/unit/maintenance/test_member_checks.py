@@ -33,7 +33,7 @@ async def test_quota_check_reports_usage_and_then_the_excess(tmp_path: Path) -> 
 
         async def written(size: int) -> str:
             await member.ask(PutRequest(key=b"%d" % size, value=token_bytes(size)))
-            await member.pipeline.wait_idle()
+            await member.proposer.wait_idle()
             (finding,) = findings(member, DoctorCheck.QUOTA)
             return finding.message
 
@@ -90,7 +90,7 @@ async def test_compaction_check_accepts_a_client_until_it_stops_compacting(tmp_p
 
         def in_two_days() -> list[Finding]:
             later = time.time() + 2 * 24 * 3600
-            parts = member.config, member.keyspace, member.times
+            parts = member.config, member.keyspace, member.revision_times
             return list(member_checks.check_compaction(*parts, lambda: later))
 
         await member.ask(PutRequest(key=b"k"))

@@ -44,10 +44,13 @@ async def test_after_a_compaction_nobody_needs_to_defragment_and_disarm(tmp_path
         await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
         assert member.engine.size() < 500_000
         assert isinstance(await overwritten(member, 1), PutResponse)
-        await until(lambda: member.acts.counts["disarmed"] == 1, "the cleared alarm is recorded")
+        await until(
+            lambda: member.remediation_log.counts["disarmed"] == 1, "the cleared alarm is recorded"
+        )
         # The alarm may be cleared before the defragmentation has finished.
         await until(
-            lambda: bool(member.acts.counts["reclaimed"]), "the reclaimed space is recorded"
+            lambda: bool(member.remediation_log.counts["reclaimed"]),
+            "the reclaimed space is recorded",
         )
 
 
@@ -66,8 +69,8 @@ async def test_what_is_removed_during_a_defragmentation_is_given_back_by_the_nex
             return super().submit(work)
 
     async with running(tmp_path, QUOTA) as member:
-        with Slow(1) as member.defragmentation._executor:
-            member.defragmentation.start()
+        with Slow(1) as member.defragmenter._executor:
+            member.defragmenter.start()
             await until(passed.is_set, "it has passed all files")
             await overwritten(member, 30)
             await member.ask(CompactionRequest(revision=member.keyspace.revision, physical=True))
@@ -82,7 +85,7 @@ async def test_with_a_rule_for_compactions_nobody_is_needed(tmp_path: Path) -> N
         while member.keyspace.revision < 200:
             if await overwritten(member, 200) == NO_SPACE:  # this test writes faster than it sweeps
                 await until(lambda: NOSPACE not in member.applier.alarms, "the alarm is cleared")
-        assert member.acts.counts["reclaimed"]
+        assert member.remediation_log.counts["reclaimed"]
 
 
 async def test_as_etcd_a_member_can_leave_the_quota_to_people(tmp_path: Path) -> None:
@@ -141,7 +144,7 @@ async def test_the_alarm_of_a_member_that_is_down_ends_when_the_leader_has_room(
     monkeypatch.setattr(quota_recovery, "_MEMBER_DOWN_TIMEOUT_S", 0.0)
     async with three(tmp_path) as trio:
         leader = trio[1]
-        leader.pipeline.raise_alarm(NOSPACE, 3)
+        leader.proposer.raise_alarm(NOSPACE, 3)
         await joined(leader, leader)
         assert NOSPACE in leader.applier.alarms, "it takes part in writes"
         await stop(trio.members.pop(3))

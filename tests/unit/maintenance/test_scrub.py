@@ -109,10 +109,10 @@ async def test_closing_cancels_a_paused_scrub(tmp_path: Path) -> None:
 
 async def test_member_with_corrupt_data_sends_no_snapshots(trio: Trio) -> None:
     leader = trio.members[1]
-    message = Message(MessageKind.SNAPSHOT, 2, 1, leader.raw.term)
+    message = Message(MessageKind.SNAPSHOT, 2, 1, leader.raw_node.term)
     assert leader.snapshot_sender.is_wanted(message)
-    leader.damage.found = True
+    leader.corruption_reporter.found = True
     try:
         assert not leader.snapshot_sender.is_wanted(message)
     finally:
-        leader.damage.found = False
+        leader.corruption_reporter.found = False

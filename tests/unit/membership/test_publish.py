@@ -17,7 +17,7 @@ def known(trio: Trio, of: int) -> list[tuple[str, list[str]]]:
 
 async def published(member: Member, name: str, client_urls: Sequence[str] = ()) -> None:
     await publish_member_attributes(
-        member.pipeline, member.replica, member.membership, name, client_urls
+        member.proposer, member.replica, member.membership, name, client_urls
     )
 
 
@@ -26,9 +26,9 @@ async def test_all_members_know_what_was_published(trio: Trio) -> None:
     assert known(trio, 2)[1] == ("new name", ["http://two:2379"])
     await trio.level()
     assert known(trio, 2) == [("new name", ["http://two:2379"])] * 3
-    last = trio[1].raw.last_index
+    last = trio[1].raw_node.last_index
     await published(trio[2], "new name", ["http://two:2379"])
-    assert trio[1].raw.last_index == last, "unchanged attributes are not published again"
+    assert trio[1].raw_node.last_index == last, "unchanged attributes are not published again"
 
 
 async def test_it_waits_until_who_joins_has_the_members(trio: Trio) -> None:

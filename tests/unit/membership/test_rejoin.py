@@ -40,16 +40,16 @@ async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Pa
         alarm = AlarmRequest(action=AlarmRequest.ACTIVATE, memberID=3, alarm=CORRUPT)
         await leader.propose(Kind.ALARM, alarm)
         await stop(trio.members.pop(3))
-        await until(lambda: not trio[2].connections.is_reachable(3), "its exit is noticed")
+        await until(lambda: not trio[2].raft_transport.is_reachable(3), "its exit is noticed")
         assert await rejection(trio, 3) == pb.TOKEN_MISMATCH
         assert await rejection(trio, 3, incarnation=b"another") == pb.TRY_AGAIN
         assert 3 in leader.membership.members
 
         back = await trio.come_back(3, tmp_path / "empty")
         await joined(leader, back)
-        await until(lambda: leader.acts.counts["promoted"], "it is promoted")
+        await until(lambda: leader.remediation_log.counts["promoted"], "it is promoted")
         assert back.has(b"k")
-        assert set(leader.raw.conf_state.voters) == {1, 2, back.id}
+        assert set(leader.raw_node.conf_state.voters) == {1, 2, back.id}
         assert leader.membership.removed == {3}
         assert not leader.membership.vacant
         assert not leader.applier.alarms.raised()
@@ -58,12 +58,12 @@ async def test_a_member_whose_disk_was_emptied_comes_back_by_itself(tmp_path: Pa
 async def test_the_alarms_of_a_removed_member_end(tmp_path: Path) -> None:
     async with three(tmp_path) as trio:
         leader = trio[1]
-        leader.pipeline.raise_alarm(NOSPACE, 3)
-        leader.pipeline.raise_alarm(NOSPACE, 2)
+        leader.proposer.raise_alarm(NOSPACE, 3)
+        leader.proposer.raise_alarm(NOSPACE, 2)
         leader.start()
         await stop(trio.members.pop(3))
-        await until(lambda: not leader.connections.is_reachable(3), "its exit is noticed")
-        await leader.reconfiguration.remove(3)
+        await until(lambda: not leader.raft_transport.is_reachable(3), "its exit is noticed")
+        await leader.membership_changer.remove(3)
         alarms = leader.applier.alarms
         await until(
             lambda: alarms.raised() == [(2, NOSPACE)], "only a current member's alarm remains"
@@ -74,7 +74,7 @@ async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
     """Its member list may be outdated: here it takes a member for one that was never started."""
     async with three(tmp_path) as trio:
         await stop(trio.members.pop(3))
-        await until(lambda: not trio[2].connections.is_reachable(3), "its exit is noticed")
+        await until(lambda: not trio[2].raft_transport.is_reachable(3), "its exit is noticed")
         assert await rejection(trio, 3) == pb.GRANTED
         trio.cut_off(1)
         with patch.object(rejoin, "_CONFIRM_TIMEOUT_S", 0.01):
@@ -83,7 +83,7 @@ async def test_member_without_a_quorum_grants_no_slot(tmp_path: Path) -> None:
 
 async def test_dead_learner_gives_its_slot_to_a_joining_member(tmp_path: Path) -> None:
     async with three(tmp_path) as trio:
-        changes = trio[1].reconfiguration
+        changes = trio[1].membership_changer
         changes._strict = False
         dead = [
             (await changes.add_joining_learner([f"http://127.0.0.1:{port}"]))[0].ID

@@ -31,7 +31,7 @@ async def verify_leader(trio: Trio) -> None:
 async def test_corrupt_leader_replaces_nobody(tmp_path: Path) -> None:
     async with three(tmp_path) as trio:
         await verify_leader(trio)
-        trio[1].damage.report(CorruptBackendError("Corruption"))
+        trio[1].corruption_reporter.report(CorruptBackendError("Corruption"))
         assert "not verified" in await request_replacement(trio, 3)
         assert 3 in trio[1].membership.members
 
@@ -40,7 +40,7 @@ async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) ->
     async with three(tmp_path) as trio:
         await verify_leader(trio)
         await stop(trio.members.pop(2))
-        await until(lambda: not trio[1].connections.is_reachable(2), "its exit is noticed")
+        await until(lambda: not trio[1].raft_transport.is_reachable(2), "its exit is noticed")
         assert "no quorum" in await request_replacement(trio, 3)
         assert 3 in trio[1].membership.members
 
@@ -48,6 +48,6 @@ async def test_corrupt_member_stays_while_the_quorum_needs_it(tmp_path: Path) ->
 async def test_corrupt_members_are_replaced_one_at_a_time(tmp_path: Path) -> None:
     async with three(tmp_path) as trio:
         await verify_leader(trio)
-        await trio[1].reconfiguration.replace(trio[1].membership.members[3])
+        await trio[1].membership_changer.replace(trio[1].membership.members[3])
         assert "another member is being replaced" in await request_replacement(trio, 2)
         assert 2 in trio[1].membership.members

@@ -32,5 +32,5 @@ async def test_an_entry_of_the_next_level_is_refused_before(tmp_path: Path) -> N
         async with running(tmp_path, environment=UPGRADED) as member:
             await member.ask(PutRequest(key=b"a", value=b"1"))
             assert await member.ask(CompactionRequest(revision=2)) == NOT_FINALIZED
-            await member.finalization.finalize()
+            await member.upgrade_finalizer.finalize()
             assert isinstance(await member.ask(CompactionRequest(revision=2)), CompactionResponse)

@@ -19,7 +19,7 @@ _SETTINGS = b"\x28\x01"
 async def update_settings(member: Running, expected: bytes, value: bytes) -> int:
     """Updates the archive settings, and returns the index of the log entry."""
     update, proposal = Update(SETTINGS_ROW, expected, value), ProposalWaiter()
-    member.pipeline.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
+    member.proposer.propose(Kind.ARCHIVE, update.encode(), update, proposal, 0)
     assert await proposal.failure is None
     return member.keyspace.consistent_index.position
 

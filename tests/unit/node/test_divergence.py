@@ -32,10 +32,10 @@ async def divergence_of(member: Member, leader: Member) -> Divergence:
 
     def found() -> bool:
         leader.tick()
-        return member.id in leader.raw.diverged
+        return member.id in leader.raw_node.diverged
 
     await until(found, f"{member.id} reports its divergence to {leader.id}")
-    divergence = leader.raw.diverged[member.id]
+    divergence = leader.raw_node.diverged[member.id]
     assert member.replica.divergence == divergence
     status = await leader.ask(StatusRequest())
     assert list(status.errors) == [divergence_reason(divergence)]
@@ -100,14 +100,16 @@ async def test_member_with_writes_that_the_cluster_has_lost_serves_no_clients(
         assert not trio[3].has(b"lost-1")
 
         trio.heal()
-        trio[1].monitor.start()
+        trio[1].history_monitor.start()
 
         def has_stopped() -> bool:
             trio[3].tick()
             return trio[1].replica.divergence is not None
 
         await until(has_stopped, "it finds the others' history")
-        assert trio[1].replica.divergence == Divergence(1, ANY, trio[1].raw.commit, is_loss=False)
+        assert trio[1].replica.divergence == Divergence(
+            1, ANY, trio[1].raw_node.commit, is_loss=False
+        )
         assert watching.ended == [errors.STOPPED]
         await check_refuses(trio[1])
         await put(trio[2], b"still writable")

@@ -18,7 +18,7 @@ async def test_batches_that_were_lost_hold_up_nobody_and_have_a_bound(
 ) -> None:
     monkeypatch.setattr(proposer_module, "_PRESUMED_LOST_AFTER_S", 0.1)
 
-    asked, before, caller = trio[2].pipeline, trio[2].pipeline.limits, Recorder()
+    asked, before, caller = trio[2].proposer, trio[2].proposer.limits, Recorder()
     asked.limits = before._replace(
         max_inflight_batches=2, batch_interval_s=0.0, max_queued_bytes=2500
     )
@@ -41,10 +41,10 @@ async def test_a_member_that_stops_without_a_leader_answers_at_once(trio: Trio) 
     caller = Recorder()
     await trio.depose(1)
     trio[1].put(caller, 1, b"waits")
-    trio[1].pipeline.fail_all()
+    trio[1].proposer.fail_all()
     assert await caller.answer(1) == errors.STOPPED
-    await trio[1].pipeline.wait_idle()
-    trio[1].pipeline._closed_error = None
+    await trio[1].proposer.wait_idle()
+    trio[1].proposer._closed_error = None
 
 
 async def test_write_contained_in_snapshot_is_not_proposed_again(tmp_path: Path) -> None:
@@ -91,11 +91,11 @@ async def test_write_without_leader_resumes_after_election(trio: Trio) -> None:
 async def test_write_during_leader_transfer_resumes_afterwards(trio: Trio) -> None:
     caller = Recorder()
     trio.lose(MessageKind.TIMEOUT_NOW, 2)
-    transfer = asyncio.ensure_future(trio[1].transfer.transfer_to(2))
+    transfer = asyncio.ensure_future(trio[1].leader_transfer.transfer_to(2))
     timeout_now = await trio.intercepted(MessageKind.TIMEOUT_NOW)
     trio[1].put(caller, 1, b"transfer")
-    trio[1].pipeline.flush()
-    assert trio[1].pipeline.queued[0] == 1
+    trio[1].proposer.flush()
+    assert trio[1].proposer.queued[0] == 1
     trio[2].replica.receive([timeout_now])
     await transfer
     await trio.level()

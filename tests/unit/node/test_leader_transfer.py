@@ -15,24 +15,24 @@ from tests.unit.trio import Trio, revision
 async def test_who_is_named_leads_when_it_returns(trio: Trio) -> None:
     caller = Recorder()
     trio[1].put(caller, 1, b"before")
-    await trio[1].transfer.transfer_to(3)
+    await trio[1].leader_transfer.transfer_to(3)
     assert trio[1].replica.leader == 3
     assert trio[3].replica.is_leader
     revision(await caller.answer(1))
-    await trio[3].transfer.transfer_to(3)
+    await trio[3].leader_transfer.transfer_to(3)
     assert trio[3].replica.is_leader
 
 
 async def test_only_a_leader_moves_the_lead_and_only_to_a_voter(trio: Trio) -> None:
     with pytest.raises(NotLeaderError):
-        await trio[2].transfer.transfer_to(3)
+        await trio[2].leader_transfer.transfer_to(3)
     with pytest.raises(BadTransfereeError):
-        await trio[1].transfer.transfer_to(99)
+        await trio[1].leader_transfer.transfer_to(99)
     learner = trio[1].applier.membership.members[3]
     learner.isLearner = True
     try:
         with pytest.raises(BadTransfereeError):
-            await trio[1].transfer.transfer_to(3)
+            await trio[1].leader_transfer.transfer_to(3)
     finally:
         learner.isLearner = False
     assert trio[1].replica.is_leader
@@ -58,9 +58,9 @@ async def test_a_leader_that_stops_is_succeeded_by_who_has_most_of_the_log(trio:
     trio.lose(MessageKind.APPEND, 3)
     trio[1].put(caller, 1, b"k")
     revision(await caller.answer(1))
-    await trio[1].transfer.transfer_to_best_voter()
+    await trio[1].leader_transfer.transfer_to_best_voter()
     assert trio[2].replica.is_leader
-    await trio[3].transfer.transfer_to_best_voter()
+    await trio[3].leader_transfer.transfer_to_best_voter()
     assert trio[2].replica.is_leader, "a follower does not transfer leadership"
 
 
@@ -71,8 +71,8 @@ async def test_a_leader_that_cannot_be_succeeded_stops_all_the_same(
 
     leader = trio[1]
     trio.cut_off(1)
-    async with asyncio.timeout(leader.transfer._timeout / 2):
-        await leader.transfer.transfer_to_best_voter()
+    async with asyncio.timeout(leader.leader_transfer._timeout / 2):
+        await leader.leader_transfer.transfer_to_best_voter()
     nobody = LeaderTransfer(leader.replica, leader.applier.membership, 5.0, lambda _: False)
     async with asyncio.timeout(0):  # expires at the first suspension
         await nobody.transfer_to_best_voter()

@@ -30,8 +30,8 @@ async def test_an_expiry_does_not_hit_a_later_lease_of_the_same_id(tmp_path: Pat
         # A client's revocation and new grant are in the log before the expiry.
         member.submit(Kind.LEASE_REVOKE, LeaseRevokeRequest(ID=1))
         member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=1, TTL=10))
-        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
-        await member.pipeline.wait_idle()
+        member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        await member.proposer.wait_idle()
         assert 1 in member.lessor
     async with running(tmp_path) as member:
         assert 1 in member.lessor
@@ -55,9 +55,9 @@ async def test_a_checkpoint_that_waits_for_long_does_not_keep_renewals_out(tmp_p
     out.
     """
     async with running(tmp_path) as member:
-        pipeline, disk = member.pipeline, Disk(member.wal)
+        pipeline, disk = member.proposer, Disk(member.wal)
         member.replica.max_inline_sync_bytes = -1  # the loop must not wait for the disk
-        leases = member.leases
+        leases = member.lease_expirer
         lease = await granted(member, 1, 100)
         disk.stop()
         caller = Recorder()
@@ -86,8 +86,8 @@ async def test_stop_of_an_overloaded_pipeline_marks_nothing(tmp_path: Path) -> N
     async with running(tmp_path) as member:
         lease = await granted(member, 1, 100)
         member.clock.now += 60
-        await member.pipeline.stop()
-        member.leases.stop()
+        await member.proposer.stop()
+        member.lease_expirer.stop()
         assert lease.logged_in_full
 
 
@@ -155,7 +155,7 @@ async def test_expiry_revokes_more_leases_than_one_tick_handles(tmp_path: Path) 
     async with running(tmp_path) as member:
         for lease in range(1, 3001):
             member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=lease, TTL=10))
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         assert len(member.lessor) == 3000
         member.clock.now += 10 + MAX_DEFERRAL_S
         await until(lambda: not len(member.lessor), "all leases expire")

@@ -56,7 +56,7 @@ async def test_new_leader_restarts_ttl_of_inherited_lease(trio: Trio) -> None:
 async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) -> None:
     async with three(tmp_path) as trio:
         deposed = trio[1]
-        deposed.leases.start()
+        deposed.lease_expirer.start()
         await deposed.grant(4, 100)
         await trio.level()
         # The expiry queues behind a write that waits for the disk and for a quorum.
@@ -65,7 +65,7 @@ async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) ->
         deposed.put(Recorder(), 1)
         await until(deposed.disk.waiting.is_set, "the log is busy")
         deposed.clock.now += 1000
-        await until(lambda: deposed.pipeline.queued[0], "the expiry is queued")
+        await until(lambda: deposed.proposer.queued[0], "the expiry is queued")
         await trio.elect(2)
         assert await trio[2].renew(4) == 100
         trio.heal()
@@ -79,14 +79,14 @@ async def test_deposed_leader_drops_its_queued_lease_expiries(tmp_path: Path) ->
 async def test_renewal_of_checkpointed_lease_survives_failover(tmp_path: Path) -> None:
     """The renewal is acknowledged only after the log has restored the full TTL."""
     async with three(tmp_path) as trio:
-        trio[1].leases.start()
+        trio[1].lease_expirer.start()
         await trio[1].grant(5, 100)
         trio[1].clock.now += 60
         await until(lambda: trio[1].lessor.get(5).remaining == 40, "the checkpoint")
         await trio.level()
         trio.lose(MessageKind.APPEND, 2, 3)
-        renewal, index = asyncio.ensure_future(trio[1].renew(5)), trio[1].raw.last_index
-        await until(lambda: renewal.done() or trio[1].raw.last_index > index, "it is proposed")
+        renewal, index = asyncio.ensure_future(trio[1].renew(5)), trio[1].raw_node.last_index
+        await until(lambda: renewal.done() or trio[1].raw_node.last_index > index, "it is proposed")
         assert not renewal.done()
         trio.heal()
         for follower in (2, 3):
@@ -102,7 +102,7 @@ async def test_abandoned_lease_expires_despite_frequent_failovers(tmp_path: Path
     """No leader stays for a whole TTL, or long enough for an ordinary checkpoint."""
     async with three(tmp_path) as trio:
         for member in trio:
-            member.leases.start()
+            member.lease_expirer.start()
         await trio[1].grant(6, 5)
         for id_, remaining in ((2, 3), (3, 1)):
             await trio.level()

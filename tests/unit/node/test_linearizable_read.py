@@ -41,7 +41,7 @@ async def test_a_read_that_no_quorum_confirms_times_out(tmp_path: Path) -> None:
         await trio.elect(2)
         trio[3].hold_up()
         caller = Recorder()
-        trio[2].pipeline.limits = ProposalLimits(request_timeout_s=SECONDS)  # the put must succeed
+        trio[2].proposer.limits = ProposalLimits(request_timeout_s=SECONDS)  # the put must succeed
         trio[2].put(caller, 1, b"k")
         revision(await caller.answer(1))
         assert isinstance(await trio[3].read(), ReadTimeoutError)

@@ -56,7 +56,7 @@ class Truncated:
             needed,
             size,
         )
-        member.entry_applier.after_entry.unsubscribe(member.truncation.check)
+        member.entry_applier.after_entry.unsubscribe(member.log_truncator.check)
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, truncation.check)
 
     def _flush(self) -> None:
@@ -165,4 +165,4 @@ async def test_slightly_lagging_follower_catches_up_without_snapshot(tmp_path: P
         await trio.level()
         trio.lose(MessageKind.APPEND, 3)
         await log.put((KEPT - 1) * MARK)
-        assert 2 < log.raw.first_index <= trio[3].raw.last_index + 1
+        assert 2 < log.raw.first_index <= trio[3].raw_node.last_index + 1

@@ -62,7 +62,7 @@ async def test_a_batch_is_bounded_by_requests_and_by_bytes(tmp_path: Path) -> No
         disk.go_on()
         await caller.answer(35)
         assert list(caller.answers) == list(range(36))
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         entries = [len(list(decode(entry.data))) for entry in member.wal.entries(2)]
         assert entries[-7:] == [1, 10, 10, 8, 3, 3, 1]
 
@@ -86,10 +86,10 @@ async def test_who_waits_for_too_long_is_told(tmp_path: Path) -> None:
     """A request that timed out may still be applied."""
     limits = ProposalLimits(request_timeout_s=SECONDS)
     async with waiting(tmp_path, limits) as (member, disk, caller):
-        member.pipeline.limits = limits._replace(request_timeout_s=0.2)
+        member.proposer.limits = limits._replace(request_timeout_s=0.2)
         member.put(caller, 1, b"waiting")
         assert [await caller.answer(tag) for tag in range(2)] == [errors.TIMEOUT] * 2
-        member.pipeline.limits = limits
+        member.proposer.limits = limits
         disk.go_on()
         assert isinstance(await member.propose(Kind.PUT, PutRequest(key=b"later")), bytes)
         assert {b"k", b"later"} <= set(member.keyspace.live_keys(b"", None))
@@ -107,13 +107,13 @@ async def test_a_queue_that_never_gets_empty_is_not_late(
         loop = Mock(wraps=member.replica.loop)
         start = loop.time()
         loop.time = lambda: start + 0.005 * len(caller.answers)
-        member.pipeline._loop = loop
+        member.proposer._loop = loop
         while len(caller.answers) < 400:
             while tag - len(caller.answers) < 20:
                 member.put(caller, tag)
                 tag += 1
             await asyncio.sleep(0)
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         assert not [each for each in caller.answers.values() if isinstance(each, Status)]
 
 
@@ -134,7 +134,7 @@ async def test_what_failed_leaves_nothing_to_the_garbage_collector(tmp_path: Pat
                 member.submit(kind, request, caller, tag)
             await caller.answer(3)
             with pytest.raises(LastVoterError):
-                await member.pipeline.propose_member_change(
+                await member.proposer.propose_member_change(
                     MemberChange(Action.REMOVE, Member(ID=MEMBER_ID))
                 )
             assert len(caller.answers) == 4
@@ -167,10 +167,10 @@ async def test_a_snapshot_in_place_of_a_long_entry_leaves_no_caller_without_an_a
         everything = DeleteRangeRequest(key=b"\0", range_end=b"\0")
         member.submit(Kind.DELETE_RANGE, everything, caller, 1)
         async with asyncio.timeout(SECONDS):
-            while not member.pipeline._pending.is_applying:
+            while not member.proposer._pending.is_applying:
                 await asyncio.sleep(0)
         member.replica.stop()
-        member.pipeline.on_snapshot_installed()
+        member.proposer.on_snapshot_installed()
         assert caller.answers == {1: errors.TIMEOUT}
 
 
@@ -185,7 +185,7 @@ async def test_an_error_of_this_member_alone_stops_it(tmp_path: Path) -> None:
         caller = Recorder()
         member.put(caller, 1)
         with pytest.raises(MemoryError):
-            await member.pipeline.wait_idle()
+            await member.proposer.wait_idle()
         assert (len(member.failures), caller.answers) == (1, {})
 
 
@@ -227,7 +227,7 @@ async def test_rejected_request_does_not_fail_its_batch(tmp_path: Path) -> None:
         for tag in (3, 4):
             member.submit(Kind.LEASE_GRANT, LeaseGrantRequest(ID=5, TTL=60), caller, tag)
         member.put(caller, 5)
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         assert revision(caller.answers[5]) == 2
         assert {tag: each for tag, each in caller.answers.items() if isinstance(each, Status)} == {
             1: errors.KEY_NOT_FOUND,
@@ -245,7 +245,7 @@ async def test_historical_read_sees_earlier_writes_of_its_batch(tmp_path: Path) 
         reads = [RequestOp(request_range=RangeRequest(key=b"k", revision=at)) for at in (2, 3, 0)]
         put = RequestOp(request_put=PutRequest(key=b"k", value=b"newest"))
         request = TxnRequest(success=[put, *reads])
-        member.pipeline.propose(Kind.TXN, request.SerializeToString(), TxnPlan(request), caller, 3)
+        member.proposer.propose(Kind.TXN, request.SerializeToString(), TxnPlan(request), caller, 3)
         answer = await caller.answer(3)
         assert isinstance(answer, bytes)
         responses = TxnResponse.FromString(answer).responses[1:]
@@ -269,11 +269,11 @@ async def test_replay_resumes_in_the_middle_of_a_flushed_batch(tmp_path: Path) -
         read = RequestOp(request_range=RangeRequest(key=b"k", revision=2))
         request = TxnRequest(success=[RequestOp(request_put=PutRequest(key=b"other")), read])
         member.put(Recorder(), 1)
-        member.pipeline.propose(
+        member.proposer.propose(
             Kind.TXN, request.SerializeToString(), TxnPlan(request), MEMBER_CALLER, 0
         )
         member.put(Recorder(), 2)
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         del vars(keyspace)["write"]
         assert flushed_mid_batch
         async with running(member.crash_copy(tmp_path / "copy")) as restarted:

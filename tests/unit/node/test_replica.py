@@ -85,7 +85,9 @@ async def test_vote_is_sent_only_after_fsync(tmp_path: Path) -> None:
         voter.tick(ELECTION)
         voter.disk.stop()
         term, index = voter.last_entry
-        request = Message(MessageKind.VOTE, 3, 2, voter.raw.term + 1, index=index, log_term=term)
+        request = Message(
+            MessageKind.VOTE, 3, 2, voter.raw_node.term + 1, index=index, log_term=term
+        )
         voter.replica.receive([request])
         await until(voter.disk.waiting.is_set, "the vote is written")
         assert not any(each.kind == MessageKind.VOTE_REPLY for each in trio.dropped)
@@ -130,7 +132,7 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
                 member.replica.run()
                 events.append("callback ends")
 
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         monkeypatch.setattr(raw, "ready", recording_ready)
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.FLUSH, propose_from_callback)
         member.put(caller, 1)
@@ -140,7 +142,7 @@ async def test_run_from_callback_does_not_process_ready_during_apply(
 
 
 async def test_snapshot_message_without_content_is_ignored(trio: Trio) -> None:
-    raw = trio[2].raw
+    raw = trio[2].raw_node
     ahead = Snapshot(raw.commit + 100, raw.term, raw.conf_state)
     trio[2].replica.receive([Message(MessageKind.SNAPSHOT, 2, 1, raw.term, snapshot=ahead)])
     assert trio[2].failures == []

@@ -19,17 +19,17 @@ from tests.unit.running import SECONDS, until
 from tests.unit.server.test_member import open_files
 
 STEPS: tuple[tuple[type, Callable[..., Any]], ...] = (
-    (Member, Member.resign),  # leadership is transferred; requests without a leader fail
+    (Member, Member.step_down),  # leadership is transferred; requests without a leader fail
     (Services, Services.stop),  # streams end, and their clients move to another member
-    (Member, Member.rest),
+    (Member, Member.stop_background_jobs),
     (Server, Server.drain),  # no new calls; those in flight get their responses
-    (Member, Member.settle),  # proposals are applied, and lease TTLs are checkpointed
+    (Member, Member.drain),  # proposals are applied, and lease TTLs are checkpointed
     (Member, Member.disconnect),  # peers can reach this member until here
     (Services, Services.close),
     (Member, Member.close),  # the WAL and the database, once nothing uses them
 )
 """The methods that a shutdown calls, in order."""
-SKIPPED_AFTER_FAILURE = (Member.resign, Member.settle)
+SKIPPED_AFTER_FAILURE = (Member.step_down, Member.drain)
 
 
 class Running:

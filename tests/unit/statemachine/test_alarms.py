@@ -82,17 +82,17 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
         size = 100
 
         def quota_of(most: int) -> QuotaMonitor:
-            parts = member.pipeline, member.replica, member.keyspace, member.alarms
+            parts = member.proposer, member.replica, member.keyspace, member.alarms
             return QuotaMonitor(*parts, lambda: size, most, member.log)
 
         assert [quota_of(most).quota_bytes for most in (-1, 0)] == [sys.maxsize, 2 << 30]
-        member.entry_applier.after_entry.unsubscribe(member.quota.check)
+        member.entry_applier.after_entry.unsubscribe(member.quota_monitor.check)
         member.entry_applier.after_entry.subscribe(AfterEntryPhase.MAINTAIN, quota_of(1000).check)
         alarms = member.applier.alarms
 
         async def put(size: int = 1 << 20) -> bytes | Status:
             answer = await member.propose(Kind.PUT, PutRequest(key=b"k", value=bytes(size)))
-            await member.pipeline.wait_idle()
+            await member.proposer.wait_idle()
             return answer
 
         assert isinstance(await put(), bytes)
@@ -105,7 +105,7 @@ async def test_the_quota_raises_the_alarm_once_and_again_with_the_put_after_it_w
         await member.propose(Kind.ALARM, alarm(DEACTIVATE, NOSPACE))
         await member.propose(Kind.DELETE_RANGE, DeleteRangeRequest(key=b"k"))
         await member.propose(Kind.COMPACT, CompactionRequest(revision=2))
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         assert len(alarms) == 0
         await put(1)
         assert listed(alarms) == [(MEMBER_ID, NOSPACE)]
@@ -124,5 +124,5 @@ async def test_a_small_quota_is_held_to(tmp_path: Path, most: int) -> None:
         value, taken = Random(1).randbytes(4096), 0
         while isinstance(await member.propose(Kind.PUT, PutRequest(key=b"k", value=value)), bytes):
             taken += 1
-            await member.pipeline.wait_idle()
+            await member.proposer.wait_idle()
         assert 0.5 * most < taken * len(value) < 1.1 * most

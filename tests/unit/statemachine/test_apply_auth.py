@@ -46,7 +46,7 @@ async def log_in(member: Running, user: str, password: str = "none") -> str | St
     """
     login = TokenRecord(user, secret_digest(LETTERS), sha256(password.encode()).digest())
     caller = Recorder()
-    member.pipeline.propose(Kind.AUTHENTICATE, login.encode(), login, caller, 1)
+    member.proposer.propose(Kind.AUTHENTICATE, login.encode(), login, caller, 1)
     answer = await caller.answer()
     if isinstance(answer, Status):
         return answer
@@ -112,7 +112,7 @@ async def test_a_snapshot_brings_users_and_ends_all_tokens(tmp_path: Path) -> No
             await Users(each).set_up()
         token = await logged_in(member, "both")
         await Users(sender).delete("both")
-        await member.pipeline.wait_idle()
+        await member.proposer.wait_idle()
         member.applier.take(sender.keyspace, sender.lessor)
         assert member.applier.authority.store.users() == ["nobody", "reader", "root", "writer"]
         assert not knows(tokens, token)

@@ -147,10 +147,10 @@ async def test_who_does_not_say_who_it_is_may_nothing_and_the_member_may_what_it
             AfterEntryPhase.FLUSH, lambda: done.append(member.keyspace.compacted_revision)
         )
         member.submit(Kind.COMPACT, CompactionRequest(revision=revision))
-        member.pipeline.raise_alarm(NOSPACE, 5)
+        member.proposer.raise_alarm(NOSPACE, 5)
         expiry = Expiry(OF_Z, member.lessor.get(OF_Z).granted)
-        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
-        await member.pipeline.wait_idle()
+        member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        await member.proposer.wait_idle()
         assert done == [revision]
         assert NOSPACE in member.applier.alarms
         assert OF_Z not in member.lessor

@@ -40,7 +40,7 @@ async def test_the_writer_of_each_revision_is_known_while_auth_is_on(tmp_path: P
         for caller in together:
             await caller.answer()
         expiry = Expiry(7, member.applier.lessor.get(7).granted)
-        member.pipeline.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
+        member.proposer.propose(Kind.LEASE_EXPIRE, expiry.encode(), expiry, MEMBER_CALLER, 0)
         await users.disable()
         await users.ask("root", Kind.PUT, PUT)
         await users.enable()

@@ -168,7 +168,7 @@ async def test_merged_segments_restore_and_check_as_before(archive: Archive) -> 
         revisions = [await archive.put(member, b"%d" % number) for number in range(14)]
         await archive.advance(member, 1)
         assert len(archive.objects("*.segments")) < 10
-        assert not member.acts.counts
+        assert not member.remediation_log.counts
     for number in (0, 5, 13):
         assert archive.value(f"--at={revisions[number]}") == b"%d" % number
 

@@ -6,16 +6,16 @@ import threading
 from collections.abc import Callable
 
 from rusd.runtime.histogram import Histogram
-from rusd.server.metrics.family import Family, Reading, counter, gauge, histogram
-from rusd.server.metrics.handler import CONTENT_TYPE, Exposition, render
+from rusd.server.metrics.family import MetricFamily, MetricReading, counter, gauge, histogram
+from rusd.server.metrics.handler import CONTENT_TYPE, MetricsHandler, render_metrics
 from rusd.server.metrics.process import process_families
 from rusd.wire.http import HttpRequest, HttpResponse
 from tests.compat.scrape import parse
 from tests.unit.api.http.test_gateway import Exchange
 
 
-def rendered(*families: Family) -> str:
-    return render([(family, family.read()) for family in families]).decode()
+def rendered(*families: MetricFamily) -> str:
+    return render_metrics([(family, family.read()) for family in families]).decode()
 
 
 def test_each_kind_is_written_as_etcd_writes_it() -> None:
@@ -68,7 +68,7 @@ async def answer(exchange: Exchange) -> HttpResponse:
     return response
 
 
-def family(read: Callable[[], Reading]) -> Family:
+def family(read: Callable[[], MetricReading]) -> MetricFamily:
     return gauge("a", "A.", read)
 
 
@@ -86,7 +86,7 @@ async def test_scrapes_that_come_while_one_is_under_way_share_the_next() -> None
         going.wait(30)
         return 1.0
 
-    exposition = Exposition([family(read)], [gauge("b", "B.", outside)], _fail)
+    exposition = MetricsHandler([family(read)], [gauge("b", "B.", outside)], _fail)
     exchanges = [Exchange() for _ in range(4)]
     for exchange in exchanges:
         exposition.handle(REQUEST, exchange)
@@ -110,7 +110,7 @@ async def test_a_metric_that_cannot_be_read_fails_its_scrapes_and_no_later_one()
             raise ValueError("broken")
         return 1.0
 
-    exposition = Exposition([family(read)], [], errors.append)
+    exposition = MetricsHandler([family(read)], [], errors.append)
     first, second, later = Exchange(), Exchange(), Exchange()
     exposition.handle(REQUEST, first)
     exposition.handle(REQUEST, second)
@@ -134,7 +134,7 @@ async def test_a_histogram_is_copied_before_the_thread_sees_it() -> None:
         going.wait(30)
         return 1.0
 
-    exposition = Exposition(
+    exposition = MetricsHandler(
         [
             histogram("h", "H.", lambda: {("x",): observed}, ("l",)),
             histogram("i", "I.", lambda: observed),

@@ -8,8 +8,8 @@ import pytest
 from rusd.pb.rpc_pb2 import PutRequest
 from rusd.runtime.histogram import Histogram
 from rusd.server.metrics import history
-from rusd.server.metrics.family import Kind, counter, gauge, histogram
-from rusd.server.metrics.history import Recent, request_families, within
+from rusd.server.metrics.family import MetricType, counter, gauge, histogram
+from rusd.server.metrics.history import MetricsHistory, quantile_bound, request_families
 from rusd.wire.grpc import Code
 from rusd.wire.http import HttpRequest
 from tests.unit.api.http.test_gateway import Exchange
@@ -28,23 +28,23 @@ from tests.unit.trio import Trio
     ],
 )
 def test_what_most_are_within(counts: list[int], part: float, expected: float) -> None:
-    assert within((1.0, 2.0, 4.0), counts, part) == expected
+    assert quantile_bound((1.0, 2.0, 4.0), counts, part) == expected
 
 
 async def test_samples_are_what_happened_between_them(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(history, "_SECONDS", 0.001)
-    monkeypatch.setattr(history, "_METRICS", {"reads": "a", "keys": "b", "sync": "c"})
+    monkeypatch.setattr(history, "_SAMPLE_INTERVAL_S", 0.001)
+    monkeypatch.setattr(history, "_METRICS_BY_SERIES", {"reads": "a", "keys": "b", "sync": "c"})
     times, reads = Histogram((1.0, 2.0)), count()
 
     def read() -> int:
         times.observe(1.5)
         return next(reads)
 
-    kept = Recent()
+    kept = MetricsHistory()
     kept.start(
         [counter("a", "", read), gauge("b", "", lambda: 7), histogram("c", "", lambda: times)]
     )
-    assert [family.kind for family in kept._families] == list(Kind)
+    assert [family.kind for family in kept._families] == list(MetricType)
 
     def series() -> dict[str, list[float]]:
         exchange = Exchange()
